@@ -96,10 +96,12 @@ class _RuleIndex:
 
 
 class _CaseInsensitiveIndex(_RuleIndex):
-    """The rules for names that the state store compares without regard to case.
+    """The ACL rules of a resource type whose names are case-insensitive in the state
+    store.
 
-    A rule grants access only to its own spelling, as in Consul. But it restricts every
-    spelling, so that ``PAYMENTS`` does not evade a rule that denies ``payments``.
+    A rule grants access only to the name as the rule spells it, as in Consul. But a
+    rule restricts access to every case variant, so that ``PAYMENTS`` does not evade a
+    rule that denies ``payments``.
     """
 
     __slots__ = ("_all_lower", "_folded", "_original")
@@ -119,7 +121,11 @@ class _CaseInsensitiveIndex(_RuleIndex):
         return self._default if rule is None else rule.level
 
     def find(self, name: str) -> Rule | None:
-        """Return the stricter of the rules that match with and without case."""
+        """Return the rule that applies to a name, or ``None``.
+
+        A rule that matches only case-insensitively applies if it is stricter than the
+        case-sensitive result.
+        """
         rule, folded = super().find(name), self._folded.find(name.lower())
         if folded and folded.level < (rule.level if rule else self._default):
             return self._original[folded]
@@ -153,9 +159,11 @@ class Authorizer:
         self.last_denied: MissingPermission | None = None
         """The permission that was most recently denied."""
         self.read_denied = False
-        """Whether a named resource was unreadable since a caller last reset this flag.
+        """Whether a read permission check has failed since a caller last reset this
+        flag.
 
-        If the request succeeded nevertheless, its results were filtered.
+        Only resources with names, such as keys and services, count. If the request
+        succeeded nevertheless, its results were filtered.
         """
         self.denial_log_times: dict[tuple[str, MissingPermission], float] = {}
         """When each denial was last logged; used by ``denial_log.py``."""
@@ -180,8 +188,10 @@ class Authorizer:
             for kind, found in named.items()
         }
         self.allows_all = all(map(self._allows_all_names, named))
-        """Whether all named resources are writable, so that results need no
-        filtering.
+        """Whether the token may write every key, node, service and other named
+        resource.
+
+        If so, results need no ACL filtering.
         """
 
     def _allows_all_names(self, resource: str) -> bool:
@@ -190,7 +200,10 @@ class Authorizer:
     # -- decisions
 
     def decide(self, resource: str, name: str = "") -> Decision:
-        """Return the decision for a named resource, or an unnamed one like ``acl``."""
+        """Return the token's access level for a resource, and the rule that decided it.
+
+        ``name`` is ignored for resource types without names, such as ``acl``.
+        """
         names = self._names.get(resource)
         if names is not None:
             rule = names.find(name)
@@ -323,7 +336,9 @@ class Authorizer:
         return self._check(INTENTION, _READ, service)
 
     def intention_read_either(self, source: str, destination: str) -> bool:
-        """Return whether the token may read an intention through either of its ends."""
+        """Return whether the token may read the intentions of the source or the
+        destination.
+        """
         denied_before = self.read_denied
         allowed = self.intention_read(source) or self.intention_read(destination)
         self.read_denied = denied_before or not allowed
@@ -374,7 +389,7 @@ class Authorizer:
 def _implied_intention_rules(
     services: Iterable[Rule], intentions: Iterable[Rule]
 ) -> Iterable[Rule]:
-    """Yield the intention rules implied by ``service`` rules that set none.
+    """Yield the intention rules implied by ``service`` rules without ``intentions``.
 
     Read or write access to a service implies read access to its intentions.
     """

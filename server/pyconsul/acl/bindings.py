@@ -48,7 +48,10 @@ CLAIM_SCHEMA: Schema = {
     "value": _field("value", Kind.MAP, inner=Field(_identity, Kind.STRING)),
     "list": _field("list", Kind.MAP, inner=Field(_identity, Kind.STRINGS)),
 }
-"""The selector fields for JWT claims, under their mapped names."""
+"""The fields that a binding rule selector can use with a ``jwt`` auth method.
+
+These are the JWT's claims, under the names that the method's claim mappings assign.
+"""
 SERVICE_ACCOUNT_SCHEMA: Schema = {
     "serviceaccount": _field(
         "serviceaccount",
@@ -56,7 +59,7 @@ SERVICE_ACCOUNT_SCHEMA: Schema = {
         fields={one: _field(one, Kind.STRING) for one in ("namespace", "name", "uid")},
     )
 }
-"""The selector fields for Kubernetes service accounts."""
+"""The fields that a binding rule selector can use with a ``kubernetes`` auth method."""
 _SCHEMAS = {"jwt": CLAIM_SCHEMA, "kubernetes": SERVICE_ACCOUNT_SCHEMA}
 
 

@@ -21,7 +21,8 @@ def permission_sources(
 ) -> Iterator[tuple[str, ACLToken]]:
     """Yield each source of a token's permissions, such as a policy or an identity.
 
-    Each item is a description and a token that has only that source.
+    Each item is a pair: a description of the source, and a synthetic token that has
+    only that source.
     """
     if token.type:
         yield LEGACY_RULES_SOURCE, ACLToken(type=token.type, rules=token.rules)
@@ -43,7 +44,9 @@ def deciding_sources(
     resource: str,
     name: str,
 ) -> list[str]:
-    """Return the descriptions of the sources that contain the deciding rule."""
+    """Return the descriptions of the policies and identities that produce
+    ``decision``.
+    """
     found: list[str] = []
     for what, holder in sources:
         own = holder.build_authorizer(default_allow=False).decide(resource, name)
@@ -68,10 +71,11 @@ def format_rule(rule: Rule) -> str:
 def suggest_rule(
     authz: Authorizer, resource: str, name: str, level: Level
 ) -> tuple[str, bool]:
-    """Return a rule that would grant the access, and whether it must replace a rule.
+    """Return an HCL rule that would grant the access, and a flag for how to apply it.
 
-    An exact rule overrides prefixes and a higher level overrides a lower one, so the
-    new rule can usually go in another policy. An exact ``deny`` rule must be replaced.
+    The flag is true if the rule must replace an existing exact ``deny`` rule. Otherwise
+    the rule can go in an additional policy, because an exact rule overrides prefix
+    rules and a higher level overrides a lower level.
     """
     text = format_rule(Rule(resource, name, level))
     if resource == INTENTION:

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 ALGORITHMS = frozenset(
     f"{family}{bits}" for family in ("RS", "ES", "PS") for bits in (256, 384, 512)
 ) | {"EdDSA"}
-"""Only asymmetric algorithms, because a shared secret also lets a verifier sign."""
+"""The supported JWT signature algorithms.
+
+All are asymmetric, because a shared secret would also let a verifier sign tokens.
+"""
 _NO_KEY = "no known key successfully validated the token signature"
 _LEEWAY_S = 150
 """Default validity in seconds of a token that lacks an ``nbf`` or ``exp`` claim."""
@@ -230,7 +233,10 @@ def _time(claims: Mapping[str, Any], name: str) -> float:
 
 
 def _leeway_s(given: str | int, default: int = _LEEWAY_S) -> float:
-    """Return a leeway in seconds: the default if unset, and zero if negative."""
+    """Convert a configured leeway duration to seconds.
+
+    An unset or zero value gives ``default``, and a negative value gives 0.
+    """
     try:
         value = parse_duration(given) if isinstance(given, str) and given else given
     except DurationError as error:

@@ -28,18 +28,22 @@ class Permission:
     """The permissions that one operation requires; ``str`` returns them as Markdown."""
 
     required: tuple[Access, ...] = ()
-    """A request is denied unless its token has all of these."""
+    """The permissions that the token must have for every request."""
     conditional: tuple[Access, ...] = ()
-    """Each applies to some requests, which ``note`` describes."""
+    """The permissions that only some requests need; ``note`` says which requests."""
     filters: tuple[Access, ...] = ()
-    """Results are omitted unless the token has all of these for them."""
+    """The permissions that the token needs for each result; other results are
+    omitted.
+    """
     credential: str = ""
     """A credential that is required instead of an ACL rule."""
     note: str = ""
 
     @property
     def is_public(self) -> bool:
-        """Whether any client can use the operation in full."""
+        """Whether the operation needs no permission or credential and filters no
+        results.
+        """
         return not (
             self.required or self.conditional or self.filters or self.credential
         )
@@ -58,7 +62,11 @@ class Permission:
 def requires(
     required: str = "", *, conditional: str = "", filters: str = "", note: str = ""
 ) -> Permission:
-    """Declare permissions, each as a list such as ``"node:read service:read"``."""
+    """Return a declaration of the ACL permissions that an operation requires.
+
+    Each argument except ``note`` is a space-separated list, such as ``"node:read
+    service:read"``.
+    """
     if not (required or conditional or filters):
         raise ValueError("no permission is given; use public()")
     if conditional and not note:
@@ -119,5 +127,8 @@ BY_NODE = filtered_by("node:read")
 BY_SERVICE = filtered_by("service:read")
 BY_SESSION = filtered_by("session:read")
 BY_INSTANCE = filtered_by("node:read service:read")
-"""Service instances and their checks, which need both their node and their service."""
+"""Declares that results are filtered by both ``node:read`` and ``service:read``.
+
+This applies to service instances and their health checks.
+"""
 NO_DATA = public("the response contains no cluster data")

@@ -1,9 +1,12 @@
-"""Authorization of writes, with one method per kind of record.
+"""ACL checks for writes, with one method per type of record.
 
-The agent API, the catalog endpoints and transactions all use these methods. A write
-needs permission for the new record and for every record that it can replace. Names and
-IDs are case-insensitive, so the replaced record can have a different owner than the
-request suggests. See ``docs/design/calls.md``.
+The agent API, the catalog endpoints and transactions all use these methods. The *owner*
+of a record is the name that ACL rules protect it under, such as the service name of an
+instance.
+
+A write needs permission for the new record and for every record that it can replace.
+Names and IDs are case-insensitive, so the replaced record can have a different owner
+than the request suggests. See ``docs/design/calls.md``.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
 
 ABSENT: Final = ""
-"""The owner of a ``NODE`` key whose node does not exist."""
+"""The placeholder node name that ``Owners`` returns for a node that does not exist."""
 INTENTIONS_KIND: Final = "service-intentions"
 _SERVICE_ENTRY_KINDS: Final = frozenset(
     ("service-defaults", "service-resolver", "service-router", "service-splitter")
@@ -28,24 +31,32 @@ _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 
 
 class RecordKind(Enum):
-    """The kinds of ``RecordKey``; each docstring describes the kind's owners."""
+    """The types of record whose writes are checked against ACLs.
+
+    Each member's docstring says which name a write to that type is authorized against.
+    """
 
     NODE = auto()
-    """The node's name as it is stored, or ``ABSENT``."""
+    """A node, authorized by its stored name; ``ABSENT`` marks a missing node."""
     NODE_ID = auto()
-    """The name of the node that has this ID."""
+    """A node ID, authorized by the name of the node that has this ID."""
     SERVICE = auto()
-    """The service name of an instance."""
+    """A service instance, authorized by its service name."""
     CHECK = auto()
-    """The service ID of a check, or an empty string for a node check."""
+    """A health check, authorized through its service ID, which is empty for a node
+    check.
+    """
     CONFIG_ENTRY = auto()
-    """The entry's name as it is stored."""
+    """A config entry, authorized by its stored name."""
     QUERY = auto()
-    """The name of a prepared query, if an ACL rule protects the query."""
+    """A prepared query, authorized by its name if it is named or is a template."""
 
 
 class RecordKey(NamedTuple):
-    """The identity of a record; ``scope`` is its node or its config entry kind."""
+    """Identifies a stored record by its type and its name or ID.
+
+    ``scope`` is the node name for a service or check, and the kind for a config entry.
+    """
 
     kind: RecordKind
     name: str
@@ -57,22 +68,30 @@ class RecordKey(NamedTuple):
 
 
 Claims = dict[RecordKey, set[str]]
-"""The owners that a request gives to records, by folded key."""
+"""Maps each record that a request writes to the names that will protect it in ACLs.
+
+The keys are in lower case (``RecordKey.folded``).
+"""
 
 
 class Owners(Protocol):
-    """Looks up the names that ACL rules protect a record under."""
+    """Looks up the names that a write to a record must be authorized against."""
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return every owner that the record can have when a new write applies."""
+        """Return every name that ACL rules might protect the record under.
+
+        The result covers all states that the record can be in when a new write is
+        applied.
+        """
         ...
 
 
 class RecordWrites:
-    """Authorizes the writes of one request in order, and collects their ``claims``.
+    """Checks the writes of one request against the token's ACL rules, in order.
 
-    After a method returns false, ``Authorizer.last_denied`` has the missing permission,
-    unless the write refers to a record that does not exist.
+    ``claims`` collects the records that the request writes, so that later checks
+    account for them. After a method returns false, ``Authorizer.last_denied`` has the
+    missing permission, unless the write refers to a record that does not exist.
     """
 
     __slots__ = ("_authz", "_stored", "claims")
@@ -99,11 +118,19 @@ class RecordWrites:
         return [node, *filter(None, self._owners(RecordKind.NODE, node))]
 
     def node(self, name: str) -> bool:
-        """Return whether the token has ``node:write`` on every spelling of a name."""
+        """Return whether the token has ``node:write`` for a node.
+
+        The permission is needed for ``name`` and for the stored name, which can differ
+        in case.
+        """
         return all(map(self._authz.node_write, self._spellings(name)))
 
     def set_node(self, name: str, node_id: str) -> bool:
-        """Authorize a node write; reusing an ID deletes the node that had the ID."""
+        """Return whether the token may register a node with this name and ID.
+
+        Reusing another node's ID deletes that node, so it also needs ``node:write``
+        there.
+        """
         renamed = self._owners(RecordKind.NODE_ID, node_id) if node_id else []
         if not (self.node(name) and all(map(self._authz.node_write, renamed))):
             return False
@@ -116,12 +143,12 @@ class RecordWrites:
         return True
 
     def delete_node(self, name: str) -> bool:
-        """Authorize the deletion of a node with its services and checks."""
+        """Return whether the token may delete a node with its services and checks."""
         self._claim(ABSENT, RecordKind.NODE, name)
         return self.node(name)
 
     def create_session(self, node: str) -> bool:
-        """Authorize a new session on a node."""
+        """Return whether the token may create a session on a node."""
         return all(map(self._authz.session_write, self._spellings(node)))
 
     # -- services
@@ -134,7 +161,11 @@ class RecordWrites:
         return all(map(self._authz.service_write, names))
 
     def set_service(self, node: str, service: NodeService) -> bool:
-        """Authorize a service instance, the one it replaces and its destination."""
+        """Return whether the token may register a service instance.
+
+        It needs ``service:write`` for the service, for any instance that is replaced,
+        and for a proxy's destination service.
+        """
         authz = self._authz
         allowed = authz.service_write(service.service) and self.service(
             node, service.id, must_exist=False
@@ -163,7 +194,7 @@ class RecordWrites:
         return all(self.check_owner(node, one) for one in service_ids)
 
     def set_check(self, node: str, check: HealthCheck) -> bool:
-        """Authorize a check and the check that it replaces."""
+        """Return whether the token may write a check and any check that it replaces."""
         allowed = (
             self.check_owner(node, check.service_id)
             and self.check(node, check.check_id, must_exist=False)
@@ -174,10 +205,12 @@ class RecordWrites:
         return allowed
 
     def _reserved_check_id(self, node: str, check_id: str) -> bool:
-        """Authorize a check ID that has a meaning for a node or for another service.
+        """Return whether the token may use a check ID that is reserved for another
+        purpose.
 
-        For example, the leader deletes a node that has a ``serfHealth`` check and is
-        not a gossip member.
+        Some IDs affect the whole node or put another service in maintenance mode. For
+        example, the leader deletes a node that has a ``serfHealth`` check and is not a
+        gossip member.
         """
         folded = check_id.lower()
         if folded.startswith(_SERVICE_MAINTENANCE):
@@ -188,7 +221,9 @@ class RecordWrites:
     # -- other records
 
     def config_entry(self, kind: str, name: str) -> bool:
-        """Authorize a change to a config entry or to one of its intentions."""
+        """Return whether the token may change a config entry or one of its
+        intentions.
+        """
         names = [name, *self._owners(RecordKind.CONFIG_ENTRY, name, kind)]
         self._claim(name, RecordKind.CONFIG_ENTRY, name, kind)
         if kind == INTENTIONS_KIND:
@@ -198,7 +233,9 @@ class RecordWrites:
         return self._authz.mesh_write()
 
     def prepared_query(self, query: PreparedQuery) -> bool:
-        """Authorize a prepared query and the query that has the same ID."""
+        """Return whether the token may write a prepared query and the query it
+        replaces.
+        """
         for name in query_owners(query):
             self._claim(name, RecordKind.QUERY, query.id)
         return all(
@@ -207,5 +244,9 @@ class RecordWrites:
 
 
 def query_owners(query: PreparedQuery) -> tuple[str, ...]:
-    """Return a query's name, or nothing for a query that only its ID protects."""
+    """Return the names that ``query`` ACL rules are checked against for a query.
+
+    The tuple holds the query's name. It is empty for an unnamed query that is not a
+    template, because knowing its ID is enough.
+    """
     return (query.name,) if query.name or query.template.type else ()

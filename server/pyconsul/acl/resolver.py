@@ -19,8 +19,10 @@ class Resolver(Protocol):
     """Resolves ACL tokens to authorizers."""
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Return a future to await before ``resolve``, or ``None`` if there is no
-        need.
+        """Start any remote lookup that a token needs, and return its future.
+
+        Await the future before calling ``resolve``. ``None`` means that no lookup is
+        needed.
         """
         ...
 
@@ -34,7 +36,8 @@ class Resolver(Protocol):
     def cells(self, token: str) -> Sequence[Cell]:
         """Return the watch cells that fire when a token expires or is changed.
 
-        Call it where ``resolve`` could be called; it raises the same errors.
+        Like ``resolve``, this must be called after ``prepare``, and it raises the same
+        errors.
         """
         ...
 
@@ -50,5 +53,7 @@ class AllowAllResolver:
         return ALLOW_ALL
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return no cells, because permissions never change while ACLs are disabled."""
+        """Return no watch cells, because permissions never change while ACLs are
+        disabled.
+        """
         return ()

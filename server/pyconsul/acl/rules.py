@@ -17,7 +17,9 @@ from pyconsul_client.formats import hcl
 
 
 class Level(IntEnum):
-    """An access level; each level includes the lower ones, except ``DENY``."""
+    """An ACL access level; every level above ``DENY`` includes the lower
+    permissions.
+    """
 
     DENY = 0
     READ = 1
@@ -27,7 +29,7 @@ class Level(IntEnum):
 
 
 INTENTION: Final = "intention"
-"""The resource type that stores the ``intentions`` field of ``service`` rules."""
+"""The internal resource type for the ``intentions`` field of ``service`` rules."""
 NAMED_RESOURCES: Final = (
     "agent",
     "event",
@@ -124,7 +126,10 @@ def _values_of(found: Mapping[str, Any], wanted: str) -> list[Any]:
 
 
 def blocks(kind: str, given: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the name and fields of each block of a type; names can repeat."""
+    """Yield the name and fields of each parsed HCL rule block of the type ``kind``.
+
+    The same name can occur more than once.
+    """
     for block in _as_list(given):
         if not isinstance(block, dict):
             raise ConsulError(

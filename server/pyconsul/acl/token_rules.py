@@ -19,7 +19,7 @@ from pyconsul.types.acl import (
 MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
 """The ID of the built-in global-management policy, which allows everything."""
 _SHARED_MAX: Final = 1_000
-"""Maximum number of shared authorizers. A full cache is cleared."""
+"""The maximum number of cached authorizers; the cache is cleared when it is full."""
 
 
 class TokenRules:
@@ -32,7 +32,11 @@ class TokenRules:
         role: Callable[[str], ACLRole | None],
         datacenter: str,
     ) -> None:
-        """``policy`` and ``role`` look up records by ID; dangling links are ignored."""
+        """Collect the policies and identities of a token and its roles.
+
+        ``policy`` and ``role`` are functions that look up a record by ID. Links to
+        deleted records are ignored.
+        """
         self._legacy_rules = token.rules if token.type else None
         self._is_management = token.type == "management"
         self._datacenter = datacenter
@@ -70,10 +74,11 @@ class TokenRules:
     def shared_authorizer(
         self, known: dict[tuple[object, ...], Authorizer], *, default_allow: bool
     ) -> Authorizer:
-        """Return the authorizer shared by tokens with equal rules, cached in ``known``.
+        """Return the token's authorizer, reusing an equal one from the cache ``known``.
 
-        Merging a thousand rules takes milliseconds, and so does refilling the caches
-        that are keyed by an ``Authorizer``.
+        Tokens with equal rules share an authorizer because merging a thousand rules
+        takes milliseconds, and so does refilling the caches that are keyed by an
+        ``Authorizer``.
         """
         key = self.cache_key
         authorizer = known.get(key)

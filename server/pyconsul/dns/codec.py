@@ -28,7 +28,7 @@ _BADVERS = 1 << 24
 QR, AA, TC, RD, RA, CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0010
 
 QUERY_BYTES_MAX = 4096
-"""The largest accepted query; real queries with options are far smaller."""
+"""The maximum query size in bytes; real queries with options are far smaller."""
 
 TCP_REPLY_BYTES_MAX = 65523
 PLAIN_UDP_BYTES_MAX = 512  # RFC 1035 section 4.2.1
@@ -144,9 +144,7 @@ class Answer:
     ordered: bool = False
     """Whether the order of the answer records matters, so they are not shuffled."""
     belongs_together: bool = False
-    """Whether the records form one unit, to which ``udp_answer_limit`` does not
-    apply.
-    """
+    """Whether the records must be sent together, ignoring ``udp_answer_limit``."""
     scoped: bool = False
     """Whether the response depends on the client's subnet."""
 
@@ -212,7 +210,10 @@ def _bare_reply(ident: int, flags: int, rcode: int) -> bytes:
 
 
 def _find_edns(data: bytes, at: int, extra: int) -> Edns | None:
-    """Return the OPT record when it is the (usual) only additional record."""
+    """Return the query's EDNS options, or ``None``.
+
+    The OPT record is recognized only if it is the sole additional record, as is usual.
+    """
     if extra != 1 or at + 11 > len(data) or data[at] != 0:
         return None
     rtype, size, ttl, length = _RR_TAIL.unpack_from(data, at + 1)
@@ -332,9 +333,10 @@ def _limit_addresses(answers: list[Record], limit: int) -> list[Record]:
 def _glue(
     kept: Sequence[Record], answer: Answer, first: dict[str | None, Record]
 ) -> list[Record]:
-    """Return the first additional record for the target of each SRV record in ``kept``.
+    """Return one glue record for the target of each SRV record in ``kept``.
 
-    ``first`` is an index by name, which the first call fills.
+    ``first`` caches the first additional record of each name. Pass an empty dict, which
+    the first call fills.
     """
     if not first:
         for record in answer.additional:
@@ -461,7 +463,10 @@ def host_name(text: str) -> str:
 
 
 def is_encodable(name: str) -> bool:
-    """Return whether ``name`` is ASCII with labels of 1-63 bytes, 253 in total."""
+    """Return whether a name can be encoded in a DNS message.
+
+    It must be ASCII, with labels of 1 to 63 bytes and at most 253 bytes in total.
+    """
     text = name.rstrip(".")
     if not text or len(text) > 253 or not text.isascii():
         return False
@@ -469,7 +474,7 @@ def is_encodable(name: str) -> bool:
 
 
 def encode_text(text: str) -> bytes:
-    """Return TXT data: the text in strings of at most 255 bytes."""
+    """Encode text as TXT record data, split into strings of at most 255 bytes."""
     raw = text.encode()
     pieces = [raw[i : i + 255] for i in range(0, len(raw), 255)] or [b""]
     return b"".join(bytes((len(piece),)) + piece for piece in pieces)

@@ -1,4 +1,6 @@
-"""Parsing of DNS names under the Consul domain into lookups."""
+"""Parse DNS names under the Consul domain into a lookup type, name, tag and
+datacenter.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ NOTHING = Lookup("none")
 
 
 def strip_domain(name: str, domain: str) -> str | None:
-    """Return the part of ``name`` left of ``domain``; ``None`` when outside."""
+    """Return the labels of ``name`` before ``domain``, or ``None`` if it is not under
+    it.
+    """
     if name == domain:
         return ""
     if name.endswith("." + domain):
@@ -35,7 +39,10 @@ def strip_domain(name: str, domain: str) -> str | None:
 
 
 def parse_name(prefix: str, *, is_srv: bool) -> Lookup:
-    """Parse the lower-case labels that precede the domain, from right to left."""
+    """Parse a query name, without its Consul domain suffix, into a ``Lookup``.
+
+    The labels must be in lower case. They are read from right to left.
+    """
     labels = prefix.split(".") if prefix else []
     for at in range(len(labels) - 1, -1, -1):
         label = labels[at]
@@ -88,7 +95,7 @@ def parse_reverse(name: str) -> IPv4Address | IPv6Address | None:
 
 
 def parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Return ``text`` as an address, or ``None`` when it is a host name."""
+    """Parse ``text`` as an IP address; return ``None`` if it is not one."""
     try:
         return ip_address(text)
     except ValueError:
@@ -96,5 +103,7 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 def hex_name(address: IPv4Address | IPv6Address) -> str:
-    """Return the label that ``<hex>.addr`` uses for ``address``."""
+    """Return an IP address in hexadecimal, as used in ``<hex>.addr.DC.consul``
+    names.
+    """
     return address.packed.hex()

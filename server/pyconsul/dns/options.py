@@ -18,7 +18,9 @@ class DnsOptions:
     alt_domain: str = ""
     node_ttl: int = 0
     service_ttl: Mapping[str, int] = field(default_factory=dict[str, int])
-    """TTL by service: an exact name, a ``prefix*``, or ``*``."""
+    """DNS TTLs in seconds, keyed by an exact service name, a ``prefix*`` pattern or
+    ``*``.
+    """
     only_passing: bool = False
     udp_answer_limit: int = 3
     a_record_limit: int = 0
@@ -27,15 +29,13 @@ class DnsOptions:
     enable_additional_node_meta_txt: bool = True
     allow_stale: bool = True
     max_stale_s: float = 87600 * 3600.0
-    """A stale result with a longer last contact time is fetched again from the
+    """The maximum staleness in seconds; a staler result is fetched again from the
     leader.
     """
     use_cache: bool = False
     """Whether a client agent serves DNS from its cache of blocking queries."""
     cache_max_age_s: float = 0.0
-    """A cached result not confirmed for this long is fetched again; 0 means no
-    limit.
-    """
+    """Seconds after which a stale cached result is fetched again; 0 means no limit."""
     cache_fetch_rate: float = math.inf
     recursors: tuple[tuple[str, int], ...] = ()
     recursor_timeout_s: float = 2.0

@@ -16,7 +16,10 @@ IN_FLIGHT_MAX = Limit(512, "dns_forwarded")
 
 
 class Recursor:
-    """Tries the upstream DNS servers one by one, shuffled if ``random`` is given."""
+    """Forwards DNS queries to the configured upstream servers, trying them one by one.
+
+    The order is shuffled for each query if ``random`` is given.
+    """
 
     def __init__(
         self,
@@ -33,7 +36,8 @@ class Recursor:
         return bool(self._servers)
 
     async def forward(self, data: bytes, *, tcp: bool) -> bytes | None:
-        """Return the first usable reply to ``data``; ``None`` when none came.
+        """Forward the encoded query ``data`` and return the first usable reply, or
+        ``None``.
 
         NOERROR, NXDOMAIN and truncated replies are usable.
         """

@@ -87,8 +87,10 @@ class Resolver:
         self._domains = sorted(domains, key=len, reverse=True)
 
     def zone_of(self, name: str) -> str | None:
-        """Return the labels of ``name`` before the Consul domain, or ``None`` if
-        outside.
+        """Return the labels of ``name`` before the Consul domain.
+
+        Returns ``None`` if the name is under neither the domain nor the alternative
+        domain.
         """
         domain = self._domain_of(name)
         return None if domain is None else strip_domain(name, domain)
@@ -275,7 +277,11 @@ class Resolver:
         depth: int,
         resolved: Resolved,
     ) -> list[Record]:
-        """Return the address records of ``target``, an IP or a host name."""
+        """Return the DNS records that lead to ``target``, an IP address or a host name.
+
+        An IP address gives an A or AAAA record. A host name gives a CNAME record,
+        followed by the records that it resolves to.
+        """
         address = parse_address(target)
         if address is not None:
             record = address_record(owner, address, ttl)

@@ -14,7 +14,7 @@ from pyconsul.types.messages import Cell
 T = TypeVar("T")
 
 CHAIN_RECORDS_MAX = 5
-"""The value of ``Resolved.chain_max`` for queries without EDNS."""
+"""The maximum number of records from a CNAME chain in a response without EDNS."""
 
 
 @dataclass(slots=True, eq=False)
@@ -35,14 +35,20 @@ class Resolved:
     """Whether the response contains an SOA record, whose serial is the current time."""
 
     async def await_sliced(self, work: SlicedWork[T]) -> T:
-        """Run time-sliced work and return its result, watching for data changes."""
+        """Run a computation in time slices and return its result.
+
+        If the response's data changes during the computation, the response becomes
+        uncacheable.
+        """
         result = run_sliced(work)
         if isinstance(result, Future):
             return await self.await_watching(cast("Future[T]", result))
         return result
 
     async def await_watching(self, wait: Awaitable[T]) -> T:
-        """Await ``wait``; if the data changes meanwhile, mark the response
+        """Await ``wait`` and return its result.
+
+        If the response's data changes during the wait, the response becomes
         uncacheable.
         """
         cells = self.cells or []

@@ -43,7 +43,10 @@ CACHED_RESPONSE_BYTES_MAX = 2048
 ORDERS = 16
 HITS_PER_SHUFFLE = 32
 SOA_CACHE_S = 1.0
-"""The maximum cache lifetime of a response with an SOA serial, which is the time."""
+"""The maximum seconds to cache a response that has an SOA record.
+
+The limit is short because the SOA serial is the current time.
+"""
 PENDING_MAX = Limit(2048, "dns_pending")
 """DNS queries being resolved concurrently. Additional UDP queries are dropped, and
 clients retry.

@@ -46,8 +46,9 @@ def address_records(
     ttl: int,
     answers: list[Record],
 ) -> SlicedWork[list[str]]:
-    """Append a record per distinct IP address; return the targets that are host
-    names.
+    """Append an A or AAAA record to ``answers`` for each distinct instance IP address.
+
+    Returns the instance addresses that are host names instead of IP addresses.
     """
     seen: set[str] = set()
     hosts: list[str] = []
@@ -139,10 +140,12 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Return the translated instance, with an explicit service address if needed.
+    """Return ``seen``, with its service address set to the translated node address.
 
-    If translation changed the node address, the service gets that address. Otherwise
-    the SRV target would be the node name, which resolves to the primary address.
+    ``seen`` is ``instance`` after LAN or WAN address translation. It is changed only if
+    the service has no address and translation changed the node's address. Without this
+    change, the SRV target would be the node name, which resolves to the untranslated
+    address.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

@@ -51,7 +51,9 @@ from pyconsul.types.records import CheckServiceNode
 _APPLY_ERROR_PREFIX = "raft apply failed: "
 _REDACTED = "<hidden>"
 _NEAREST = 10
-"""The source node moves to the front if it is within this many first results."""
+"""An instance on the source node moves to the front of the RTT-sorted results if it is
+among this many nearest instances.
+"""
 _shuffle = Random().shuffle
 
 
@@ -103,7 +105,11 @@ def _find_query(server: Context, query_id: str) -> PreparedQuery | None:
 
 
 def _check_template(query: PreparedQuery) -> None:
-    """Keep invalid templates out of the log; a later RE2 might accept them."""
+    """Raise ``ConsulError`` if the query's template is invalid.
+
+    Invalid templates must stay out of the Raft log, because a later RE2 version might
+    accept them when the log is replayed.
+    """
     if query.template.type:
         try:
             query_templates.check(query)
@@ -187,9 +193,10 @@ def explain(
 def execute(
     server: FederationContext, args: PreparedQueryExecuteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``PreparedQuery.Execute``: run a query with failover; ``None`` if it is unknown.
+    """``PreparedQuery.Execute``: run a query, with failover to other datacenters.
 
-    This is never a blocking query.
+    Returns the matching instances, or ``None`` for an unknown query. This is never a
+    blocking query.
     """
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     if query is None:
@@ -221,9 +228,10 @@ def _execute(
 def execute_remote(
     server: Context, args: PreparedQueryExecuteRemoteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``PreparedQuery.ExecuteRemote``: run a query for a datacenter that fails over.
+    """``PreparedQuery.ExecuteRemote``: run a query that another datacenter sent.
 
-    The instances are returned in random order.
+    The other datacenter calls this during failover. The instances are returned in
+    random order.
     """
 
     def run(authz: Authorizer) -> Reply:
@@ -297,7 +305,10 @@ def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
 def _sort_origin(
     server: Context, wanted: ServiceQuery, args: PreparedQueryExecuteRequest
 ) -> QuerySource:
-    """Return the origin for RTT sorting, from the request's or the query's ``near``."""
+    """Return the node from which RTTs are measured to sort the results.
+
+    The request's ``near`` value selects the node, or else the query's ``near`` setting.
+    """
     source = args.source
     near = source.node or wanted.near
     if near == "_agent":
@@ -318,8 +329,10 @@ def _sort_origin(
 def _sorted(
     server: Context, source: QuerySource, nodes: list[CheckServiceNode]
 ) -> list[CheckServiceNode]:
-    """Sort instances by RTT, moving one on the source node to the front if it is
-    near.
+    """Return the instances sorted by RTT from the source node.
+
+    An instance that runs on the source node itself moves to the front if it is among
+    the ``_NEAREST`` first results.
     """
     if not source.node or source.datacenter not in ("", server.options.datacenter):
         return nodes

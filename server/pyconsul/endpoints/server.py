@@ -189,7 +189,7 @@ WRITES: dict[str, WriteHandler] = _handlers(method_names(Kind.WRITE) - _LOCAL_ME
 PRIMARY_ONLY = method_names(flag=Flag.PRIMARY)
 _LAZY_READS = method_names(flag=Flag.LAZY)
 _STATE_READS = READ_METHODS - method_names(flag=Flag.LEADER)
-"""Reads that an up-to-date follower can serve."""
+"""The names of the read methods that an up-to-date follower can serve."""
 _TOKEN_IGNORED = method_names(flag=Flag.IGNORES_TOKEN)
 _NEEDS_TOKEN = method_names(flag=Flag.READS_TOKEN)
 
@@ -471,7 +471,8 @@ class Server:
     ) -> Reply:
         """Run a read handler against this server's current state and build its reply.
 
-        A reply that can be cached or that ``blocks`` also gets its token's watch cells.
+        If the reply can be cached or ``blocks`` is true, the reply also gets the watch
+        cells of the request's ACL token.
         """
         token = args.token
         found = self._call_authorized(method, read, args, token)
@@ -486,7 +487,9 @@ class Server:
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
-        """Set the reply's consistency mode and, for stale reads, its leader contact."""
+        """Set the reply's consistency mode and, for stale reads, its last contact
+        time.
+        """
         if args.allow_stale:
             reply.consistency = "stale"
             reply.last_contact_ms = self.log.last_contact_ms()
@@ -581,7 +584,7 @@ def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
 
 
 class _BlockingRead:
-    """A blocking query on this server, which implements ``blocking.Role``."""
+    """A blocking query on this server, which implements ``blocking.LeaderGate``."""
 
     __slots__ = ("_args", "_method", "_read", "_server")
 
@@ -627,5 +630,7 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return false, because there is no alternative to the leader."""
+        """Return false, because a call cannot go to another server if the leader is
+        down.
+        """
         return False

@@ -56,7 +56,10 @@ def intention_upstreams(
 
 
 class _TopologyBuilder:
-    """Builds one service's topology, tracking the index and cells of every read."""
+    """Builds the upstream and downstream topology of one service.
+
+    It collects the index and watch cells of every state read, for blocking queries.
+    """
 
     def __init__(self, server: Context, authz: Authorizer, service: str) -> None:
         self._state = server.state
@@ -112,7 +115,11 @@ class _TopologyBuilder:
         return Read(found, self._index, tuple(self._cells))
 
     def _allowed(self) -> dict[str, str]:
-        """Return the services that the service may reach, with the reason."""
+        """Return the services that intentions allow this service to connect to.
+
+        Each name maps to the reason: an exact intention, a wildcard intention or the
+        default policy.
+        """
         reasons = {
             name: self._reaches(self._service, name)
             for name in self._track_names(self._state.mesh_services())
@@ -130,7 +137,11 @@ class _TopologyBuilder:
     def _upstreams(
         self, proxies: Iterable[NodeService], transparent: bool
     ) -> dict[str, str]:
-        """Return each upstream's name with the most explicit reason for the link."""
+        """Return a map from each upstream's name to the reason why it is an upstream.
+
+        If several reasons apply, a proxy registration takes precedence over routing
+        config entries, and those take precedence over intentions.
+        """
         found = dict[str, str]()
         for proxy in proxies:
             found |= dict.fromkeys(self._registered(proxy), REGISTERED)
@@ -180,7 +191,10 @@ class _TopologyBuilder:
         return found
 
     def _downstream_proxies(self, service: str) -> list[NodeService]:
-        """Return the proxies with this upstream; ``""`` selects transparent proxies."""
+        """Return the proxies that have ``service`` as an upstream.
+
+        An empty ``service`` selects the transparent proxies.
+        """
         return self._track_services(self._state.downstream_proxies(service))
 
     # -- state reads

@@ -14,15 +14,16 @@ def _identity(value: Any) -> Any:
 
 
 def _attribute(name: str) -> Callable[[Any], Any]:
-    """Return a getter for an attribute that returns ``None`` if the object is
-    ``None``.
-    """
+    """Return a function that reads the attribute ``name``, passing ``None`` through."""
     getter = attrgetter(name)
     return lambda value: None if value is None else getter(value)
 
 
 def _item(name: str) -> Callable[[Any], Any]:
-    """Return a getter for a map key that returns ``None`` if the value is not a map."""
+    """Return a function that reads the key ``name`` from a map.
+
+    The function returns ``None`` if its argument is not a map.
+    """
 
     def get(value: Any) -> Any:
         return value.get(name) if isinstance(value, Mapping) else None  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
@@ -94,7 +95,11 @@ _PROXY: Schema = {
 
 
 def _service(base: str, prefix: str) -> dict[str, Field]:
-    """Return the selectors of a service instance at the attribute path ``base``."""
+    """Return the filter selectors for a service instance's fields.
+
+    ``base`` is the attribute path of the instance within the record, and ``prefix`` is
+    prepended to the selector names.
+    """
     connect = Field(attrgetter(base + "connect"), Kind.OBJECT, _CONNECT)
     override = Field(attrgetter(base + "enable_tag_override"), Kind.BOOL)
     weights = Field(attrgetter(base + "weights"), Kind.OBJECT, _WEIGHTS)
@@ -138,7 +143,10 @@ SERVICE_NODE: Schema = {
     **_node("node.", "NodeMeta"),
     **_service("service.", "Service"),
 }
-"""Selectors of ``ServiceInstance`` under flattened names, for ``catalog/service``."""
+"""The filter selectors for ``catalog/service`` results.
+
+Node and service fields are on one level, with names such as ``ServicePort``.
+"""
 
 HEALTH_CHECK: Schema = {
     "Node": _string("node"),

@@ -33,10 +33,11 @@ def fail(future: Future[Any], error: BaseException) -> None:
 class EagerFuture(Future[Any]):
     """A future that runs its callbacks synchronously when its result is set.
 
-    A normal future costs one event loop iteration per function between a write and its
-    response. Only callbacks added with ``when_done`` run eagerly. Exceptions and
-    cancellations are delivered in the next iteration as usual, because the code that
-    sets them is often in the middle of an operation.
+    With normal futures, each step in a chain of callbacks costs one event loop
+    iteration, which delays the response to a write. Only callbacks added with
+    ``when_done`` run eagerly. Exceptions and cancellations are delivered in the next
+    iteration as usual, because the code that sets them is often in the middle of an
+    operation.
     """
 
     __slots__ = (
@@ -152,11 +153,11 @@ def then_shielded(
     function: Callable[[Any], R | Future[R]],
     refusal: str = "",
 ) -> Future[R]:
-    """Return a future of ``function(result)`` that runs even if the caller cancels.
+    """Apply ``function`` to the result of ``proposed``, even if the caller cancels.
 
-    Raft commands commit whether or not their client is still waiting, so cancelling the
-    returned future does not cancel ``proposed``. ``refusal`` is prefixed to the message
-    of a ``CommandError``.
+    Returns a future of the function's result. Raft commands commit whether or not their
+    client is still waiting, so cancelling the returned future does not cancel
+    ``proposed``. ``refusal`` is prefixed to the message of a ``CommandError``.
     """
     failed = partial(_prefix_error, refusal) if refusal else None
     return _Chain(proposed, function, failed, cancels=False)
@@ -205,7 +206,9 @@ class _Chain(EagerFuture):
         return True
 
     def _convert(self, done: Future[Any]) -> None:
-        """Pass the source's result to the function and adopt the return value."""
+        """Call the function on the source future's result, and complete with its
+        outcome.
+        """
         self._awaited = None
         if done.cancelled() or (self._cancels and self.done()):
             self.cancel()

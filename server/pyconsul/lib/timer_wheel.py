@@ -13,7 +13,7 @@ from math import ceil
 from typing import Protocol
 
 RESOLUTION_S = 0.02
-"""The timer resolution: a waiter is woken at most this many seconds late."""
+"""The timer resolution: a deadline is handled at most this many seconds late."""
 
 
 class Waiter(Protocol):
@@ -34,7 +34,10 @@ class TimerWheel:
         self._armed = 0
 
     def add(self, loop: AbstractEventLoop, waiter: Waiter, delay_s: float) -> int:
-        """Wake ``waiter`` after ``delay_s``; returns the slot to remove it from."""
+        """Schedule ``waiter.answer()`` to run after ``delay_s`` seconds.
+
+        Returns the slot number, which ``remove`` needs to cancel the call.
+        """
         slot = ceil((loop.time() + delay_s) / RESOLUTION_S)
         waiters = self._slots.get(slot)
         if waiters is None:
@@ -46,7 +49,10 @@ class TimerWheel:
         return slot
 
     def remove(self, waiter: Waiter, slot: int) -> None:
-        """Remove ``waiter`` from its slot; an empty slot is deleted when it is due."""
+        """Cancel a waiter's deadline, given the slot number that ``add`` returned.
+
+        A slot that becomes empty is not deleted until it is due.
+        """
         waiters = self._slots.get(slot)
         if waiters is not None:
             waiters.pop(waiter, None)

@@ -60,7 +60,7 @@ class LazyValue(Generic[T]):
 
 
 class LazyFilter(LazyValue[list[T]]):
-    """The items of a long list that satisfy a predicate, tested ``batch`` at a time."""
+    """A list that is filtered lazily in time slices, ``batch`` items per step."""
 
     def __init__(
         self,
@@ -144,7 +144,10 @@ class _Scheduler:
             self._arm(loop)
 
     def _advance(self, work: SlicedWork[Any]) -> None:
-        """Run ``work`` until the budget is spent; its ``StopIteration`` propagates."""
+        """Run ``work`` until this loop iteration's time budget is spent.
+
+        Raises ``StopIteration`` with the result if the work finishes.
+        """
         now = began = time.perf_counter()
         until = began + self._budget_s
         try:

@@ -28,7 +28,10 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 CROSS_SIGNED = 7 * 24 * HOUR
-"""The lifetime of a cross-signed root; all leaf certificates are renewed sooner."""
+"""The lifetime of a cross-signed root certificate, in nanoseconds.
+
+All leaf certificates are renewed within this time.
+"""
 BACKDATED = MINUTE
 """How far certificates are backdated to tolerate clock skew."""
 _CURVES: dict[int, Callable[[], ec.EllipticCurve]] = {

@@ -42,10 +42,11 @@ from pyconsul.types.mesh import MeshGatewayConfig
 _CONNECT_TIMEOUT = 5 * SECOND
 _PERCENT = 100
 _ALL = 100 * _PERCENT
-"""The total weight; weights are counted in hundredths of a percent."""
+"""The sum of a splitter's weights, which are counted in hundredths of a percent."""
 _SPLITS = _ALL
-"""The maximum number of splits, which nested splitters multiply. With more, some
-weights would be zero.
+"""The maximum number of splits in a discovery chain, including nested splitters.
+
+With more splits, some weights would round to zero.
 """
 _WILDCARD = "*"
 
@@ -64,8 +65,9 @@ class CompileRequest:
     service: str
     datacenter: str
     here: str = ""
-    """The caller's datacenter, if it differs; it decides whether mesh gateways
-    apply.
+    """The caller's datacenter, if it differs from ``datacenter``.
+
+    Mesh gateways apply only to targets outside the caller's datacenter.
     """
     trust_domain: str = ""
     protocol: str = ""
@@ -79,7 +81,11 @@ class Chain:
 
     compiled: CompiledDiscoveryChain
     seen: dict[tuple[str, str], Fields | None]
-    """Every entry that was looked up; the chain is valid until one of them changes."""
+    """Every config entry that was looked up, by kind and name; ``None`` if it is
+    missing.
+
+    The chain is valid until one of these entries changes.
+    """
 
     @property
     def entries(self) -> list[str]:
@@ -115,7 +121,9 @@ class _Compiler:
         self._split_count = 0
         """The number of splits visited so far."""
         self._overridden: dict[str, str | int] = {}
-        """The overrides that had an effect on the chain."""
+        """The request's protocol, timeout and gateway overrides that changed the
+        chain.
+        """
 
     def chain(self) -> CompiledDiscoveryChain:
         request = self._request
@@ -198,7 +206,10 @@ class _Compiler:
     # -- splitters
 
     def _splitter(self, service: str) -> str:
-        """Return the node ID of a service's splitter, or else of its resolver."""
+        """Add a service's splitter to the graph and return the graph node's ID.
+
+        A service without a splitter gets its resolver node instead.
+        """
         if not self._splits(service):
             return self._resolver(self._target(service))
         name = f"{service}.{NAMESPACE}"
@@ -250,7 +261,11 @@ class _Compiler:
         return found
 
     def _nested_splitter(self, service: str, split: Fields) -> str:
-        """Return the service whose splitter further divides this split, or ``""``."""
+        """Return the service that a split leads to, if that service's splitter also
+        applies.
+
+        Returns ``""`` if the split leads directly to a resolver.
+        """
         onward = split["Service"]
         if onward in ("", service) or split["ServiceSubset"]:
             return ""
@@ -385,7 +400,10 @@ class _Compiler:
 
 
 def _redirected(target: _Target, onward: Fields) -> _Target:
-    """Return the target of a redirect or failover; a new service resets the subset."""
+    """Return the target that a redirect or failover leads to from ``target``.
+
+    The current subset is not carried over to a different service.
+    """
     service = onward["Service"] or target.service
     subset = target.subset if service == target.service else ""
     return _Target(
@@ -396,7 +414,11 @@ def _redirected(target: _Target, onward: Fields) -> _Target:
 
 
 class _Splitting(NamedTuple):
-    """A splitter being flattened: its overall weight and its remaining splits."""
+    """The progress of flattening one nested splitter.
+
+    ``share`` is the splitter's share of all traffic, and ``left`` yields its unvisited
+    splits.
+    """
 
     share: int
     left: Iterator[Fields]

@@ -1,4 +1,4 @@
-"""A cache of compiled discovery chains, valid while their config entries last."""
+"""A cache of compiled discovery chains, each valid until its config entries change."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from pyconsul.mesh.chain import Chain, CompileRequest, compile_chain
 from pyconsul.mesh.entries import Find
 
 _PARTS_MAX = 50_000
-"""The cache limit in entries, nodes, splits and targets: about 12 MB in total.
+"""The maximum total size of the cached chains, which is about 12 MB.
 
-A typical chain has ten such parts. A cache miss costs about 100 µs.
+The size counts each chain's config entries, graph nodes, routes, splits and targets. A
+typical chain has a size of ten. A cache miss costs about 100 µs.
 """
 
 

@@ -25,7 +25,7 @@ class Entries:
         self.seen: dict[tuple[str, str], Fields | None] = {}
 
     def find(self, kind: str, name: str) -> Fields | None:
-        """Return the fields of an entry."""
+        """Return the fields of a config entry, or ``None``, and record the lookup."""
         key = (kind, name)
         if key in self.seen:
             return self.seen[key]

@@ -67,11 +67,13 @@ def authorize(
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """The HTTP requests that match ``like`` but no earlier permission."""
+    """The HTTP requests that match the L7 permission ``like`` and none in
+    ``unless``.
+    """
 
     like: IntentionHTTPPermission
     unless: tuple[IntentionHTTPPermission, ...] = ()
-    """The earlier permissions, in reverse order."""
+    """The L7 permissions that take precedence over ``like``, in reverse list order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +91,11 @@ class RuleException:
 def exceptions(
     intentions: Iterable[Intention], *, default_allows: bool, http: bool
 ) -> list[RuleException]:
-    """Return the exceptions to the default action, in precedence order.
+    """Return the sources whose intention action differs from the default action.
 
-    They must be denied if ``default_allows`` is true, and allowed otherwise. ``http``
-    says whether the proxy sees requests; if not, L7 permissions count as a denial.
+    The list is in precedence order. These sources must be denied if ``default_allows``
+    is true, and allowed otherwise. ``http`` says whether the proxy sees HTTP requests;
+    if not, L7 permissions count as a denial.
     """
     found: list[RuleException] = []
     above: dict[str, Intention] = {}
@@ -117,9 +120,9 @@ def _is_overruled(
 ) -> bool:
     """Return whether a higher-precedence wildcard intention overrides ``one``.
 
-    A wildcard that allows overrides everything. With a default that allows, a denial
-    below a wildcard denial or wildcard permissions stays, because Consul's proxies also
-    deny that source.
+    The wildcard overrides ``one`` in all cases but the following: the default allows,
+    ``one`` denies, and the wildcard denies or has L7 permissions. The denial then stays
+    in effect, because Consul's proxies also deny that source.
     """
     if wildcard is None:
         return False
@@ -128,8 +131,9 @@ def _is_overruled(
 
 
 def _is_valid(http: IntentionHTTPPermission) -> bool:
-    """Return whether Envoy accepts a permission; one bad one makes it reject all
-    rules.
+    """Return whether Envoy accepts the regexes and header names of an L7 permission.
+
+    A single invalid permission makes Envoy reject all RBAC rules.
     """
     headers = http.header or ()
     patterns = [http.path_regex, *(header.regex for header in headers)]

@@ -36,7 +36,9 @@ def _settings(mesh: Plain | None) -> Plain:
 
 
 def check_normalization(mesh: Plain) -> None:
-    """Raise ``ConsulError`` if a ``mesh`` entry names an unknown action."""
+    """Raise ``ConsulError`` if a ``mesh`` entry has an invalid request normalization
+    action.
+    """
     settings = _settings(mesh)
     for name, actions in _ACTIONS.items():
         if settings.get(name) and settings[name] not in actions:
@@ -47,10 +49,11 @@ def check_normalization(mesh: Plain) -> None:
 
 
 def connection_manager_fields(mesh: Plain | None) -> Plain:
-    """Return the fields of an inbound Envoy HTTP connection manager.
+    """Return the request normalization fields for an inbound HTTP connection manager.
 
-    Without settings, the runtime flag in the bootstrap configuration makes Envoy
-    resolve ``.`` and ``..`` segments.
+    The result is empty if the ``mesh`` entry has no normalization settings. A runtime
+    flag in Envoy's bootstrap configuration then makes it resolve ``.`` and ``..``
+    segments.
     """
     settings = _settings(mesh)
     if not settings:
@@ -68,7 +71,11 @@ def connection_manager_fields(mesh: Plain | None) -> Plain:
 
 
 def evasion_warning(intentions: Plain, mesh: Plain | None) -> str | None:
-    """Return a warning if callers can evade a path deny rule of this entry."""
+    """Return a warning if a crafted URL path can bypass an L7 deny rule, or ``None``.
+
+    ``intentions`` and ``mesh`` are the fields of the ``service-intentions`` and
+    ``mesh`` config entries.
+    """
     settings = _settings(mesh)
     if (
         settings.get("MergeSlashes")

@@ -11,18 +11,23 @@ from pyconsul.mesh.entries import HTTP_FAMILY, Entries, Fields, Find
 
 _UNSURE = ""
 _SPLITS_MAX = 1000
-"""Chains with more splits, which nested splitters multiply, are left to the
-compiler.
+"""The maximum number of splits, including nested ones, that this fast path handles.
+
+Larger discovery chains must be compiled.
 """
 _DEPTH_MAX = 20
-"""Chains with more nested redirects or splitters are left to the compiler."""
+"""The maximum nesting of redirects or splitters that this fast path handles.
+
+Deeper discovery chains must be compiled.
+"""
 _Target = tuple[str, str]
 """A service and one of its subsets."""
 
 
 class Protocols:
-    """Finds chain protocols; it is valid only while the config entries are
-    unchanged.
+    """Finds the protocols of discovery chains without compiling them.
+
+    It caches its results, so it is valid only while the config entries are unchanged.
     """
 
     __slots__ = (
@@ -44,8 +49,10 @@ class Protocols:
         self._splitters: dict[str, tuple[str, int]] = {}
 
     def of(self, service: str) -> str:
-        """Return the protocol of a service's chain, or ``""`` if it must be
-        compiled.
+        """Return the protocol of a service's discovery chain.
+
+        Returns ``""`` if the chain might be invalid, in which case the caller must
+        compile it.
         """
         find = self._find
         router = find("service-router", service)
@@ -82,7 +89,11 @@ class Protocols:
         return found
 
     def _splitter(self, service: str, depth: int = 0) -> tuple[str, int]:
-        """Return the common protocol of a splitter's splits and their number."""
+        """Return the protocol that all splits of a service use, and the number of
+        splits.
+
+        The protocol is ``""`` if it cannot be determined without compiling the chain.
+        """
         found = self._splitters.get(service)
         if found is not None:
             return found
@@ -124,8 +135,10 @@ class Protocols:
         return found
 
     def _follow(self, key: _Target, depth: int = 0) -> tuple[str, _Target]:
-        """Follow redirects; return the common protocol on the path and the final
+        """Follow resolver redirects and return their shared protocol and the final
         target.
+
+        The protocol is ``""`` if it cannot be determined without compiling the chain.
         """
         if key in self._redirects:
             return self._redirects[key]
@@ -153,6 +166,9 @@ class Protocols:
 
 
 def _redirected(end: _Target, onward: Fields) -> _Target:
-    """Return the target of a redirect or failover; a new service resets the subset."""
+    """Return the target that a redirect or failover leads to from the target ``end``.
+
+    The current subset is not carried over to a different service.
+    """
     service = onward["Service"] or end[0]
     return service, onward["ServiceSubset"] or (end[1] if service == end[0] else "")

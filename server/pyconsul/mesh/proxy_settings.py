@@ -23,13 +23,17 @@ from pyconsul.types.service_validation import GATEWAY_KINDS
 
 Plain = dict[str, Any]
 _GATEWAY = "mesh_gateway"
-"""The only central upstream setting that does not belong in the upstream's
-``Config``.
+"""The key of the mesh gateway mode in an upstream's central settings.
+
+It is the only setting that does not belong in the upstream's ``Config`` map.
 """
 
 
 def service_config_request(service: NodeService) -> ServiceConfigRequest | None:
-    """Return the central config request for a proxy or gateway, otherwise ``None``."""
+    """Return the request that fetches the central config of a proxy or gateway.
+
+    Returns ``None`` for any other kind of service.
+    """
     proxy: Plain = dict(service.proxy or {})
     if service.kind in GATEWAY_KINDS:
         return ServiceConfigRequest(name=service.service)
@@ -92,7 +96,11 @@ def _with_settings(upstream: Plain, central: Plain) -> Plain:
 
 
 def _implied(upstreams: list[Plain], settings: dict[str, Plain]) -> list[Plain]:
-    """Return the centrally configured upstreams that a transparent proxy omits."""
+    """Return the upstreams that have central config but are not in the proxy's
+    registration.
+
+    Only transparent proxies get these additional upstreams.
+    """
     named = {one["DestinationName"] for one in upstreams if _is_service(one)}
     return [
         _with_settings(

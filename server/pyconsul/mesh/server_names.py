@@ -12,15 +12,19 @@ from collections.abc import Collection
 _LOOKUP_LABELS = frozenset(
     ("addr", "api-gateway", "connect", "ingress", "node", "query", "service", "virtual")
 )
-"""Labels of DNS lookups such as ``*.ingress.consul``, which are not datacenters."""
+"""The labels that select a DNS lookup type, as in ``*.ingress.consul``.
+
+They are not treated as datacenter names.
+"""
 _NAME_END = re.compile(r"[^!-~]|:")  # Some verifiers stop at a NUL, a space or a port.
 
 
 def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool:
-    """Return whether a certificate name, or a wildcard, can match a server's name.
+    """Return whether a certificate's DNS name could match ``server.DATACENTER.DOMAIN``.
 
-    Under ``domain`` and ``consul``, every datacenter counts, because one can be added
-    while the certificate is valid. The known ``datacenters`` count under any domain.
+    The name can contain wildcards. Under ``domain`` and ``consul``, any datacenter name
+    matches, because a datacenter can be added while the certificate is valid. The names
+    in ``datacenters`` match under any domain.
     """
     labels = _NAME_END.split(name.strip().lower())[0].rstrip(".").split(".")
     # Consul also uses NODE.server.DATACENTER.DOMAIN.
@@ -39,7 +43,10 @@ def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool
 
 
 def _matches(pattern: str, label: str) -> bool:
-    """Match one label; everything from the first to the last ``*`` is a wildcard."""
+    """Return whether a DNS label matches a pattern.
+
+    Everything from the first to the last ``*`` in the pattern counts as one wildcard.
+    """
     head, star, _ = pattern.partition("*")
     if not star:
         return pattern == label

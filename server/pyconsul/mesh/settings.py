@@ -74,7 +74,7 @@ class Settings:
     root_ttl: int = 10 * YEAR
     key_type: str = "ec"
     key_bits: int = 256
-    """The size of root keys; requesters choose their own leaf keys."""
+    """The size in bits of the CA's keys; requesters choose their own leaf keys."""
     private_key: str = ""
     root_cert: str = ""
     """An operator-supplied root certificate in PEM; if empty, one is generated."""
@@ -87,7 +87,10 @@ def _plain(name: str) -> str:
 
 
 def from_file(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert ``connect.ca_config`` to a new cluster's stored form, with defaults."""
+    """Convert the agent's ``connect.ca_config`` to the initial stored CA configuration.
+
+    Known keys are renamed to their API form, and default TTLs are added.
+    """
     named = {_BY_PLAIN_NAME.get(_plain(name), name): given[name] for name in given}
     return dict(sorted((_DEFAULTS | named).items()))
 

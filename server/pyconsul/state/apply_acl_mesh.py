@@ -1,8 +1,8 @@
 """Apply the Raft commands for ACLs, intentions, the CA and federation states.
 
-Both pyconsul and Consul leaders write them. Records are stored as Consul stores
-them, so either can restore the other's snapshots.
-Structures: ``rpc-schema.json``.
+Both pyconsul and Consul leaders write these commands. Records are stored as Consul
+stores them, so either program can restore the other's snapshots. ``rpc-schema.json``
+describes their structures.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ Apply = Callable[[Tables, int, Plain], object]
 """Applies a command at a Raft index; raises ``CommandError`` to reject it."""
 
 KEEP_GLOBAL_TOKENS = "KeepGlobalTokens"
-"""A flag of the auth method deletion command that preserves global tokens.
+"""The field of the auth method deletion command that preserves global tokens.
 
-The primary datacenter may have a method of the same name, whose tokens are replicated
-here. Consul's servers do not support the field.
+The primary datacenter may have an auth method of the same name, whose tokens are
+replicated to this datacenter. Consul's servers do not support the field.
 """
 BOOTSTRAP = "acl-token-bootstrap"
 """The index table key that records when the ACL system was bootstrapped."""
@@ -65,14 +65,20 @@ def _write(
     stored: Plain | None = None,
     modified: int = 0,
 ) -> None:
-    """Store a wire map with its Raft indexes; ``stored`` is its old version."""
+    """Store a record, given as a dict, with ``CreateIndex`` and ``ModifyIndex`` set.
+
+    ``stored`` is the record's previous version, if the caller already has it.
+    """
     created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
     indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
     tables.declared[kind.number].put(index, dict(sorted(indexed.items())))
 
 
 def _is_stale(stored: Plain, record: Plain) -> bool:
-    """Return whether the stored record changed or was deleted since it was read."""
+    """Return whether ``stored`` was modified or deleted after ``record`` was read.
+
+    This is the check-and-set comparison of the two ``ModifyIndex`` values.
+    """
     known = record.get(_MODIFIED, 0)
     return stored.get(_MODIFIED, 0) > known or bool(known and not stored)
 
@@ -126,7 +132,10 @@ def _delete_method_records(
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
-    """Store the bootstrap token; a repeat requires the correct reset index."""
+    """Apply the ACL bootstrap command, which stores the bootstrap token.
+
+    If ACLs are already bootstrapped, the command must have the correct reset index.
+    """
     last = tables.journal.indexes.get(BOOTSTRAP, 0)
     if last and body.get("ResetIndex") != last:
         raise CommandError(f"ACL bootstrap no longer allowed (reset index: {last})")

@@ -22,7 +22,10 @@ _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
 class ChunkInfo(msgspec.Struct, frozen=True):
-    """Identifies a chunk as number ``position`` of ``count`` in operation ``op``."""
+    """Identifies a chunk as number ``position`` of the ``count`` chunks of a command.
+
+    ``op`` is the operation ID that all chunks of the command share.
+    """
 
     op: int
     position: int

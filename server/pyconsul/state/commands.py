@@ -47,7 +47,10 @@ PREPARED_QUERY = 7
 TXN = 8
 AUTOPILOT = 9
 LOG_RULES = 127
-"""The only command type that Consul lacks; it always has ``IGNORE_UNKNOWN`` set."""
+"""The type byte of the command that upgrades the rules for applying the Raft log.
+
+It is the only command type that Consul lacks, so it always has ``IGNORE_UNKNOWN`` set.
+"""
 
 RECORD_NAMES = {
     0: "Register",
@@ -122,17 +125,17 @@ _decode_kvs = msgspec.msgpack.Decoder(_Kvs).decode
 
 
 def encode_register(request: RegisterRequest) -> bytes:
-    """Return the command that applies a registration."""
+    """Encode a catalog registration as a Raft command."""
     return _command(REGISTER, encode(request))
 
 
 def encode_deregister(request: DeregisterRequest) -> bytes:
-    """Return the command that applies a deregistration."""
+    """Encode a catalog deregistration as a Raft command."""
     return _command(DEREGISTER, encode(request))
 
 
 def encode_kvs(request: KVSRequest) -> bytes:
-    """Return the command of a KV operation."""
+    """Encode a KV write as a Raft command."""
     # This hot path avoids the generic encoder. The keys are sorted, as in Go.
     return b"\x02" + _pack_kvs(
         {
@@ -176,7 +179,10 @@ def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
 
 
 def _raw_value(packed: bytes) -> bytes | None:
-    """Return the bytes of a packed raw or nil; ``None`` for anything else."""
+    """Return the payload of an encoded msgpack raw (string) value.
+
+    Returns empty bytes for nil, and ``None`` for any other msgpack type.
+    """
     first = packed[0]
     if 0xA0 <= first <= 0xBF:
         return packed[1:]
@@ -188,7 +194,10 @@ def _raw_value(packed: bytes) -> bytes | None:
 
 
 def _decode_kvs_slow(body: bytes | memoryview) -> tuple[str, DirEntry]:
-    """Decode a KV command with a non-UTF-8 key, missing fields or invalid values."""
+    """Decode a KV command that the fast path in ``decode_kvs`` cannot handle.
+
+    Such a command has a non-UTF-8 key, missing fields or invalid values.
+    """
     plain = unpack(body)
     if isinstance(plain, dict):
         fields = cast(Plain, plain)
@@ -215,7 +224,7 @@ def encode_prepared_query(request: PreparedQueryRequest) -> bytes:
 
 
 def encode_txn(request: TxnRequest) -> bytes:
-    """Return the command of a transaction."""
+    """Encode a transaction as a Raft command."""
     body = {
         "Datacenter": request.datacenter,
         "Ops": [_operation(one) for one in request.ops] or None,
@@ -274,12 +283,18 @@ def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
 
 
 def encode_log_rules(version: int) -> bytes:
-    """Return the command after which a newer version of the log rules applies."""
+    """Encode the Raft command that switches the state machine to newer log rules.
+
+    The log rules are the versioned definition of each command's effect.
+    """
     return encode_plain(LOG_RULES | IGNORE_UNKNOWN, {"Version": version})
 
 
 def encode_coordinates(batch: Iterable[Coordinate]) -> bytes:
-    """Return the command of coordinate updates, which old servers may skip."""
+    """Encode a batch of network coordinate updates as a Raft command.
+
+    Servers that do not support the command type may skip it.
+    """
     return _command(
         COORDINATES | IGNORE_UNKNOWN, pack([to_plain(found) for found in batch])
     )

@@ -201,7 +201,9 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
 
 
 class _Loader:
-    """Restores snapshot records and derives the index entries that are missing."""
+    """Loads snapshot records into tables, and derives any missing table Raft
+    indexes.
+    """
 
     def __init__(self, tables: Tables, last_index: int) -> None:
         self._tables = tables

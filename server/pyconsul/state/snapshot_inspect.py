@@ -113,7 +113,11 @@ def _as_bytes(value: Any) -> Any:
 
 
 def _jsonable(value: Any, field: str = "") -> Any:
-    """Convert an unpacked value, found in ``field``, to JSON-compatible values."""
+    """Convert a decoded msgpack value to JSON-compatible values.
+
+    ``field`` is the name of the field that holds the value, which identifies
+    timestamps.
+    """
     if isinstance(value, dict):
         items = cast("dict[Any, Any]", value).items()
         return {str(_jsonable(name)): _jsonable(inner, name) for name, inner in items}

@@ -54,15 +54,23 @@ class StateStore:
         self.watch = WatchSet()
         self._kinds = tuple(kinds)
         self.initial_rules: Rules | None = DEFAULT
-        """The log rules that apply until a command or snapshot selects newer ones."""
+        """The version of the rules for applying Raft commands at the start of the log.
+
+        It applies until a command or snapshot selects a newer version.
+        """
         self.on_dropped: Callable[[Sequence[DroppedRecord]], None] | None = None
-        """Called after a restore that could not keep all records of the snapshot."""
+        """A callback that receives the records that a snapshot restore had to drop.
+
+        A record is dropped if its ID differs from a newer record's ID only by case.
+        """
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
         self.on_changes: Callable[[int, Sequence[RecordChange]], None] | None = None
         """Called after each command with its index and the records that it changed."""
         self.run_deferred: Callable[[DeferredWork], object] = _run_now
-        """Runs deferrable cleanup work in slices between commands."""
+        """Runs cleanup work, such as freeing deleted rows, in time slices between
+        commands.
+        """
         self._handlers: dict[int, Handler] = {
             commands.REGISTER: self._register,
             commands.DEREGISTER: self._deregister,
@@ -193,8 +201,9 @@ class StateStore:
     def _apply_acl_mesh(
         self, apply: apply_acl_mesh.Apply, index: int, body: memoryview
     ) -> object:
-        """Apply an ACL or mesh command; a malformed body counts as an unknown
-        command.
+        """Apply a Raft command for ACLs, intentions, the CA or federation states.
+
+        A malformed body raises ``UnknownCommandError``.
         """
         try:
             plain = plain_map(unpack(body))
@@ -222,19 +231,25 @@ class StateStore:
 
     @property
     def rules(self) -> Rules:
-        """The log rules by which the next command is applied."""
+        """The current version of the rules for applying Raft commands."""
         return self._tables.rules
 
     def start_with(self, rules: Rules | None) -> None:
-        """Set the rules of the start of the log, before any command is applied.
+        """Set the version of the rules for applying Raft commands at the start of the
+        log.
 
-        ``None`` means that they are not known yet.
+        Call this before any command is applied. ``None`` means that the version is not
+        known yet.
         """
         self.initial_rules = rules
         self._tables.use_rules(rules or DEFAULT)
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the records that prevent the switch to newer log rules."""
+        """Return the pairs of records whose IDs would collide under ``rules``.
+
+        These IDs differ only by case, and they prevent the upgrade to that version of
+        the log rules.
+        """
         return self._tables.case_conflicts(rules)
 
     def _log_rules(self, index: int, body: memoryview) -> object:
@@ -255,7 +270,7 @@ class StateStore:
         return Snapshot(self._tables, self.initial_rules or DEFAULT)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state with a ``state.bin`` and fire every watch cell.
+        """Replace the whole state with a ``state.bin`` and wake all blocking queries.
 
         Raises ``MsgpackError`` for corrupt input, leaving the state unchanged.
         """
@@ -294,7 +309,10 @@ class StateStore:
     # -- reads -----------------------------------------------------------
 
     def insert_config_entry(self, entry: ConfigEntry) -> None:
-        """Add an entry without a command, to set up a store for trying out commands."""
+        """Insert a config entry directly, without a Raft command or validation.
+
+        This sets up a scratch store in which config entry writes can be tried out.
+        """
         self._config.insert(entry, 1)
 
     def table(self, kind: Schema[R]) -> Table[R]:
@@ -310,7 +328,10 @@ class StateStore:
         return self._kv.list(prefix)
 
     def hidden_keys(self, prefix: str) -> Sequence[DirEntry]:
-        """Return the internal entries (``kv.HIDDEN``) that a prefix listing omits."""
+        """Return the internal KV entries under ``prefix`` that a key listing omits.
+
+        These are the entries under ``.pyconsul/``.
+        """
         return self._kv.hidden_below(prefix)
 
     def kv_keys(self, prefix: str, separator: str = "") -> Read:
@@ -427,7 +448,9 @@ class StateStore:
         return self._reads.downstream_proxies(service)
 
     def mesh_services(self) -> Read:
-        """Read the sorted names of the services that have a proxy or are native."""
+        """Read the sorted names of the services that have a proxy or are
+        Connect-native.
+        """
         return self._reads.mesh_services()
 
     def ingress_gateways(self, service: str) -> Read:
@@ -451,7 +474,10 @@ class StateStore:
         return self._config.list(kind)
 
     def intentions(self, destinations: Collection[str] = ()) -> Read:
-        """Read the intentions for these destinations, or all, in precedence order."""
+        """Read the intentions for these destination services, in precedence order.
+
+        Without ``destinations``, all intentions are read.
+        """
         return self._tables.known_intentions.read(destinations)
 
     def discovery_chain(self, compile_request: CompileRequest) -> Read:
@@ -459,13 +485,20 @@ class StateStore:
         return self._config.chain(compile_request)
 
     def config_read(self, value: object, names: Iterable[str]) -> Read:
-        """Wrap ``value`` in a ``Read`` that watches these names' routing entries."""
+        """Return a ``Read`` of ``value`` that watches the config entries with these
+        names.
+
+        Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
+        """
         return self._config.routing_read(value, names)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
     ) -> None:
-        """Raise ``CommandError`` if a config entry change would invalidate others."""
+        """Raise ``CommandError`` if writing a config entry would invalidate any entry.
+
+        With ``gone``, the entry's deletion is checked instead.
+        """
         self._config.check_change(entry, datacenter, gone=gone)
 
     def gateway_services(self, gateway: str) -> Read:
@@ -502,8 +535,9 @@ class StateStore:
         return self._tables.queries.list()
 
     def prepared_query(self, query_id: str) -> Read:
-        """Read a prepared query as a list of at most one; a malformed ID is an
-        error.
+        """Read a prepared query by ID, as a list that is empty if the query is unknown.
+
+        A malformed ID raises ``ConsulError``.
         """
         return self._tables.queries.get(query_id)
 
@@ -519,7 +553,10 @@ class StateStore:
         return self.table(autopilot.SCHEMA).get("")
 
     def session_get(self, session_id: str) -> Read:
-        """Read a session as a list of at most one; a malformed ID is an error."""
+        """Read a session by ID, as a list that is empty if the session is unknown.
+
+        A malformed ID raises ``CommandError``.
+        """
         return self._session_table.get(session_id)
 
     def sessions(self) -> Read:
@@ -579,7 +616,9 @@ class StateStore:
         return self._kv.newest_tombstone()
 
     def table_index(self, *tables: str) -> int:
-        """Return the highest index of these tables, at least 1."""
+        """Return the Raft index of the latest write to any of these tables, at least
+        1.
+        """
         return self._journal.index(*tables)
 
 

@@ -29,7 +29,10 @@ class ACLTokenRoleLink(Record, frozen=True, kw_only=True):
 
 
 class ACLServiceIdentity(Record, frozen=True, kw_only=True):
-    """Grants the permissions that a service needs; no ``datacenters`` means all."""
+    """An ACL service identity, which grants the permissions that a service needs.
+
+    It applies in the listed ``datacenters``, or in all datacenters if none is listed.
+    """
 
     service_name: str = ""
     datacenters: list[str] | None = None
@@ -413,8 +416,8 @@ class RemoteACLAuthorizationRequest(QueryOptions, frozen=True, kw_only=True):
 class ACLReplicationStatus(Record, frozen=True, kw_only=True):
     """Reply of ``ACL.ReplicationStatus``: the progress of ACL replication.
 
-    The indexes are the primary datacenter's. Consul added ``last_error_message`` in
-    1.11.
+    The ``replicated_*`` fields are Raft indexes of the primary datacenter. Consul added
+    ``last_error_message`` in 1.11.
     """
 
     enabled: bool = False

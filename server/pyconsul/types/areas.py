@@ -9,7 +9,9 @@ from pyconsul.types.records import Record
 
 
 class Area(Record, frozen=True, kw_only=True):
-    """One datacenter's record of a network area; the peer stores its own record."""
+    """A network area as one datacenter stores it; the peer datacenter has its own
+    copy.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     peer_datacenter: str = ""
@@ -30,7 +32,10 @@ class AreaRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class AreaQuery(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``Area.Members`` and ``Area.List``; no ``id`` lists all areas."""
+    """Request for ``Area.Members`` and ``Area.List``.
+
+    ``Area.List`` returns all areas if ``id`` is empty.
+    """
 
     id: str = msgspec.field(name="ID", default="")
 

@@ -23,9 +23,10 @@ class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class AutoConfigResponse(Record, frozen=True, kw_only=True):
-    """The settings and certificates for a new agent.
+    """The settings and certificates that auto-config returns to a new agent.
 
-    ``config`` groups the settings under the field names of Consul's message.
+    ``config`` holds the settings, with the same field names and nesting as in Consul's
+    auto-config response.
     """
 
     config: dict[str, Any] | None = None

@@ -1,8 +1,10 @@
 """Config entry records and the field definitions of each kind.
 
-All code that handles config entries reads the ``KINDS`` table: the wire format (all
-fields, sorted), request bodies (any spelling) and JSON responses (table order, with
-``omit`` as Go's ``omitempty``).
+All code that handles config entries reads the ``KINDS`` table:
+
+- The wire format has all fields, sorted by name.
+- Request bodies can use any spelling of the field names.
+- JSON responses list the fields in table order. ``omit`` acts like Go's ``omitempty``.
 """
 
 from __future__ import annotations

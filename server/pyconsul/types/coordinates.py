@@ -28,7 +28,9 @@ class Coord(Record, frozen=True, kw_only=True):
 
 
 class Coordinate(Record, frozen=True, kw_only=True):
-    """A node's coordinate in a network segment (empty: the default one)."""
+    """A node's network coordinate in one segment; the default segment has an empty
+    name.
+    """
 
     node: str = ""
     segment: str = ""

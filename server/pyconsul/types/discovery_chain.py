@@ -146,7 +146,9 @@ class DiscoverySplit(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryFailover(Record, frozen=True, kw_only=True):
-    """The targets to try, in order, when the primary target has no instance."""
+    """The failover target IDs, in order, for when the primary target has no
+    instance.
+    """
 
     targets: list[str] | None = None
 

@@ -53,7 +53,7 @@ class AclNotFoundError(PermissionDeniedError):
 
 
 class InternalKeyError(PermissionDeniedError):
-    """A KV operation names one of the keys that the servers use internally."""
+    """A KV operation uses a key under the prefix that is reserved for internal data."""
 
     def __init__(self, prefix: str) -> None:
         super().__init__(f"Permission denied: keys under {prefix} are reserved")
@@ -90,7 +90,10 @@ class TooManyRequestsError(ConsulError):
 
 
 class TryLaterError(ConsulError):
-    """The leader's rate limit is exceeded, and no other server can take the call."""
+    """The leader cannot accept the request now, for example because of its rate limit.
+
+    No other server can handle the request, so the client must retry later.
+    """
 
 
 class NoLeaderError(ConsulError):

@@ -88,7 +88,10 @@ _PREFIX = "msgpack decode error: "
 
 
 def pack(value: Any, *, single_floats: bool = False) -> bytes:
-    """Encode plain values (dicts keep their order); ``bytes`` become raw."""
+    """Encode dicts, lists and scalars as msgpack, keeping the order of dict keys.
+
+    ``bytes`` values use the old "raw" type, as strings do.
+    """
     return cast(
         bytes,
         msgpack.packb(
@@ -149,7 +152,7 @@ def unpack_stream(chunks: Iterable[bytes], limit: int) -> Iterator[Any]:
 
 
 def raw_bytes(text: str | bytes | None) -> bytes:
-    """Return the original wire bytes of a decoded raw value."""
+    """Return the original bytes of a msgpack string that ``unpack`` decoded as text."""
     if text is None:
         return b""
     if isinstance(text, bytes):
@@ -185,7 +188,10 @@ def to_plain(value: msgspec.Struct) -> Plain:
 
 
 def from_plain(plain: Any, kind: type[T]) -> T:
-    """Build a structure from an unpacked map; raises ``MsgpackError``."""
+    """Convert a decoded msgpack map to the struct type ``kind``.
+
+    Raises ``MsgpackError`` if the map does not match the type.
+    """
     read = _readers.get(kind)
     return (_reader(kind) if read is None else read)(plain)
 
@@ -350,7 +356,10 @@ def _with_node_checks(plain: Any) -> Any:
 
 
 def _scalar_type(hint: Any) -> type | None:
-    """Return a field's scalar type, whose values need no conversion, or ``None``."""
+    """Return ``str``, ``int``, ``bool`` or ``float`` if the type hint is that scalar.
+
+    Optional scalars also count. Returns ``None`` for any other type hint.
+    """
     if get_origin(hint) in (Union, types.UnionType):
         hint = next(a for a in get_args(hint) if a is not type(None))
     return hint if hint in _SCALARS else None

@@ -73,10 +73,10 @@ class Intention(Record, frozen=True, kw_only=True):
 
 
 def precedence(source: str, destination: str) -> int:
-    """Return an intention's precedence; the highest matching intention applies.
+    """Return an intention's precedence; among matching intentions, the highest applies.
 
-    An exact destination outranks an exact source, because the destination's owner
-    decides on access.
+    An exact destination name outranks an exact source name, because the operator of the
+    destination service decides who may connect.
     """
     exact = 9 if destination != WILDCARD else 6
     return exact - 1 if source == WILDCARD else exact
@@ -125,10 +125,10 @@ class NamedService(Record, frozen=True, kw_only=True):
 
 
 class IntentionMutation(Record, frozen=True, kw_only=True):
-    """A change to one source in its destination's config entry.
+    """A change to one intention in its destination's ``service-intentions`` entry.
 
-    The source is identified by ``id`` or by both names. It is deleted if ``value`` is
-    ``None``.
+    The intention is identified by ``id``, or by its source and destination names. It is
+    deleted if ``value`` is ``None``.
     """
 
     id: str = msgspec.field(name="ID", default="")
@@ -201,7 +201,10 @@ class IntentionQueryExact(Record, frozen=True, kw_only=True):
 
 
 class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``Intention.Match``, ``.Check`` and ``.Get``; one field is set."""
+    """Request for ``Intention.Match``, ``Intention.Check`` and ``Intention.Get``.
+
+    Each method sets only the field that it uses.
+    """
 
     intention_id: str = msgspec.field(name="IntentionID", default="")
     match: IntentionQueryMatch | None = None

@@ -25,9 +25,10 @@ class NodeInfo(Record, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class ServiceDump:
-    """Reply of ``Internal.ServiceDump``: ``CheckServiceNode`` rows by service name.
+    """Reply of ``Internal.ServiceDump``: all service instances and gateway links.
 
-    ``gateways`` holds the service links of all gateways.
+    ``rows`` holds ``CheckServiceNode`` rows, sorted by service name. ``gateways`` holds
+    the service links of all gateways.
     """
 
     rows: list[Row]
@@ -65,7 +66,7 @@ class Changes(Record, frozen=True, kw_only=True):
 
 
 class RaftServer(Record, frozen=True, kw_only=True):
-    """A server of the Raft configuration, as operators see it."""
+    """A Raft peer, as ``Operator.RaftGetConfiguration`` reports it."""
 
     id: str = msgspec.field(name="ID", default="")
     node: str = ""

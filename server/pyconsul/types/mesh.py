@@ -25,7 +25,7 @@ from pyconsul.types.records import (
 
 
 class CARoot(Record, frozen=True, kw_only=True):
-    """A root certificate; keys and certificates are PEM."""
+    """A root certificate of the service mesh CA; keys and certificates are in PEM."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -120,7 +120,7 @@ class SignedResponse(Record, frozen=True, kw_only=True):
 class CARequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``ConnectCA.ConfigurationSet``, and the body of CA Raft commands.
 
-    ``index`` is the expected index of the current roots, which ``roots`` replace.
+    ``roots`` replaces the stored roots only if their Raft index equals ``index``.
     """
 
     op: str = ""
@@ -190,7 +190,7 @@ class MeshGatewayConfig(Record, frozen=True, kw_only=True):
 
 
 class ServiceID(Record, frozen=True, kw_only=True):
-    """A service ID, which for an upstream is the service name."""
+    """The ID of a service in an RPC message; an upstream's ID is its service name."""
 
     id: str = msgspec.field(name="ID", default="")
 

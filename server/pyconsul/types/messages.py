@@ -268,7 +268,10 @@ class Row(msgspec.Struct, eq=False, gc=False):
 
 
 class Cell(Protocol):
-    """A watch on data that a read depends on (see ``state/memdb/watch.py``)."""
+    """A watch cell, which notifies subscribers when the data behind a read changes.
+
+    See ``state/memdb/watch.py``.
+    """
 
     def subscribe(self, waiter: Any) -> None:
         """Call ``waiter.fire()`` once at the next change."""
@@ -322,9 +325,14 @@ class Reply:
         self.filtered = filtered
         """Whether ACLs removed results; always false for an anonymous request."""
         self.authorizer: object = None
-        """Identifies the permissions with which this server evaluated a read."""
+        """The authorizer that this server used for a blocking query.
+
+        It is compared by identity to detect a change of the token's permissions.
+        """
         self.encoded: Any = None
-        """The encoded response, cached for identical waiters that share this reply."""
+        """The encoded response, cached for identical blocking queries that share this
+        reply.
+        """
 
 
 class Caller(Protocol):

@@ -60,10 +60,13 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """Reply of ``Status.LogRules``: versions of the rules for applying the Raft log."""
 
     initial: int = 0
-    """The version at the start of the log, or 0 if the server does not know it yet."""
+    """The version of the log rules at the start of this server's Raft log.
+
+    It is 0 if the server does not know the version yet.
+    """
     current: int = 0
     supported: int = 0
-    """The newest version that the server can apply."""
+    """The newest version of the log rules that the server supports."""
 
 
 class RaftStats(Record, frozen=True, kw_only=True):
@@ -109,7 +112,11 @@ class ReplicatorStatus(Record, frozen=True, kw_only=True):
 
 
 class ReplicationStatus(Record, frozen=True, kw_only=True):
-    """Reply of ``Operator.ReplicationStatus``; ``copies`` is empty in the primary."""
+    """Reply of ``Operator.ReplicationStatus``.
+
+    ``copies`` has one status per type of replicated data. It is empty in the primary
+    datacenter.
+    """
 
     primary_datacenter: str = ""
     copies: list[ReplicatorStatus] = msgspec.field(
@@ -144,9 +151,10 @@ DEFAULT_AUTOPILOT = AutopilotConfig(
 
 
 class AutopilotSetConfigRequest(WriteOptions, frozen=True, kw_only=True):
-    """Request for ``Operator.AutopilotSetConfiguration``, which reports success.
+    """Request for ``Operator.AutopilotSetConfiguration``.
 
     With ``cas``, the write happens only if ``modify_index`` matches the stored index.
+    The call returns whether the settings were written.
     """
 
     config: AutopilotConfig = AutopilotConfig()
@@ -176,7 +184,7 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
     @property
     def serf_text(self) -> str:
-        """The name of ``serf_status``."""
+        """The server's Serf status as a word, such as ``alive`` or ``failed``."""
         known = 0 <= self.serf_status < len(SERF_STATUSES)
         return SERF_STATUSES[self.serf_status] if known else "none"
 

@@ -87,7 +87,10 @@ class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request to execute a rendered query from another datacenter during failover."""
+    """Request for ``PreparedQuery.ExecuteRemote``, which is sent during failover.
+
+    It carries the whole query, with any template already rendered.
+    """
 
     query: PreparedQuery = PreparedQuery()
     limit: int = 0

@@ -68,14 +68,18 @@ _KINDS: dict[Any, type] = {"str": str, "int": int, "bool": bool}
 
 
 def complete_block(fields: tuple[Field, ...], given: Plain) -> Plain:
-    """Return a block as Go writes it: all fields, sorted."""
+    """Return a ``Proxy`` or ``Connect`` block with all of its fields, as Go encodes it.
+
+    Missing fields get zero values, and the fields are sorted by name.
+    """
     return fill_zero_values(fields, given)
 
 
 def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
-    """Return a block without its zero values; raises ``BlockError``.
+    """Return a ``Proxy`` or ``Connect`` block without its zero-valued fields.
 
-    Unknown fields are kept, because a newer agent may have written them.
+    Unknown fields are kept, because a newer agent may have written them. Raises
+    ``BlockError`` if a field has the wrong type.
     """
     mapping = _map(given, where)
     left = dict(mapping)
@@ -96,7 +100,9 @@ def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
 def same_block(
     fields: tuple[Field, ...], one: Plain | None, other: Plain | None
 ) -> bool:
-    """Return whether two blocks are equal after normalization."""
+    """Return whether two ``Proxy`` or ``Connect`` blocks are equal, ignoring zero
+    values.
+    """
     if one == other:
         return True
     try:

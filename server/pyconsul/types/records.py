@@ -23,7 +23,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal
 
 
 class ServiceAddress(Record, frozen=True, kw_only=True):
-    """An address under a tag such as ``lan`` or ``wan``."""
+    """A service's tagged address and port, stored under a tag such as ``lan`` or
+    ``wan``.
+    """
 
     address: str = ""
     port: int = 0
@@ -134,7 +136,7 @@ class DirEntry(Record, frozen=True, kw_only=True):
 
 
 class ServiceCheckRef(Record, frozen=True, kw_only=True):
-    """A service check a session depends on."""
+    """A reference to a service health check that a session depends on."""
 
     id: str = msgspec.field(name="ID", default="")
     namespace: str = ""
@@ -190,7 +192,7 @@ class TxnResult(Record, frozen=True, kw_only=True):
 
 
 class TxnError(Record, frozen=True, kw_only=True):
-    """Why one operation of a transaction failed."""
+    """The error of one failed transaction operation, with the operation's position."""
 
     op_index: int = 0
     what: str = ""

@@ -23,7 +23,7 @@ _NOT_FOR_GATEWAYS = (
     "Upstreams",
 )
 _MAX_PORT = 65535
-"""The largest port, and the largest weight, since both have 16 bits in SRV records."""
+"""The largest valid port or service weight; both have 16 bits in SRV records."""
 
 
 def proxy_problems(

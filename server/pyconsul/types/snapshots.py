@@ -25,7 +25,10 @@ class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The header that precedes the archive; ``last_contact`` is in nanoseconds."""
+    """The response header that precedes a snapshot archive on an RPC stream.
+
+    ``last_contact`` is in nanoseconds.
+    """
 
     backend: int = 0
     consistency_level: str = ""

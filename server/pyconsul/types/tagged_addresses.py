@@ -24,12 +24,20 @@ _LAN, _WAN = "lan", "wan"
 
 
 def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
-    """Return the node with its WAN address for these IP versions, if it has one."""
+    """Return the node with its address replaced by its tagged WAN address, if it has
+    one.
+
+    ``versions`` lists the acceptable IP versions in order of preference.
+    """
     return _node(node, _WAN, versions)
 
 
 def lan_node(node: Node, versions: tuple[int, ...]) -> Node:
-    """Return the node with its LAN address for these IP versions, if it has one."""
+    """Return the node with its address replaced by its tagged LAN address, if it has
+    one.
+
+    ``versions`` lists the acceptable IP versions in order of preference.
+    """
     return _node(node, _LAN, versions)
 
 
@@ -44,7 +52,10 @@ def _node(node: Node, tag: str, versions: tuple[int, ...]) -> Node:
 def wan_service(
     service: NodeService, versions: tuple[int, ...] = VERSIONS
 ) -> NodeService:
-    """Return the service with its WAN address and port, where they are set."""
+    """Return the service with its address and port replaced by their tagged WAN values.
+
+    A value without a WAN counterpart is unchanged.
+    """
     return _service(service, _WAN, versions)
 
 
@@ -76,19 +87,24 @@ def _address(
 
 
 def wan_instance(found: ServiceInstance) -> ServiceInstance:
-    """Return a service instance with its WAN addresses."""
+    """Return a service instance whose node and service use their tagged WAN
+    addresses.
+    """
     return replace(found, node=wan_node(found.node), service=wan_service(found.service))
 
 
 def wan_checked(
     found: CheckServiceNode, versions: tuple[int, ...] = VERSIONS
 ) -> CheckServiceNode:
-    """Return a ``CheckServiceNode`` with its WAN addresses."""
+    """Return a ``CheckServiceNode`` whose node and service use tagged WAN addresses."""
     return _checked(found, _WAN, versions)
 
 
 def lan_checked(found: CheckServiceNode, versions: tuple[int, ...]) -> CheckServiceNode:
-    """Return a ``CheckServiceNode`` with its LAN addresses for these IP versions."""
+    """Return a ``CheckServiceNode`` whose node and service use tagged LAN addresses.
+
+    ``versions`` lists the acceptable IP versions in order of preference.
+    """
     return _checked(found, _LAN, versions)
 
 

@@ -7,12 +7,14 @@ import msgspec
 from pyconsul.types.records import CheckServiceNode, Record
 
 REGISTERED = "proxy-registration"
-"""The link comes from a proxy registration or a gateway's config entry."""
+"""The reason for a topology link that a proxy registration or gateway entry
+declares.
+"""
 SPECIFIC = "specific-intention"
 WILDCARD = "wildcard-intention"
 DEFAULT = "default-allow"
 ROUTED = "routing-config"
-"""The link comes from routing config entries."""
+"""The reason for a topology link that results from routing config entries."""
 
 
 class IntentionDecisionSummary(Record, frozen=True, kw_only=True):
@@ -32,8 +34,9 @@ class IntentionDecisionSummary(Record, frozen=True, kw_only=True):
 class ServiceTopology(Record, frozen=True, kw_only=True):
     """The upstreams and downstreams of a service.
 
-    ``upstreams`` and ``downstreams`` hold those services' instances and proxies. The
-    decisions, and the sources that explain each link, are keyed by service name.
+    ``upstreams`` and ``downstreams`` hold the instances and proxies of those services.
+    The ``*_decisions`` fields map each service name to its intention decision. The
+    ``*_sources`` fields map each service name to the reason for the link.
     """
 
     upstreams: list[CheckServiceNode] | None = None

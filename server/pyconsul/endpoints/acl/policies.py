@@ -154,7 +154,10 @@ def _check_management(given: ACLPolicy, stored: Plain) -> None:
 
 
 def _name_taken(what: str, name: str, *, new: bool) -> str:
-    """Return the duplicate name error, which Consul words differently for updates."""
+    """Return the error message for a policy or role name that is already in use.
+
+    Consul words the message differently for new records and for updates.
+    """
     if new:
         return f'A {what} with Name "{name}" already exists'
     return f'A {what.lower()} with name "{name}" already exists'
@@ -225,7 +228,9 @@ def _roles(server: Context, ids: Iterable[str]) -> Read:
 
 
 def list_roles(server: Context, args: ACLRoleListRequest, authz: Authorizer) -> Read:
-    """``ACL.RoleList``: return the roles by ID, optionally filtered by policy."""
+    """``ACL.RoleList``: return the roles sorted by ID, optionally filtered by
+    policy.
+    """
     check_read(server, authz)
     if args.policy:
         check_id(args.policy, "role")

@@ -148,7 +148,7 @@ def apply(
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
-    """Return whether a check-and-set write will fail because of its index."""
+    """Return whether the entry's check-and-set index differs from the stored index."""
     row = server.state.config_entry(entry.kind, entry.name).value
     return entry.modify_index != (row.record.modify_index if row is not None else 0)
 
@@ -180,7 +180,11 @@ def _propose(
 
 
 def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None:
-    """Log a warning if a change to this entry leaves a path deny rule evadable."""
+    """Log a warning if a crafted URL path can bypass an L7 intention's deny rule.
+
+    This runs after a change to the config entry ``name``. A change to the ``mesh``
+    entry checks all intentions.
+    """
     state = server.state
     mesh = state.config_entry("mesh", "mesh").value
     rows: list[Row | None] = (
@@ -196,7 +200,11 @@ def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None
 
 
 def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:
-    """Return the claims of a config entry change; raises ``PermissionDeniedError``."""
+    """Authorize a config entry change; raises ``PermissionDeniedError``.
+
+    Returns the ``Claims`` to track while the write is in flight, so that later writes
+    are also authorized against it.
+    """
     writes = RecordWrites(authz, server.pending)
     if not writes.config_entry(kind, name):
         raise PermissionDeniedError
@@ -223,7 +231,7 @@ def normalise(entry: ConfigEntry) -> ConfigEntry:
 # -- replication from the primary datacenter
 
 CONCURRENT_LOOKUPS = 64
-"""Concurrent requests to the primary that confirm an entry's deletion."""
+"""The number of concurrent requests to the primary that confirm entry deletions."""
 
 
 class ConfigEntryReplicator:
@@ -239,9 +247,11 @@ class ConfigEntryReplicator:
     async def changes(
         self, state: StateStore, remote: list[Row], ask: PrimaryCall
     ) -> list[bytes]:
-        """Return the commands that lead to the primary's entries by valid steps.
+        """Return the Raft commands that make the local config entries match the
+        primary's.
 
-        The primary's listing omits entries that the token may not read. So an entry is
+        The commands are ordered so that every intermediate state is valid. The
+        primary's listing omits entries that the token may not read. So an entry is
         deleted only if reading it directly from the primary is not denied.
         """
         kinds = KINDS.keys()
@@ -275,7 +285,7 @@ class ConfigEntryReplicator:
 async def _hidden_entries(
     entries: list[ConfigEntry], ask: PrimaryCall
 ) -> list[ConfigEntry]:
-    """Return the entries that the primary denies access to."""
+    """Return the entries that the replication token may not read in the primary."""
 
     async def is_hidden(entry: ConfigEntry) -> bool:
         query = ConfigEntryQuery(kind=entry.kind, name=entry.name)

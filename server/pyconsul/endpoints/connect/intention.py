@@ -165,7 +165,11 @@ def check_namespace(side: str, namespace: str) -> None:
 
 
 def _origin(server: Context) -> str:
-    """Return ``legacy`` until the intentions are migrated, and then ``config``."""
+    """Return the storage format of intentions, for the reply's ``DataOrigin`` field.
+
+    The result is ``legacy`` until the intentions are migrated to config entries, and
+    then ``config``.
+    """
     return "legacy" if len(server.state.table(INTENTIONS)) else "config"
 
 

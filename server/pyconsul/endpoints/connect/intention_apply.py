@@ -1,7 +1,8 @@
 """``Intention.Apply``: create, update and delete intentions.
 
-An intention written by name has no ID. An intention created through the legacy API
-keeps its ID until its destination is changed by name or through the config entry.
+An intention that is written by source and destination name has no ID. An intention
+created through the legacy API has an ID. It keeps that ID until the intentions of its
+destination are changed by name or through the config entry.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from pyconsul.types.messages import Reply
 from pyconsul.types.service_validation import multi_error
 
 _DESCRIPTION_MAX = 512
-"""The maximum size in bytes, as Consul enforces it for intentions with an ID."""
+"""The maximum description size in bytes, which Consul enforces on legacy intentions."""
 
 
 class IntentionContext(ClusterContext, Protocol):
@@ -62,7 +63,10 @@ class IntentionContext(ClusterContext, Protocol):
 def apply(
     server: IntentionContext, args: IntentionRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Intention.Apply``: change an intention; return its ID, or ``""`` by name."""
+    """``Intention.Apply``: create, update or delete an intention and return its ID.
+
+    The result is ``""`` for an intention that is identified by name instead of by ID.
+    """
     server.ca.check_enabled()
     given = args.intention or Intention()
     check_namespace("source", given.source_ns)
@@ -235,7 +239,10 @@ def _by_names(server: IntentionContext, like: Intention) -> Intention | None:
 def _validated_source(
     server: IntentionContext, destination: str, value: SourceIntention
 ) -> SourceIntention:
-    """Validate and normalize a source; errors give its position in the config entry."""
+    """Validate and normalize an intention for its destination's ``Sources`` list.
+
+    Error messages give the intention's position in that list.
+    """
     row = server.state.config_entry(KIND, destination).value
     sources: list[Any] = row.record.fields["Sources"] or [] if row is not None else []
     at = find_source(sources, value.legacy_id, value.name)

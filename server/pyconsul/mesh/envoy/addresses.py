@@ -29,12 +29,12 @@ def is_host_name(host: str) -> bool:
 
 
 def address(host: str, port: int) -> Plain:
-    """Return the address of a TCP socket."""
+    """Return the Envoy address message for a TCP host and port."""
     return {"socket_address": {"address": host, "port_value": port}}
 
 
 def pipe(path: str) -> Plain:
-    """Return the address of a Unix socket."""
+    """Return the Envoy address message for a Unix socket path."""
     return {"pipe": {"path": path}}
 
 
@@ -53,7 +53,9 @@ def instance_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int
 
 
 def prefix(host: str, length: int = 0) -> Plain:
-    """Return a CIDR range; without ``length``, it covers only ``host``."""
+    """Return an Envoy CIDR range; without ``length``, it covers only the address
+    ``host``.
+    """
     return {
         "address_prefix": host,
         "prefix_len": length or (128 if ":" in host else 32),

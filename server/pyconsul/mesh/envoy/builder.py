@@ -1,7 +1,8 @@
-"""Assembly of a proxy's xDS resources from fragments that proxies share.
+"""Assemble a proxy's xDS resources from fragments that proxies share.
 
-A fragment is rebuilt only when one of its inputs has changed. It stays cached for as
-long as any proxy uses it.
+A fragment is a function that builds a few xDS resources. It is run again only when the
+cluster data that it read has changed. Its result stays cached for as long as any proxy
+uses it.
 """
 
 from __future__ import annotations
@@ -46,10 +47,14 @@ class Resource(NamedTuple):
     kind: str
     name: str
     version: str
-    """A hash of the content, so it is the same on every stream."""
+    """A hash of the resource's content, so that it is the same on every xDS stream."""
     data: bytes
     needs: frozenset[str] = frozenset()
-    """The clusters that a listener or route uses, or the endpoints of a cluster."""
+    """The names of the resources that this resource depends on.
+
+    A listener or route depends on clusters, and an EDS cluster depends on its
+    endpoints.
+    """
     completeness: Completeness = Completeness.COMPLETE
 
 
@@ -58,7 +63,9 @@ Encode = Callable[[str, str, Plain], bytes]
 
 
 class BuiltFragment:
-    """A fragment's encoded resources, and the inputs they were built from."""
+    """The encoded xDS resources of one config fragment, and the data they were built
+    from.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -77,11 +84,15 @@ class BuiltFragment:
         self.problems = inputs.problems
         self.resources = resources
         self.is_complete = is_complete
-        """Whether the fragment had enough inputs to name all of its resources."""
+        """Whether enough data was available to determine all of the fragment's
+        resources.
+        """
         self.is_pending = None in inputs.read.values()
-        """Whether an input is still being fetched for the first time."""
+        """Whether some data that the fragment read is still being fetched for the first
+        time.
+        """
         self.is_stale = False
-        """Whether one of the inputs has changed since the fragment was built."""
+        """Whether any data that the fragment read has changed since it was built."""
 
 
 class Configuration(NamedTuple):
@@ -91,19 +102,27 @@ class Configuration(NamedTuple):
     resources: dict[str, dict[str, Resource]]
     """The resources by type URL and name."""
     listed: BuiltFragment
-    """The inputs that determined the list of fragments."""
+    """Records the data that was read to decide which config fragments the proxy
+    needs.
+    """
     parts: list[tuple[Fragment, BuiltFragment]]
     input_keys: set[InputKey]
-    """The keys of all inputs that the configuration depends on."""
+    """The keys of all data, such as certificates, that the configuration depends on."""
     is_complete: bool
     """Whether all resources are listed, so that Envoy may delete any others."""
     is_pending: bool
-    """Whether an input is still being fetched for the first time."""
+    """Whether some data for the configuration is still being fetched for the first
+    time.
+    """
     problems: list[str]
 
 
 class ConfigBuilder:
-    """Builds proxy configurations from ``known``, a mapping that the caller updates."""
+    """Builds the xDS configurations of proxies, caching the parts that they share.
+
+    ``known`` holds the fetched cluster data by ``InputKey``. The caller keeps it up to
+    date.
+    """
 
     def __init__(
         self, known: Mapping[InputKey, Any], settings: Settings, encode: Encode
@@ -117,17 +136,20 @@ class ConfigBuilder:
         self._readers: dict[InputKey, WeakSet[BuiltFragment]] = {}
 
     def changed(self, input_key: InputKey) -> None:
-        """Mark all fragments that read an input as stale."""
+        """Mark the cached config fragments that read the data ``input_key`` as
+        stale.
+        """
         for built in self._readers.pop(input_key, ()):
             built.is_stale = True
 
     def configure(
         self, proxy: Proxy, before: Configuration | None = None
     ) -> Configuration:
-        """Build a proxy's configuration from the inputs that are available.
+        """Build and return a proxy's xDS configuration from the data that is available.
 
-        If ``before`` belongs to the same proxy, its unchanged fragments are reused. If
-        nothing has changed, ``before`` itself is returned.
+        ``before`` is the previous configuration. If it belongs to the same proxy, its
+        unchanged fragments are reused. If nothing has changed, ``before`` itself is
+        returned.
         """
         if before is None or before.proxy is not proxy or before.listed.is_stale:
             listed, parts = self._list(proxy)
@@ -161,7 +183,11 @@ class ConfigBuilder:
         )
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
-        """Return the inputs that determine a proxy's fragments, and the fragments."""
+        """Determine which config fragments a proxy needs.
+
+        Returns a record of the data that was read to decide this, and the list of
+        fragments.
+        """
         parts: list[Fragment] = []
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
         try:
@@ -232,10 +258,11 @@ def _cluster_names(content: Plain) -> Iterator[str]:
 def _patched(
     before: Configuration, built: list[tuple[Fragment, BuiltFragment]]
 ) -> Configuration | None:
-    """Update a configuration cheaply if only resource contents changed.
+    """Return ``before`` with the rebuilt resources swapped in, if only contents
+    changed.
 
-    This is the case for health changes, which affect many proxies. Unchanged
-    resource types keep their dict objects. Return ``None`` if a full rebuild is needed.
+    This fast path covers health changes, which affect many proxies. Unchanged resource
+    types keep their dict objects. Returns ``None`` if a full rebuild is needed.
     """
     resources = dict(before.resources)
     for (_, old), (_, new) in zip(before.parts, built, strict=True):

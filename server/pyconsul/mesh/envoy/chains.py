@@ -88,11 +88,12 @@ def uses_gateway(
 def active_target(
     inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> DiscoveryTarget | None:
-    """Return the target whose SNI a cluster currently uses.
+    """Return the discovery chain target whose SNI an Envoy cluster currently uses.
 
-    Mesh gateways route by SNI, and a cluster has only one. Failover through a gateway
-    therefore picks the first target with healthy instances instead of using priorities.
-    The result is ``None`` if only an unavailable target might be healthy.
+    Mesh gateways route by SNI, and a cluster has only one SNI. Failover through a
+    gateway therefore picks the first target with healthy instances instead of using
+    priorities. Returns ``None`` if no target is known to be healthy and the instances
+    of some target could not be fetched.
     """
     default: DiscoveryTarget | None = all_targets[0]
     if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):
@@ -106,7 +107,7 @@ def active_target(
 
 
 def target_instances(inputs: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
-    """Return the instances of a target."""
+    """Return the service instances that a discovery chain target selects."""
     return inputs.instances(target.service, target.datacenter, target.subset.filter)
 
 
@@ -116,6 +117,6 @@ def _is_healthy(instance: CheckServiceNode, target: DiscoveryTarget) -> bool:
 
 
 def query_name(inputs: Inputs, query: Upstream) -> str:
-    """Return the name of a prepared query's cluster."""
+    """Return the Envoy cluster name for a prepared query upstream."""
     where = query.datacenter or inputs.settings.datacenter
     return f"{query.name}.default.{where}.query.{inputs.trust().domain}"

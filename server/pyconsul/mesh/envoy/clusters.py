@@ -116,8 +116,10 @@ def protocol_options(protocol: str) -> Plain:
 
 
 def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
-    """Return an upstream's clusters, which present the leaf certificate of
-    ``caller``.
+    """Return the Envoy clusters for an upstream's discovery chain.
+
+    The clusters use the leaf certificate of the service ``caller`` as their client
+    certificate.
     """
     chain = upstream_chain(inputs, upstream)
     if upstream.cluster_json and is_direct(chain):
@@ -160,7 +162,7 @@ def custom_cluster(given: str, name: str) -> Plain:
 
 
 def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
-    """Return the cluster of a prepared query."""
+    """Return the Envoy cluster for a prepared query upstream, in a one-item list."""
     name = query_name(inputs, upstream)
     options = _limits(upstream) | protocol_options(upstream.protocol)
     try:
@@ -205,6 +207,6 @@ def _load_balancing(balancer: LoadBalancer | None) -> Plain:
 
 
 def roots_of(roots: CARoots) -> str:
-    """Return the certificates of all roots, the active one first, in PEM."""
+    """Return all CA root certificates as one PEM bundle, with the active root first."""
     listed = sorted(roots.roots or (), key=lambda one: not one.active)
     return "".join(one.root_cert.strip() + "\n" for one in listed)

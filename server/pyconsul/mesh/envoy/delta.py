@@ -19,7 +19,10 @@ _REMOVED = ""
 """The version recorded for a resource that was already reported as removed."""
 _KINDS = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
 _UNACKNOWLEDGED_MAX = 1024
-"""Responses that are remembered until their ACK; a NACK of an older one is ignored."""
+"""The maximum number of unacknowledged responses to remember.
+
+A NACK of an older response is ignored.
+"""
 
 
 class Request(NamedTuple):
@@ -53,7 +56,9 @@ class _Subscription:
         self.sent = dict(known)
         """The version last sent for each resource name, on any connection."""
         self.incomplete: set[str] = set()
-        """The resources whose last sent version lacked an input."""
+        """The names of the resources that were last sent with some of their data
+        missing.
+        """
         self.rejected: dict[str, Resource] = {}
         """The resources whose last sent version Envoy has rejected."""
 
@@ -74,7 +79,11 @@ class _Subscription:
         self.incomplete.discard(name)
 
     def may_replace(self, resource: Resource) -> bool:
-        """Return false for a placeholder that would overwrite Envoy's real data."""
+        """Return whether a resource may be sent in place of the version that Envoy has.
+
+        A placeholder, which is built when data is unavailable, must not replace a
+        complete resource.
+        """
         return (
             resource.completeness is not Completeness.PLACEHOLDER
             or resource.name in self.incomplete
@@ -92,9 +101,13 @@ class DeltaStream:
         self._nonces = 0
         self._unacknowledged: dict[str, Response] = {}
         self._warming: set[str] = set()
-        """The sent clusters whose endpoints have not been sent after them."""
+        """The clusters that were sent to Envoy and are still waiting for their
+        endpoints.
+        """
         self._deferred: set[str] = set()
-        """The types that have a change which must wait for another resource."""
+        """The resource types with a change that is held back until a dependency is
+        sent.
+        """
 
     def handle_request(self, request: Request) -> list[Response]:
         """Process a request from Envoy and return the responses to send."""
@@ -138,7 +151,10 @@ class DeltaStream:
         return self._pending_responses(kinds)
 
     def retry(self) -> list[Response]:
-        """Resend the rejected resources, because causes such as a busy port can end."""
+        """Return responses that resend the resources that Envoy has rejected.
+
+        The cause of a rejection, such as a port in use, can be temporary.
+        """
         found: list[Response] = []
         for kind in _KINDS:
             if (one := self._subscribed.get(kind)) is not None:
@@ -148,9 +164,11 @@ class DeltaStream:
         return found + self._pending_responses(set())
 
     def _handle_nack(self, found: list[Response], response: Response) -> None:
-        """Resend the parts of a rejected response separately, or mark its only part.
+        """Handle a response that Envoy rejected, adding any new responses to ``found``.
 
-        Envoy rejects a whole response if a single value is invalid.
+        Envoy rejects a whole response if a single value is invalid. The resources of a
+        larger response are therefore resent one by one. A resource that was sent alone
+        is marked as rejected.
         """
         kind, one = response.kind, self._subscribed[response.kind]
         resources = [x for x in response.resources if one.sent.get(x.name) == x.version]

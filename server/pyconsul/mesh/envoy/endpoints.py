@@ -43,14 +43,21 @@ healthy.
 _PATH_MAX = 107
 """The longest path of a Unix socket, in bytes."""
 _WEIGHT_MAX = 65535
-"""Envoy rejects a cluster whose weights add up to more than 32 bits."""
+"""The maximum load balancing weight of one endpoint.
+
+Envoy rejects a cluster if the sum of its weights does not fit in 32 bits.
+"""
 
 Group = list[Plain] | None
-"""The endpoints of one target, or ``None`` if its instances are unavailable."""
+"""The Envoy endpoints of one failover target, or ``None`` if they could not be
+fetched.
+"""
 
 
 def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
-    """Return the endpoints of an upstream's clusters."""
+    """Return the EDS load assignments for the clusters of an upstream's discovery
+    chain.
+    """
     chain = upstream_chain(inputs, upstream)
     found: list[Plain] = []
     for node in resolvers(chain):
@@ -67,7 +74,9 @@ def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
 
 
 def of_query(inputs: Inputs, upstream: Upstream) -> list[Plain]:
-    """Return the endpoints of a prepared query."""
+    """Return the EDS load assignment for a prepared query upstream, in a one-item
+    list.
+    """
     name = query_name(inputs, upstream)
     try:
         found = inputs.query(upstream.name, upstream.datacenter)
@@ -88,8 +97,9 @@ def lb_endpoints(
 ) -> list[Plain]:
     """Return an Envoy endpoint, with health and weight, for each usable instance.
 
-    One invalid address makes Envoy reject all endpoints, so such an instance is
-    omitted and reported. EDS accepts no host names; a DNS cluster sets ``host_names``.
+    One invalid address makes Envoy reject all endpoints, so an instance with an invalid
+    address is omitted and reported. Host names are valid only if ``host_names`` is
+    true, because DNS clusters accept them and EDS does not.
     """
     found: list[Plain] = []
     for one in instances:

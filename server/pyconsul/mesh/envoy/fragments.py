@@ -1,6 +1,6 @@
-"""Fragments: the shareable units of a proxy's configuration.
+"""Fragments, which are the units of xDS configuration that proxies can share.
 
-A fragment is a function with arguments that are not specific to one proxy. Equal
+A fragment is a function that builds xDS resources, together with its arguments. Equal
 fragments are built once for all proxies.
 """
 

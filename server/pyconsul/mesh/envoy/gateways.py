@@ -46,7 +46,9 @@ _ANYWHERE = "0.0.0.0"
 _TIMEOUT = 5 * SECOND
 _PORT_SUFFIX = re.compile(r":[0-9]+$")
 _USER_TAGS = frozenset(("lan", "wan", "virtual"))
-"""The tagged addresses that users set; the agent adds ``lan_ipv4`` and others."""
+"""The address tags that users set, unlike the tags that the agent adds
+(``lan_ipv4``).
+"""
 Bound = tuple[tuple[str, str, int], ...]
 """The name, host and port of each address that a gateway listens on."""
 
@@ -78,7 +80,9 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 def _ingress(
     inputs: Inputs, gateway: str, host: str, port: int, behind: Behind
 ) -> list[Plain]:
-    """Return the listener of a port, with its routes."""
+    """Return an ingress gateway's listener for one port, with its routes if it is
+    HTTP.
+    """
     first = behind[0][0]
     entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
@@ -107,10 +111,11 @@ def _ingress(
 
 
 def _domains(behind: Behind, port: int) -> list[list[str]]:
-    """Return each service's Host header values, with and without the listener's port.
+    """Return the virtual host domains of each service behind an ingress listener.
 
-    Envoy rejects all routes of a port if a domain is repeated, ignoring case. A listed
-    host takes precedence over one that is derived by adding the port.
+    Each host appears with and without the listener's port. Envoy rejects all routes of
+    a port if a domain is repeated, ignoring case. A configured host therefore takes
+    precedence over an equal one that is derived by adding the port.
     """
     listed = [
         ("*",) if "*" in hosts else hosts or (f"{to.name}.ingress.*",)
@@ -208,7 +213,9 @@ def _groups(inputs: Inputs, service: str) -> list[_Group]:
 def _external_clusters(
     inputs: Inputs, served: _HashableService, timeout: int
 ) -> list[Plain]:
-    """Return the clusters of a service outside of the mesh, with their endpoints."""
+    """Return a terminating gateway's clusters and endpoints for one external
+    service.
+    """
     one = served.one
     socket = tls.external_socket(one)
     more: Plain = {"transport_socket": socket} if socket else {}
@@ -342,7 +349,9 @@ def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
 
 
 def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
-    """Return the cluster of the gateways of another datacenter."""
+    """Return the cluster and endpoints that lead to another datacenter's mesh
+    gateways.
+    """
     cluster = f"{name}.internal.{inputs.trust().domain}"
     read = partial(inputs.gateways, name)
     return _cluster(inputs, cluster, timeout or _TIMEOUT, read, wan=True)

@@ -1,7 +1,8 @@
-"""The inputs from which xDS resources are built; the agent keeps them up to date.
+"""The cluster data from which xDS resources are built; the agent keeps it up to date.
 
-An ``InputKey`` identifies each input. Reads of missing inputs are also recorded, so one
-build attempt tells the agent which inputs to fetch.
+Each piece of data, such as a leaf certificate or a service's instances, is an *input*
+that an ``InputKey`` identifies. Reads of missing inputs are also recorded, so one build
+attempt tells the agent which inputs to fetch.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ T = TypeVar("T")
 
 
 class InputKey(NamedTuple):
-    """Identifies an input by its type, its parameters and the ACL token that reads
-    it.
+    """Identifies a piece of data that xDS resources are built from, such as a
+    certificate.
+
+    The key consists of the data's type, its parameters and the ACL token that reads it.
     """
 
     what: str
@@ -35,36 +38,42 @@ class InputKey(NamedTuple):
 
 
 class MissingError(Exception):
-    """An input has not been fetched yet."""
+    """Data that an xDS resource needs has not been fetched yet."""
 
 
 class InputUnavailableError(Exception):
-    """An input could not be fetched; the message gives the reason.
+    """Data that an xDS resource needs could not be fetched; the message gives the
+    reason.
 
-    This is never the same as an empty value, because Envoy might have the real one.
+    This must not be treated as an empty value, because Envoy might still have the real
+    data from an earlier update.
     """
 
 
 class InputDeniedError(InputUnavailableError):
-    """The proxy's token is valid, but it lacks the permission to read an input."""
+    """The proxy's ACL token is valid, but may not read data that an xDS resource
+    needs.
+    """
 
 
 class Completeness(Enum):
-    """Whether a resource was built from all of its inputs."""
+    """Whether all data that an xDS resource needs was available when it was built."""
 
     COMPLETE = "complete"
     PARTIAL = "partial"
-    """An input was unavailable, but the resource has healthy endpoints."""
+    """Some data could not be fetched, but the resource still has healthy endpoints."""
     PLACEHOLDER = "placeholder"
     """The resource serves no traffic, and only lets a new Envoy finish starting."""
 
 
 COMPLETENESS = "@completeness"
-"""The key under which a resource's content holds a ``Completeness``, if incomplete."""
+"""The dict key that marks an incomplete xDS resource with its ``Completeness``."""
 
 
 def unless_unavailable(read: Callable[[], T]) -> T | None:
-    """Return the result of ``read``, or ``None`` if it needs an unavailable input."""
+    """Call ``read`` and return its result, or ``None`` if its data could not be
+    fetched.
+    """
     try:
         return read()
     except InputUnavailableError:
@@ -85,7 +94,7 @@ class Exposed(NamedTuple):
     port: int
     path: str
     local: int
-    """The port of the service."""
+    """The local port on which the service serves the exposed path."""
     protocol: str
 
 
@@ -94,7 +103,7 @@ class Proxy(NamedTuple):
 
     service: NodeService
     token: str
-    """The ACL token that is used to read the proxy's inputs."""
+    """The ACL token that reads the data for this proxy's configuration."""
     checked: tuple[Exposed, ...] = ()
     """The paths that are exposed for health checks."""
 
@@ -104,14 +113,16 @@ class Settings(NamedTuple):
 
     datacenter: str
     address: str
-    """The agent's address, from which health checks may request exposed paths."""
+    """The agent's IP address, which is allowed to request paths exposed for health
+    checks.
+    """
     default_allows: bool = True
     """Whether connections that match no intention are allowed."""
     dns_domain: str = "consul"
 
 
 class Inputs:
-    """Provides the inputs for one fragment and records which inputs were read."""
+    """Provides cluster data to one xDS config fragment and records what it reads."""
 
     def __init__(
         self, known: Mapping[InputKey, Any], settings: Settings, token: str
@@ -120,12 +131,18 @@ class Inputs:
         self.settings = settings
         self._token = token
         self.read: dict[InputKey, Any] = {}
-        """The value of each input that was read, or ``None`` if it was missing."""
+        """The data that was read, by key; ``None`` marks data that has not been fetched
+        yet.
+        """
         self.problems: dict[str, None] = {}
-        """The reasons why parts of the fragment were omitted, in order."""
+        """Messages that explain why some xDS configuration was omitted, as an ordered
+        set.
+        """
 
     def report(self, problem: str) -> None:
-        """Record why a part of the fragment is omitted, for the agent's log."""
+        """Record why some xDS configuration was omitted, so that the agent can log
+        it.
+        """
         self.problems[problem] = None
 
     def trust(self) -> Trust:

@@ -87,8 +87,9 @@ def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
 
 
 def _can_match(route: DiscoveryRoute) -> bool:
-    """Return whether a route's regexes are valid; one bad route makes Envoy reject
-    all.
+    """Return whether all regular expressions in a route's match are valid.
+
+    A single invalid route makes Envoy reject the whole route configuration.
     """
     match = route.definition.match if route.definition else None
     http = match.http if match else None

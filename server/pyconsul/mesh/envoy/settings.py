@@ -15,7 +15,9 @@ from pyconsul.types.durations import MILLISECOND, SECOND, parse_duration
 
 _TIMEOUT = 5 * SECOND
 _DIGITS = 10
-"""The number of digits in the largest number that Envoy accepts."""
+"""The maximum number of digits in a numeric setting, enough for Envoy's 32-bit
+values.
+"""
 PORT_MAX = 65535
 UINT32_MAX = (1 << 32) - 1
 
@@ -61,7 +63,10 @@ def number(config: Plain, name: str, most: int = UINT32_MAX) -> int:
 
 
 def optional_number(config: Plain, name: str, most: int = UINT32_MAX) -> int | None:
-    """Return an integer setting for which 0 has a meaning, or ``None`` if unset."""
+    """Return an integer setting, or ``None`` if it is missing, invalid or out of range.
+
+    Use this for settings in which 0 differs from unset.
+    """
     found = config.get(name)
     if isinstance(found, str) and found.isdecimal() and len(found) <= _DIGITS:
         found = int(found)

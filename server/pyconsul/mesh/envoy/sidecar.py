@@ -86,9 +86,10 @@ def _mode(settings: Plain) -> str:
 
 
 class _ProxyRef:
-    """Wraps a proxy as a fragment argument that compares by identity.
+    """A hashable wrapper that lets a ``Proxy`` be an argument of a cached config
+    fragment.
 
-    Identity is enough because a changed proxy is a new object.
+    It compares by identity, which is enough because a changed proxy is a new object.
     """
 
     __slots__ = ("proxy",)
@@ -251,7 +252,9 @@ def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
 
 
 def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return the fragments of an explicit upstream, including its listener."""
+    """Return the xDS config fragments for an upstream that has its own local
+    listener.
+    """
     if to.is_query:
         return [
             Fragment(clusters.of_query, (caller, to)),
@@ -333,7 +336,7 @@ def _outgoing(to: Upstream, chain: Plain) -> Plain:
 
 
 def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
-    """Return the outbound listener of a transparent proxy and its passthrough
+    """Return a transparent proxy's outbound listener and original destination
     cluster.
     """
     chains: list[Plain] = []
@@ -369,9 +372,11 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
 def _claim(
     inputs: Inputs, owners: dict[str, str], to: Upstream, hosts: Iterable[str]
 ) -> list[str]:
-    """Return the hosts that can select an upstream, and add them to ``owners``.
+    """Return the addresses in ``hosts`` that can be routed to the upstream ``to``.
 
-    Envoy rejects the whole listener if a match is repeated or is not an IP address.
+    ``owners`` maps each IP address to the upstream that uses it, and is updated.
+    Invalid and already used addresses are skipped, because Envoy rejects the whole
+    listener if a filter chain match is repeated or is not an IP address.
     """
     claimed: list[str] = []
     for host in sorted(set(hosts)):

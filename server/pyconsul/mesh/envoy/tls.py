@@ -31,7 +31,10 @@ def downstream_socket(
 def upstream_socket(
     inputs: Inputs, service: str, uris: Iterable[str], sni: str
 ) -> Plain:
-    """Return an mTLS client transport socket that accepts only peers in ``uris``."""
+    """Return an mTLS client transport socket with the leaf certificate of ``service``.
+
+    It accepts only servers whose certificate has one of the SPIFFE IDs in ``uris``.
+    """
     context = {
         "trusted_ca": {"inline_string": inputs.trust().roots},
         "match_typed_subject_alt_names": [

@@ -1,4 +1,6 @@
-"""The state that all tables share: table indexes, watch cells and the undo log.
+"""The bookkeeping that all tables share: Raft indexes, watch cells and the undo log.
+
+The *index table* maps each table name to the Raft index of its last write.
 
 A command that can fail after its first write (a registration, a transaction) runs
 between ``begin`` and ``commit`` or ``rollback``, and each table write then records an
@@ -16,11 +18,16 @@ from pyconsul.types.records import Session
 
 Undo = Callable[[], object]
 RecordChange = tuple[str, Any, Any]
-"""A change: its node name (or an empty string), the old record and the new one."""
+"""A changed record, as a tuple of the node name, the old record and the new record.
+
+The node name is set only for service instances, and is otherwise empty.
+"""
 
 
 class Journal:
-    """Tracks table indexes, table watch cells and the current command's undo steps."""
+    """Tracks each table's last Raft index and watch cell, and the writes to roll
+    back.
+    """
 
     __slots__ = (
         "cells",
@@ -44,7 +51,9 @@ class Journal:
         """Bulk-deleted rows, which are freed later because freeing them is slow."""
 
     def index(self, *tables: str) -> int:
-        """Return the highest index of these tables, at least 1."""
+        """Return the Raft index of the latest write to any of these tables, at least
+        1.
+        """
         indexes = self.indexes
         return max(1, *[indexes.get(table, 0) for table in tables])
 
@@ -59,23 +68,30 @@ class Journal:
         return cell
 
     def bump(self, table: str, index: int) -> None:
-        """Record a write to a table at ``index`` and touch the table's watch cell."""
+        """Record a write to a table at Raft index ``index``.
+
+        The table's watch cell fires at the next commit.
+        """
         self.set_index(table, index)
         self.watch.touch(self.watch.tables, table)
 
     def raise_index(self, name: str, index: int) -> None:
-        """Raise an index table entry to at least ``index`` during a restore."""
+        """Raise the Raft index stored under ``name`` to at least ``index``, in a
+        restore.
+        """
         if index > self.indexes.get(name, 0):
             self.indexes[name] = index
 
     def set_index(self, name: str, index: int) -> None:
-        """Write an entry of the index table."""
+        """Store a Raft index under ``name`` in the index table, with rollback
+        support.
+        """
         if self.undo is not None:
             self.undo.append(_undo_step(self.indexes, name))
         self.indexes[name] = index
 
     def drop_index(self, name: str) -> None:
-        """Remove an entry of the index table."""
+        """Remove ``name`` from the index table, with rollback support."""
         if name in self.indexes:
             if self.undo is not None:
                 self.undo.append(_undo_step(self.indexes, name))
@@ -86,7 +102,9 @@ class Journal:
         self.undo = []
 
     def commit(self) -> None:
-        """Discard the undo steps and fire the touched watch cells."""
+        """Finish the current command: discard its undo steps and notify blocking
+        queries.
+        """
         self.undo = None
         self.watch.commit()
 

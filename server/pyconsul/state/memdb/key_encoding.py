@@ -29,7 +29,10 @@ def from_byte_key(name: str) -> str:
 
 
 def from_byte_keys(names: Sequence[str]) -> SlicedWork[list[str]]:
-    """Convert many keys from their byte form, yielding between batches."""
+    """Convert many KV keys from their byte form back to text, and return the list.
+
+    The generator yields between batches, so that it can run in time slices.
+    """
     found: list[str] = []
     for at in range(0, len(names), _BATCH):
         batch = names[at : at + _BATCH]

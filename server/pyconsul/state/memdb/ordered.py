@@ -33,7 +33,10 @@ class Chunk(Generic[V]):
 
 
 class OrderedTable(Generic[V]):
-    """A sorted map of keys; ``index_of`` returns a value's Raft modify index."""
+    """A map with sorted string keys that tracks the highest Raft index of its values.
+
+    ``index_of`` is a function that returns a value's Raft modify index.
+    """
 
     __slots__ = ("_chunks", "_count", "_first_keys", "_index_of", "_invalidated")
 
@@ -43,8 +46,9 @@ class OrderedTable(Generic[V]):
         self._first_keys: list[str] = []
         self._count = 0
         self._invalidated: Chunk[V] | None = None
-        """The chunk whose highest index was last invalidated; usually the only such
-        chunk.
+        """The chunk whose cached ``max_index`` was most recently cleared.
+
+        Usually no other chunk needs its ``max_index`` recomputed.
         """
 
     def __len__(self) -> int:
@@ -94,7 +98,9 @@ class OrderedTable(Generic[V]):
         self._first_keys.append(key)
 
     def remove(self, key: str) -> V:
-        """Remove a key, which must be there; return its value."""
+        """Remove a key and return its value; raises ``KeyError`` if the key is
+        missing.
+        """
         at = bisect_right(self._first_keys, key) - 1
         chunk = self._chunks[at]
         offset = bisect_left(chunk.keys, key)
@@ -111,7 +117,11 @@ class OrderedTable(Generic[V]):
         return value
 
     def _replaced(self, chunk: Chunk[V], old: V, index: int) -> None:
-        """Update a chunk's highest index after ``old`` was replaced at ``index``."""
+        """Update a chunk's cached ``max_index`` after the value ``old`` was
+        overwritten.
+
+        ``index`` is the Raft index of the new value, or 0 if ``old`` was removed.
+        """
         newest = chunk.max_index
         if newest is None:
             return
@@ -163,8 +173,10 @@ class OrderedTable(Generic[V]):
         return taken
 
     def reinsert(self, taken: list[Chunk[V]]) -> None:
-        """Reinsert the chunks from ``pop_prefix``; no key with that prefix may
-        exist."""
+        """Undo ``pop_prefix`` by reinserting the chunks that it returned.
+
+        The table must not contain any key with that prefix.
+        """
         if len(taken) < 3:
             for chunk in taken:
                 for key, value in zip(chunk.keys, chunk.values, strict=True):
@@ -204,7 +216,7 @@ class OrderedTable(Generic[V]):
     # -- reads
 
     def get(self, key: str) -> V | None:
-        """Return the value of a key."""
+        """Return the value of a key, or ``None`` if the key is missing."""
         at = bisect_right(self._first_keys, key) - 1
         if at < 0:
             return None
@@ -249,11 +261,11 @@ class OrderedTable(Generic[V]):
     def list_truncated(
         self, prefix: str, separator: str, limit: int
     ) -> tuple[list[str], list[str]]:
-        """List the keys under a prefix, truncated after the next separator.
+        """List the keys under a prefix, each truncated after the next separator.
 
-        Keys that truncate to the same name are skipped in bulk. The scan stops after
-        about ``limit`` results. The second list holds the remaining keys, for
-        ``finish_truncated_list``.
+        Keys that truncate to the same name are listed once. The scan stops after about
+        ``limit`` names. Returns the names found and the keys that were not scanned yet,
+        which ``finish_truncated_list`` can process.
         """
         found: list[str] = []
         known, start, last_prefix = prefix.count(separator), len(prefix), ""
@@ -293,8 +305,11 @@ class OrderedTable(Generic[V]):
 def finish_truncated_list(
     found: list[str], left: list[str], prefix: str, separator: str
 ) -> Generator[None, None, list[str]]:
-    """Finish a ``list_truncated`` listing from its remaining keys, yielding
-    periodically."""
+    """Complete a listing that ``list_truncated`` stopped early, and return all names.
+
+    ``found`` and ``left`` are the two lists that it returned. The generator yields
+    periodically, so that it can run in time slices.
+    """
     yield from _truncate_keys(found, left, len(prefix), separator)
     return found
 

@@ -1,7 +1,8 @@
 """Declarative tables: a ``Schema`` describes a record type and a ``Table`` stores it.
 
-A schema provides rows, secondary indexes, blocking reads, commands and snapshot
-support. ``tables/declared.py`` defines the tables that need nothing more.
+From a schema, a table provides row storage, secondary indexes, blocking reads, commands
+and snapshot support. ``tables/declared.py`` defines the tables that need no custom
+code.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ class Schema(Generic[R]):
     """The description of a record type, from which a ``Table`` is built."""
 
     name: str
-    """The table name, which also names its index entry and its watch cell."""
+    """The table name, which is also its key in the index table and its watch cell
+    name.
+    """
     number: int
     """The type byte of this table's records in snapshots."""
     key: Callable[[R], Any]
@@ -48,7 +51,11 @@ class Schema(Generic[R]):
     )
     """The secondary indexes by name; each function returns a record's index values."""
     also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
-    """Returns the other tables whose index and watch cell a write also updates."""
+    """Returns the names of other tables that count as modified when a record is
+    written.
+
+    Their Raft indexes are updated and their watch cells fire.
+    """
     commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
     )
@@ -121,14 +128,17 @@ class Table(Generic[R]):
         return self.as_read(self.find(key))
 
     def as_read(self, value: Any) -> Read:
-        """Wrap ``value`` in a ``Read`` that watches the whole table."""
+        """Return a ``Read`` of ``value`` with this table's Raft index and watch cell.
+
+        A blocking query on the result wakes at any write to the table.
+        """
         if self._decode_error is not None:
             raise self._decode_error
         name, journal = self.schema.name, self.journal
         return Read(value, journal.index(name), journal.table_cells(name))
 
     def row_cell(self, key: Any) -> Cell:
-        """Return the cell that fires when the record with this key is written."""
+        """Return the watch cell that fires when the record with this key is written."""
         return Cell(self.journal.watch.rows, f"{self.schema.name}/{key}")
 
     # -- writes
@@ -248,12 +258,12 @@ def with_default_indexes(record: R, index: int) -> R:
 
 
 def plain_map(body: Any) -> Plain:
-    """Return a record body that is a map; raises ``MsgpackError`` otherwise."""
+    """Return ``body`` unchanged if it is a dict; raises ``MsgpackError`` otherwise."""
     if not isinstance(body, dict):
         raise MsgpackError("snapshot record is not a map")
     return cast(Plain, body)
 
 
 def maps(body: Any) -> Iterator[Plain]:
-    """Yield the maps in a decoded list, treating nil as an empty list."""
+    """Yield the non-nil dicts in a decoded msgpack list; a nil list counts as empty."""
     return (plain_map(one) for one in cast("list[Any]", body or ()) if one is not None)

@@ -14,7 +14,10 @@ from typing import Any, Protocol
 
 
 class Waiter(Protocol):
-    """A subscriber whose ``fire`` is called once per commit that touches its cells."""
+    """A subscriber to watch cells, such as a blocking query or a cache entry.
+
+    Its ``fire`` method is called once per Raft command that changes the watched data.
+    """
 
     def fire(self) -> None:
         """Handle a change to the watched data."""
@@ -22,10 +25,11 @@ class Waiter(Protocol):
 
 
 class Read:
-    """The result of a state read: its value, index (at least 1) and watch cells.
+    """The result of a state store read: its value, Raft index and watch cells.
 
-    ``cacheable`` means that the index cannot change until a cell fires. It is false for
-    many missing objects, which report a table's index without watching that table.
+    The index is at least 1. ``cacheable`` means that the index cannot change until one
+    of the watch cells fires. It is false for many reads of missing objects, which
+    report a table's index without watching that table.
     """
 
     __slots__ = ("cacheable", "cells", "filtered", "index", "value")
@@ -45,7 +49,9 @@ class Read:
 
 
 class CellIndex:
-    """The subscribers of one family of watch cells, such as keys, by cell name."""
+    """Maps watch cell names to their subscribers, for one type of data such as KV
+    keys.
+    """
 
     __slots__ = ("waiting",)
 
@@ -65,16 +71,21 @@ class CellIndex:
                 self.pop_waiters(name)
 
     def pop_waiters(self, name: str) -> Iterable[Waiter]:
-        """Remove the cell ``name`` and return its waiters."""
+        """Remove and return all subscribers of the watch cell ``name``."""
         return self.waiting.pop(name, ())
 
     def matches(self, name: str, key: str) -> bool:
-        """Return whether a change to ``key`` affects the cell ``name``."""
+        """Return whether a change to the KV key ``key`` affects the watch cell
+        ``name``.
+        """
         return name == key
 
 
 class PrefixCellIndex(CellIndex):
-    """Watch cells for key prefixes; a write does one lookup per watched length."""
+    """The watch cells for KV key prefixes.
+
+    To find the affected cells, a write does one lookup per distinct prefix length.
+    """
 
     __slots__ = ("lengths",)
 
@@ -94,7 +105,7 @@ class PrefixCellIndex(CellIndex):
         return key.startswith(name)
 
     def pop_waiters(self, name: str) -> Iterable[Waiter]:
-        """Remove the cell ``name`` and return its waiters."""
+        """Remove and return all subscribers of the key prefix ``name``."""
         if name in self.waiting:
             size = len(name)
             left = self.lengths[size] - 1
@@ -106,7 +117,11 @@ class PrefixCellIndex(CellIndex):
 
 
 class Cell:
-    """A handle on one named cell in a ``CellIndex``; handles are interchangeable."""
+    """A watch cell, which notifies its subscribers when a piece of state changes.
+
+    The object is only a handle with a name. The subscribers are stored in a
+    ``CellIndex``, so handles with the same name are interchangeable.
+    """
 
     __slots__ = ("name", "space")
 
@@ -119,7 +134,7 @@ class Cell:
         self.space.add(self.name, waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
-        """Unsubscribe ``waiter``; the cell is removed with its last waiter."""
+        """Unsubscribe ``waiter``; a watch cell without subscribers keeps no state."""
         self.space.remove(self.name, waiter)
 
     def __repr__(self) -> str:
@@ -141,8 +156,8 @@ class WatchSet:
         self.touched: list[tuple[CellIndex, str]] = []
 
     def touch_key(self, key: str) -> None:
-        """Mark the cells of a written or deleted KV key and of its prefixes as
-        changed.
+        """Mark a KV key as changed, so that watches on it and its prefixes fire at
+        commit.
         """
         if key in self.keys.waiting:
             self.touched.append((self.keys, key))
@@ -154,8 +169,9 @@ class WatchSet:
                     self.touched.append((prefixes, prefix))
 
     def touch_keys(self, parts: Iterable[list[str]]) -> None:
-        """Mark the cells affected by a bulk delete; the keys must be in sorted
-        order.
+        """Mark many deleted KV keys as changed, so that their watches fire at commit.
+
+        ``parts`` holds the keys in batches, and the keys must be in sorted order.
         """
         waiting = len(self.keys.waiting) + len(self.prefixes.waiting)
         if not waiting:
@@ -174,12 +190,12 @@ class WatchSet:
                     self.touched.append((space, name))
 
     def touch(self, space: CellIndex, name: str) -> None:
-        """Mark a cell as changed, so that it fires at the next commit."""
+        """Mark a watch cell as changed, so that it fires at the next commit."""
         if name in space.waiting:
             self.touched.append((space, name))
 
     def commit(self) -> None:
-        """Fire each waiter of the touched cells once."""
+        """Notify each subscriber of the changed watch cells once."""
         touched = self.touched
         if not touched:
             return
@@ -191,11 +207,15 @@ class WatchSet:
             waiter.fire()
 
     def rollback(self) -> None:
-        """Clear the touched cells without firing them."""
+        """Forget which watch cells were marked as changed, without notifying
+        subscribers.
+        """
         self.touched.clear()
 
     def fire_all(self) -> None:
-        """Fire every waiter of every cell, after the whole state was replaced."""
+        """Wake all blocking queries and invalidate all cached reads, as after a
+        restore.
+        """
         spaces = (
             self.keys,
             self.prefixes,

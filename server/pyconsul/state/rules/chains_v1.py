@@ -1,4 +1,6 @@
-"""The discovery chain check of log rules 1. This module is frozen.
+"""Version 1 of the discovery chain check that runs when a Raft command is applied.
+
+This module is frozen, because replaying an old log must give the same state.
 
 All services of a chain must use one protocol, which must be HTTP-based if the chain has
 a router or splitter, and every referenced subset must exist.

@@ -1,9 +1,12 @@
-"""The discovery chain check of log rules 2. This module is frozen.
+"""Version 2 of the discovery chain check that runs when a Raft command is applied.
 
-It walks a chain in the same order as ``mesh/chain.py`` did when the rules were frozen,
-but shares no code with it, so that the compiler can change. The first problem decides,
-and some problems are tolerated. The leader's check (``tables/chain_validation.py``) is
-stricter, so this one rejects a new write only if it raced with another write.
+This module is frozen, because replaying an old log must give the same state.
+
+The check walks a chain in the same order as ``mesh/chain.py`` did when this version was
+frozen, but shares no code with it, so that the compiler can change. The first problem
+found ends the walk, and some problems do not reject the write. The leader's check
+(``tables/chain_validation.py``) is stricter, so this check rejects a new write only if
+it raced with another write.
 """
 
 from __future__ import annotations
@@ -100,7 +103,8 @@ def affected_names(
     old: ConfigEntry | None,
     new: ConfigEntry | None,
 ) -> Iterable[str]:
-    """Return the names whose config entries the change may have invalidated.
+    """Return the names of the services and gateways to revalidate after an entry
+    change.
 
     Thousands of services can route to one service, so they are included only if the
     change can affect them.
@@ -131,7 +135,11 @@ def _shared_protocol(proxies: ConfigEntry | None) -> Any:
 
 
 def _chain_settings(defaults: ConfigEntry | None, shared: ConfigEntry | None) -> Any:
-    """Return the protocol and external SNI that a service's defaults give a chain."""
+    """Return the protocol and external SNI that a service's default settings select.
+
+    ``defaults`` is its ``service-defaults`` entry, and ``shared`` is
+    ``proxy-defaults``.
+    """
     fields: Plain = defaults.fields if defaults else {}
     protocol = fields.get("Protocol") or _shared_protocol(shared)
     return protocol, fields.get("ExternalSNI") or ""
@@ -160,7 +168,10 @@ class _Target(NamedTuple):
     datacenter: str
 
     def redirected(self, onward: Plain, datacenter: str) -> _Target:
-        """Return the target of a redirect or failover; a new service has no subset."""
+        """Return the target that a redirect or failover leads to from this target.
+
+        The current subset is not carried over to a different service.
+        """
         service = onward["Service"] or self.service
         subset = self.subset if service == self.service else ""
         return _Target(
@@ -169,7 +180,10 @@ class _Target(NamedTuple):
 
 
 class _Chains:
-    """Walks the chains of an unchanging table, and each valid part only once."""
+    """Validates discovery chains, skipping the parts that it has already found valid.
+
+    The config entry table must not change while this object is in use.
+    """
 
     def __init__(self, table: Table[ConfigEntry], datacenter: str) -> None:
         self._rows = table.rows
@@ -191,9 +205,10 @@ class _Chains:
         return {} if row is None else row.record.fields
 
     def protocol(self, service: str) -> str:
-        """Return a chain's protocol, or ``""`` if it has a tolerated problem.
+        """Validate a service's discovery chain and return its protocol.
 
-        Raises ``CommandError`` for any other problem.
+        Returns ``""`` if the chain has a problem that does not reject the write, such
+        as a cycle. Raises ``CommandError`` for any other problem.
         """
         self._start_walk(service)
         router = self.fields(_ROUTER, service)

@@ -1,7 +1,8 @@
-"""The versions of the log rules (``docs/design/log-rules.md``).
+"""The versions of the log rules, which define the effect of each Raft command.
 
 A server replays its log at every start, so a command must have the same effect in every
-release. Never change an existing version: add a field and a new version.
+release. Never change an existing version: add a field and a new version. See
+``docs/design/log-rules.md``.
 """
 
 from __future__ import annotations
@@ -14,18 +15,29 @@ from pyconsul.state.rules import chains_v1, chains_v2
 from pyconsul.types.config_entries import ConfigEntry
 
 ChainCheck = Callable[[Table[ConfigEntry], ConfigEntry, ConfigEntry | None, str], None]
-"""Takes the changed table, the written entry, the old entry and the datacenter."""
+"""A function that validates the discovery chains after a config entry write.
+
+It takes the changed table, the written entry, the old entry and the datacenter.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """Everything that differs between two versions of the log rules."""
+    """One version of the rules for applying Raft commands to the state store.
+
+    Each field is a behaviour that differs between versions.
+    """
 
     version: int
     fold: Callable[[str], str]
-    """Returns the key of a service ID, check ID or config entry name."""
+    """Converts a service ID, check ID or config entry name to its lookup key.
+
+    This decides whether those identifiers are case-sensitive.
+    """
     check_chains: ChainCheck
-    """Raises ``CommandError`` to roll back a config entry write."""
+    """Validates discovery chains; its ``CommandError`` rolls back a config entry
+    write.
+    """
     exact_check_node: bool
     """Whether a registration and its checks must spell the node name identically."""
     renames_replace_dead_nodes: bool
@@ -54,7 +66,7 @@ V1 = Rules(
     strict_session_ids=True,
     byte_prefixes=False,
 )
-"""The rules of commit ``de10d50``."""
+"""Version 1 of the rules for applying Raft commands, as of commit ``de10d50``."""
 
 V2 = Rules(
     version=2,
@@ -68,7 +80,10 @@ V2 = Rules(
     strict_session_ids=False,
     byte_prefixes=True,
 )
-"""The rules of commit ``9a3411b``, which follow Consul."""
+"""Version 2 of the rules for applying Raft commands, as of commit ``9a3411b``.
+
+This version matches Consul's behaviour.
+"""
 
 RULES = {rules.version: rules for rules in (V1, V2)}
 LATEST = RULES[max(RULES)]

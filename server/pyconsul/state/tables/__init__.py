@@ -1,1 +1,1 @@
-"""One module per table; ``all.py`` wires them together."""
+"""The tables of the state store, one per module; ``all.py`` wires them together."""

@@ -28,10 +28,11 @@ from pyconsul.types.records import Session
 
 
 class Tables:
-    """All tables of one state; ``declared`` maps type bytes to ``Schema`` tables.
+    """All tables of one state store.
 
-    The catalog and the KV store have custom tables, because they need composite rows
-    and prefix watches.
+    ``declared`` maps snapshot record types to the tables that a ``Schema`` defines. The
+    catalog and the KV store have custom tables, because they need composite rows and
+    prefix watches.
     """
 
     __slots__ = (
@@ -89,13 +90,20 @@ class Tables:
         )
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the records that would have the same key under other log rules."""
+        """Return the pairs of records whose IDs would collide under the log rules
+        ``rules``.
+
+        These IDs differ only by case.
+        """
         if rules.fold is self.rules.fold:
             return []
         return [*self.catalog.case_conflicts(), *self.config.case_conflicts()]
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch all tables to other log rules; there must be no case conflicts."""
+        """Switch all tables to another version of the rules for applying Raft commands.
+
+        The caller must first check that ``case_conflicts`` returns nothing.
+        """
         self.rules = self.kv.rules = self.sessions.rules = rules
         self.catalog.use_rules(rules)
         self.config.use_rules(rules)

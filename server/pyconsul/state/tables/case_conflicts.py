@@ -1,4 +1,7 @@
-"""Records whose IDs differ only by case, which only log rules 1 can store together."""
+"""Find records whose IDs differ only by case.
+
+Only version 1 of the log rules (``state/rules/versions.py``) can store both records.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ class CaseConflict(NamedTuple):
     """Two records with the same lowercase ID."""
 
     kind: str
-    """``service``, ``check`` or the kind of a config entry."""
+    """The type of the two records: ``service``, ``check`` or a config entry kind."""
     node: str
     """The node of a service or check; empty for a config entry."""
     first: str
@@ -25,10 +28,14 @@ class CaseConflict(NamedTuple):
 
 
 class DroppedRecord(NamedTuple):
-    """A snapshot record that was not restored, because a newer one has its key."""
+    """A snapshot record that was skipped because its ID collides with a newer
+    record's.
+    """
 
     conflict: CaseConflict
-    """The first ID was dropped, and the second was kept."""
+    """The colliding IDs: ``first`` belongs to the dropped record, ``second`` to the
+    kept one.
+    """
     record: NodeService | HealthCheck | ConfigEntry
 
 

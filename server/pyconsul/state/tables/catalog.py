@@ -38,7 +38,7 @@ EXTINCTION = "service_last_extinction"
 SERF_CHECK = "serfHealth"
 CONNECT = TRANSIENT_INDEX_PREFIX + "connect."
 DOWNSTREAMS_CELL_PREFIX = TRANSIENT_INDEX_PREFIX + "callers "
-"""The cell name prefix for watching the proxies that have a given upstream."""
+"""The name prefix of the watch cells for the proxies that have a given upstream."""
 
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
@@ -61,7 +61,7 @@ class SessionInvalidator(Protocol):
 
 
 class Catalog:
-    """The catalog's nodes, service instances and health checks, and their writes."""
+    """Stores the catalog's nodes, service instances and checks, and applies writes."""
 
     __slots__ = (
         "by_id",
@@ -118,13 +118,19 @@ class Catalog:
     # -- log rules -------------------------------------------------------
 
     def case_conflicts(self) -> Iterator[CaseConflict]:
-        """Yield the services and checks of one node whose IDs differ only by case."""
+        """Yield the pairs of services or checks on one node whose IDs differ only by
+        case.
+        """
         for entry in self.nodes.values():
             yield from find_conflicts("service", entry.node.node, entry.instances)
             yield from find_conflicts("check", entry.node.node, entry.checks)
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch to other log rules, under which the keys must remain unique."""
+        """Switch to another version of the log rules, and re-key the services and
+        checks.
+
+        Their IDs must remain unique under the new version's case sensitivity.
+        """
         self.rules = rules
         for entry in self.nodes.values():
             entry.fold = rules.fold
@@ -188,7 +194,10 @@ class Catalog:
     # -- nodes -----------------------------------------------------------
 
     def set_node(self, index: int, node: Node) -> Node:
-        """Create, update or (same id, new name) rename a node."""
+        """Create or update a node and return the stored record.
+
+        A known node ID with a new name renames the node.
+        """
         key = node.node.lower()
         known = self.by_id.get(node.id.lower()) if node.id else None
         created = index
@@ -351,7 +360,12 @@ class Catalog:
     def _unlink_instance(
         self, index: int, old: Instance, new: NodeService | None
     ) -> None:
-        """Remove an instance from its groups; ``new`` is its replacement, if any."""
+        """Remove a service instance from the lookup indexes by service name and
+        upstream.
+
+        ``new`` is the registration that replaces the instance, or ``None`` for a
+        deletion.
+        """
         self._with_undo(self._remove_from_groups, self._add_to_groups, old)
         name = old.svc.service.lower()
         if new is None or new.service.lower() != name:
@@ -364,7 +378,9 @@ class Catalog:
                 watch.touch(watch.connect, dest)
 
     def _on_instance_removed(self, index: int, name: str) -> None:
-        """Update the indexes and watches of a service that lost an instance."""
+        """Update a service's Raft index and wake its watchers after it lost an
+        instance.
+        """
         journal = self.journal
         if name in self.groups:
             journal.set_index(f"service.{name}", index)
@@ -544,7 +560,9 @@ class Catalog:
         return entry
 
     def load_service(self, entry: NodeEntry, service: NodeService) -> None:
-        """Insert a restored instance, keeping the newer of two with the same key."""
+        """Insert a service instance from a snapshot; if its ID is taken, keep the
+        newer.
+        """
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])
         if old is not None:
@@ -555,7 +573,7 @@ class Catalog:
         self._add_to_groups(instance)
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
-        """Insert a restored check, keeping the newer of two with the same key."""
+        """Insert a check from a snapshot; if its ID is taken, keep the newer check."""
         old = entry.check(check.check_id)
         if old is None or self._drop_older(entry, old, check) is old:
             entry.put_check(check.check_id, Row(check))
@@ -563,7 +581,10 @@ class Catalog:
     def _drop_older(
         self, entry: NodeEntry, *records: NodeService | HealthCheck
     ) -> NodeService | HealthCheck:
-        """Add the older of two restored records to ``dropped`` and return it."""
+        """Return the older of two snapshot records with colliding IDs.
+
+        If the IDs differ by case, the older record is also added to ``dropped``.
+        """
         older, newer = sorted(records, key=lambda record: record.modify_index)
         first, second = (
             one.id if isinstance(one, NodeService) else one.check_id

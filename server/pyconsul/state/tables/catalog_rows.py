@@ -27,7 +27,11 @@ TRANSPARENT = "*"
 
 
 class NodeEntry:
-    """A node with its service instances and checks, keyed by ``fold(ID)``."""
+    """A catalog node with its service instances and checks.
+
+    Instances and checks are keyed by ID. The function ``fold`` normalizes the case of
+    those IDs.
+    """
 
     __slots__ = (
         "_checks_of",
@@ -55,11 +59,11 @@ class NodeEntry:
         return self.row.record
 
     def instance(self, service_id: str) -> Instance | None:
-        """Return an instance by its id."""
+        """Return this node's service instance with the given ID, or ``None``."""
         return self.instances.get(self.fold(service_id))
 
     def check(self, check_id: str) -> HealthCheck | None:
-        """Return a check by its id."""
+        """Return this node's health check with the given ID, or ``None``."""
         row = self.checks.get(self.fold(check_id))
         return row.record if row is not None else None
 
@@ -69,7 +73,7 @@ class NodeEntry:
             instance.catalog_row = instance.health_row = None
 
     def put_check(self, check_id: str, row: Row | None) -> None:
-        """Replace a check, or remove it (``None``)."""
+        """Add or replace a health check, or remove it if ``row`` is ``None``."""
         self._own_checks = None
         check_id = self.fold(check_id)
         old = self.checks.pop(check_id, None)
@@ -85,7 +89,9 @@ class NodeEntry:
             self._checks_of.setdefault(service_id, {})[check_id] = row
 
     def rekey_checks(self) -> None:
-        """Move the checks to their new keys after ``fold`` has changed."""
+        """Rebuild the check lookup tables after the case sensitivity of IDs has
+        changed.
+        """
         rows = [*self.checks.values()]
         self.checks.clear()
         self._checks_of.clear()
@@ -127,7 +133,7 @@ class NodeEntry:
 
 
 class Instance:
-    """A service instance on its node."""
+    """A service instance in the catalog, with its node and its cached result rows."""
 
     __slots__ = ("_passing", "catalog_row", "health_row", "key", "node_entry", "svc")
 
@@ -200,14 +206,19 @@ class InstanceGroup:
         return ordered
 
     def tags(self) -> dict[str, list[str]]:
-        """Return the distinct tags for each case variant of the service name."""
+        """Return a map from each spelling of the service name to its distinct tags.
+
+        The instances of a group can spell the name with different case.
+        """
         if self._tags is None:
             self._tags = distinct_tags(self.ordered())
         return self._tags
 
 
 def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
-    """Return the distinct tags of the instances, by exact service name spelling."""
+    """Return a map from each case-sensitive service name to its instances' distinct
+    tags.
+    """
     found: dict[str, dict[str, None]] = {}
     for instance in instances:
         tags = found.setdefault(instance.svc.service, {})
@@ -216,7 +227,11 @@ def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
 
 
 def connect_names(service: NodeService) -> list[str]:
-    """Return the lowercase names for which an instance accepts mesh traffic."""
+    """Return the lowercase service names for which an instance accepts mesh traffic.
+
+    This is the destination service for a proxy, and its own name for a Connect-native
+    service.
+    """
     names: list[str] = []
     if service.kind == "connect-proxy" and service.proxy:
         destination = service.proxy.get("DestinationServiceName")

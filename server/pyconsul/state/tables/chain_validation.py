@@ -1,7 +1,7 @@
 """The leader's check that a config entry write keeps the discovery chains valid.
 
-It runs before the write is proposed, so it can change between releases. The check that
-runs while a command is applied cannot (``state/rules/``).
+This check runs before the write is proposed, so it can change between releases. The
+check that runs while a Raft command is applied (``state/rules/``) must never change.
 
 Only affected entries are checked: the service's own chain, the chains that route to it
 directly or indirectly, and the entries that require those chains to use a protocol.
@@ -32,7 +32,12 @@ _WILDCARD = "*"
 def check_change(
     table: Table[ConfigEntry], entry: ConfigEntry, datacenter: str, *, gone: bool
 ) -> None:
-    """Raise ``CommandError`` if a write would break a chain, listener or intention."""
+    """Raise ``CommandError`` if a config entry write would make the mesh config
+    invalid.
+
+    Discovery chains, ingress gateway listeners and L7 intentions are checked. With
+    ``gone``, the entry's deletion is checked instead.
+    """
     if entry.kind not in _VALIDATED_KINDS:
         return
     protocols = _ChainProtocols(table, datacenter, entry, gone=gone)

@@ -57,7 +57,7 @@ GATEWAYS = "gateway-services"
 WILDCARD = "*"
 
 _ROUTING_OF = TRANSIENT_INDEX_PREFIX + "routing "
-"""The cell name prefix for watching all routing config entries of one name."""
+"""The name prefix of the watch cells for a service's routing and defaults entries."""
 _ROUTING_KINDS = frozenset(
     (
         "proxy-defaults",
@@ -75,12 +75,19 @@ _LIMIT = 64 << 20
 
 
 def _row_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Row | None:
-    """Look up an entry for a read; under log rules 1 the key has the exact name."""
+    """Return the row of a config entry, or ``None``.
+
+    The exact name is tried before the lowercase name, because version 1 of the log
+    rules stores case-sensitive keys.
+    """
     return rows.get((kind, name)) or rows.get(entry_key(kind, name))
 
 
 def _fields_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Plain | None:
-    """Look up an entry's fields; a bound method would create a reference cycle."""
+    """Return the fields of a config entry, or ``None``.
+
+    This is a function because a bound method would create a reference cycle.
+    """
     row = _row_in(rows, kind, name)
     return None if row is None else row.record.fields
 
@@ -115,7 +122,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
             yield from find_conflicts(kind, "", names[kind])
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch to other log rules, under which the keys must remain unique."""
+        """Switch to another version of the log rules, and re-key the config entries.
+
+        Their names must remain unique under the new version's case sensitivity.
+        """
         self.rules, self.schema = rules, _schema(rules)
         for key, row in [*self.rows.items()]:
             if self.schema.key(row.record) != key:
@@ -201,10 +211,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return self.routing_read(chain, {name for _, name in chain.seen})
 
     def routing_read(self, value: Any, names: Iterable[str]) -> Read:
-        """Wrap ``value`` in a ``Read`` that watches these names' routing entries.
+        """Return a ``Read`` of ``value`` that watches the config entries with these
+        names.
 
-        This covers routing and proxy configuration kinds. As in Consul, the index is
-        the table's.
+        Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
+        As in Consul, the result has the Raft index of the whole table.
         """
         journal = self.journal
         space = journal.watch.tables
@@ -364,7 +375,10 @@ def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
 
 
 def _normalise_source(source: Plain) -> None:
-    """Complete a source intention, which Consul's leaders log before normalising it."""
+    """Fill in the defaults of a ``Sources`` item of ``service-intentions``, in place.
+
+    Consul's leaders write these items to the Raft log before normalizing them.
+    """
     source["Type"] = source["Type"] or "consul"
     if not source["LegacyID"]:
         source["LegacyCreateTime"] = source["LegacyUpdateTime"] = None
@@ -407,7 +421,11 @@ def encode_config_entry(request: ConfigEntryRequest) -> bytes:
 
 
 def unpack_record(body: Any) -> tuple[str, Plain]:
-    """Return the kind and the wire map of a request's raw; raises ``MsgpackError``."""
+    """Unpack a config entry command body into the entry kind and the request's fields.
+
+    ``body`` is a msgpack raw value that itself contains msgpack. Raises
+    ``MsgpackError``.
+    """
     if not isinstance(body, str | bytes):
         raise MsgpackError("msgpack decode error: config entry is not a raw value")
     values = list(unpack_stream([raw_bytes(body)], _LIMIT))
@@ -421,7 +439,10 @@ def unpack_record(body: Any) -> tuple[str, Plain]:
 
 
 def decode_record(body: Any) -> ConfigEntryRequest:
-    """Decode a command or snapshot record from its raw; raises ``MsgpackError``."""
+    """Decode the body of a config entry command or snapshot record into a request.
+
+    Raises ``MsgpackError`` if the body is malformed.
+    """
     kind, plain = unpack_record(body)
     return ConfigEntryRequest(
         op=str(plain.get("Op") or ""),

@@ -22,7 +22,9 @@ class CoordinateTable(Table[Coordinate]):
         self._has_node = has_node
 
     def update(self, index: int, body: Any) -> None:
-        """Apply a batch; coordinates of unknown nodes are dropped."""
+        """Apply a batch of coordinate updates, ignoring nodes that are not in the
+        catalog.
+        """
         for found in decode_coordinates(body):
             if self._has_node(found.node) and found.coord is not None:
                 self.put(index, found)
@@ -34,7 +36,7 @@ class CoordinateTable(Table[Coordinate]):
             self.delete(index, _key(found))
 
     def of_node(self, node: str) -> list[Coordinate]:
-        """Return a node's coordinates by segment."""
+        """Return a node's coordinates, sorted by network segment."""
         return self.where("node", node.lower())
 
     def load(self, body: Any, last_index: int) -> None:

@@ -23,10 +23,11 @@ from pyconsul.types.mesh import FederationState
 def _wire_map_schema(
     name: str, number: int, *keys: str, indexes: Iterable[str] = ()
 ) -> Schema[Plain]:
-    """Declare a table of wire maps, which preserves fields from later Consul versions.
+    """Return the schema of a table that stores its records as plain dicts.
 
-    The primary key is the first non-empty field in ``keys``; without keys the table has
-    one record. ``indexes`` lists fields for secondary indexes, and ``Name`` is
+    Dicts preserve the fields of later Consul versions. The primary key is the first
+    non-empty field in ``keys``; without keys the table has one record. ``indexes``
+    lists the fields that get a secondary index. An index on ``Name`` is
     case-insensitive.
     """
 

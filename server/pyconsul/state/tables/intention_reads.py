@@ -68,11 +68,12 @@ class IntentionReads:
 
 
 def _sources(entry: ConfigEntry) -> Iterator[Intention]:
-    """Yield an entry's intentions, failing closed on the features of a newer Consul.
+    """Yield the intentions in a ``service-intentions`` config entry.
 
-    Such entries come from restored snapshots. A source in another cluster or partition
-    matches no local service. A source with any other condition that cannot be checked,
-    such as a JWT requirement, is denied.
+    An entry from a restored snapshot can use features of a newer Consul, which fail
+    closed. A source in another cluster or partition matches no local service. A source
+    with any other condition that cannot be checked, such as a JWT requirement, is
+    denied.
     """
     for plain in entry.fields.get("Sources") or ():
         unknown = set(unknown_fields(KINDS[KIND], {"Sources": [plain]}))

@@ -44,7 +44,10 @@ def change_intention(
 def _change_source(
     config: ConfigEntryTable, index: int, op: str, mutation: Plain, datacenter: str
 ) -> None:
-    """Change one source, identified by source and destination name or by legacy ID."""
+    """Create, update or delete one intention in its ``service-intentions`` entry.
+
+    The intention is identified by its source and destination names or by its legacy ID.
+    """
     wanted = mutation.get("ID") or ""
     destination = _name(mutation.get("Destination"))
     if wanted:
@@ -80,7 +83,11 @@ _WITHOUT_ID = {"LegacyID": "", "LegacyCreateTime": None, "LegacyUpdateTime": Non
 
 
 def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:
-    """Return a source's position by ID or name, or ``len(sources)`` if absent."""
+    """Return the position of an intention in a config entry's ``Sources`` list.
+
+    The search is by legacy ID if one is given, and otherwise by source name. Returns
+    ``len(sources)`` if there is no match.
+    """
     field, value = ("LegacyID", intention_id) if intention_id else ("Name", name)
     places = (at for at, one in enumerate(sources) if one.get(field) == value)
     return next(places, len(sources))
@@ -123,7 +130,7 @@ def _destination_of(config: ConfigEntryTable, intention_id: str) -> str:
 
 
 def _source(mutation: Plain, destination: str) -> Plain:
-    """Return a mutation's source intention, computing its precedence if unset."""
+    """Return the ``Sources`` item that a mutation writes, with its precedence set."""
     source = plain_map(mutation.get("Value"))
     if source.get("Precedence"):
         return source

@@ -17,14 +17,14 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 
 HIDDEN_PREFIX = ".pyconsul/"
-"""The prefix of pyconsul's internal keys, for data that Consul has no record for.
+"""The prefix of the internal KV keys that hold pyconsul-specific data.
 
-Only a listing that starts at this prefix shows them. Consul's servers treat them as
-ordinary keys.
+Consul has no record type for this data. Only a listing whose prefix starts with this
+prefix shows the keys. Consul's servers treat them as ordinary keys.
 """
 
 LIST_SLICE_SIZE = 5000
-"""The number of names that a key listing finds before it continues in slices."""
+"""The number of keys after which a key listing continues in time slices."""
 
 
 class FindSession(Protocol):
@@ -36,7 +36,10 @@ class FindSession(Protocol):
 
 
 class KVTable:
-    """Stores KV entries, locks and tombstones (indexes ``kvs`` and ``tombstones``)."""
+    """Stores KV entries, their session locks and the tombstones of deleted keys.
+
+    Its entries in the index table are ``kvs`` and ``tombstones``.
+    """
 
     __slots__ = (
         "_all_ascii",
@@ -55,7 +58,7 @@ class KVTable:
         self._journal = journal
         self._session = session
         self.rows: OrderedTable[Row] = OrderedTable(_index_of)
-        """The rows by the byte form of their keys; other classes must only read
+        """The KV rows, keyed by ``to_byte_key(key)``; other classes must not modify
         them.
         """
         self._all_ascii = True
@@ -74,7 +77,10 @@ class KVTable:
         return self.rows.get(to_byte_key(key))
 
     def get(self, key: str) -> Read:
-        """Read a key's row, or ``None`` with the table's index if it does not exist."""
+        """Read a key's row; for a missing key, the value is ``None``.
+
+        The result for a missing key has the Raft index of the whole KV table.
+        """
         name = to_byte_key(key)
         row = self.rows.get(name)
         cells = (Cell(self._journal.watch.keys, name),)
@@ -125,13 +131,20 @@ class KVTable:
         return keys if self._all_ascii else (yield from from_byte_keys(keys))
 
     def hidden_below(self, prefix: str) -> Sequence[DirEntry]:
-        """Return the entries that a listing of ``prefix`` leaves out."""
+        """Return the internal entries under ``.pyconsul/`` that a listing of ``prefix``
+        omits.
+        """
         if prefix == HIDDEN_PREFIX or not HIDDEN_PREFIX.startswith(prefix):
             return ()
         return [row.record for row in self.rows.values(HIDDEN_PREFIX)]
 
     def _remove_hidden(self, keys: list[str]) -> None:
-        """Remove the hidden keys, and truncated names that cover only hidden keys."""
+        """Remove the internal keys under ``.pyconsul/`` from a sorted key listing, in
+        place.
+
+        Names that were truncated at a separator are also removed if they match only
+        internal keys.
+        """
         at = end = bisect_left(keys, HIDDEN_PREFIX)
         while end < len(keys) and keys[end].startswith(HIDDEN_PREFIX):
             end += 1
@@ -154,7 +167,11 @@ class KVTable:
         ]
 
     def newest_tombstone(self, prefix: str = "") -> int:
-        """Return the index of the last deletion under a byte-form prefix, or 0."""
+        """Return the Raft index of the last deletion under a prefix, or 0 if there is
+        none.
+
+        ``prefix`` must already be converted with ``to_byte_key``.
+        """
         newest = self._tombstones.max_index(prefix)
         return newest if newest > self._reaped else 0
 
@@ -162,7 +179,10 @@ class KVTable:
         return self._journal.index("kvs", "tombstones")
 
     def _prefix_read(self, value: object, prefix: str) -> Read:
-        """Wrap ``value`` in a ``Read`` that watches a byte-form prefix."""
+        """Return a ``Read`` of ``value`` that watches all keys under a prefix.
+
+        ``prefix`` must already be converted with ``to_byte_key``.
+        """
         cells = (Cell(self._journal.watch.prefixes, prefix),)
         if not prefix:
             return Read(value, self._table_index(), cells)
@@ -181,7 +201,11 @@ class KVTable:
         return self._write(index, entry, row, row.record.session if row else "")
 
     def cas(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write a key if its modify index matches (0 if absent), or return ``None``."""
+        """Write a key with check-and-set, and return the stored entry.
+
+        Returns ``None`` if the entry's modify index differs from the stored one. An
+        index of 0 means that the key must not exist.
+        """
         row = self.find(entry.key)
         if (row.record.modify_index if row is not None else 0) != entry.modify_index:
             return None
@@ -206,7 +230,10 @@ class KVTable:
         return self._write(index, entry, row, entry.session, count)
 
     def unlock(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write a key and release its lock; return ``None`` if the session lacks it."""
+        """Write a key, release its lock and return the stored entry.
+
+        Returns ``None`` if the entry's session does not hold the lock.
+        """
         if not entry.session:
             raise CommandError("missing session")
         row = self.find(entry.key)
@@ -252,7 +279,11 @@ class KVTable:
         self._bump_index(index)
 
     def _delete_by_characters(self, index: int, prefix: str) -> None:
-        """Delete the keys that start with the characters of a non-empty prefix."""
+        """Delete the keys under a non-empty prefix, comparing characters instead of
+        bytes.
+
+        Version 1 of the log rules uses this for non-ASCII prefixes.
+        """
         found = (row.record.key for row in self.rows.values(to_byte_key(prefix)))
         keys = [key for key in found if key.startswith(prefix)]
         for key in keys:
@@ -320,9 +351,10 @@ class KVTable:
         session: str,
         lock_index: int | None = None,
     ) -> DirEntry:
-        """Store an entry and touch its watch cells, unless it is unchanged.
+        """Store a KV entry, mark its watch cells as changed and return the stored
+        entry.
 
-        ``row`` is the key's current row.
+        Nothing is written if the entry is unchanged. ``row`` is the key's current row.
         """
         key = entry.key
         name = to_byte_key(key)

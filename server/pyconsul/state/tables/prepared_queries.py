@@ -1,4 +1,4 @@
-"""The prepared query table, whose index is named ``prepared-queries``."""
+"""The prepared query table, whose key in the index table is ``prepared-queries``."""
 
 from __future__ import annotations
 
@@ -70,14 +70,21 @@ class PreparedQueryTable(Table[PreparedQuery]):
             self.delete(index, query.id)
 
     def get(self, key: str) -> Read:
-        """Read a query as a list of at most one; a malformed ID is an error."""
+        """Read a prepared query by ID, as a list that is empty if the query is unknown.
+
+        A malformed ID raises ``ConsulError``.
+        """
         if reason := uuid_problem(key):
             raise ConsulError(f"failed prepared query lookup: index error: {reason}")
         found = self.find(key)
         return self.as_read([found] if found is not None else [])
 
     def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
-        """Find a query by ID or name and render a template; raises ``ConsulError``."""
+        """Return the prepared query with this ID or name, or ``None``.
+
+        If a query template matches the name, the rendered query is returned. Raises
+        ``ConsulError``.
+        """
         found = None if uuid_problem(wanted) else self.find(wanted)
         if found is not None:
             if found.template.type:

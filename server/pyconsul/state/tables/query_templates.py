@@ -130,7 +130,11 @@ def _groups(pattern: str, name: str) -> list[str]:
 def map_strings(
     service: ServiceQuery, change: Callable[[str, str], str]
 ) -> ServiceQuery:
-    """Return a copy with ``change(where, text)`` applied to each templated string."""
+    """Return a copy of a service query with ``change`` applied to its template strings.
+
+    ``change(where, text)`` receives each field's path and value, and returns the new
+    value.
+    """
 
     def listed(where: str, texts: list[str] | None) -> list[str] | None:
         if texts is None:

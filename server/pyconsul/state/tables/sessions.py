@@ -60,7 +60,10 @@ class SessionTable(Table[Session]):
         return session
 
     def get(self, key: str) -> Read:
-        """Read a session as a list of at most one; a malformed ID is an error."""
+        """Read a session by ID, as a list that is empty if the session is unknown.
+
+        A malformed ID raises ``CommandError``.
+        """
         found = self.look_up(key)
         return self.as_read([found] if found is not None else [])
 

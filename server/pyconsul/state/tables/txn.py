@@ -242,7 +242,10 @@ class Transactions:
 
 
 def _matches(current: object, index: int) -> bool:
-    """Return whether a record's modify index equals ``index``, with 0 for absent."""
+    """Return whether a record's modify index equals ``index``.
+
+    A missing record (``None``) counts as index 0.
+    """
     return getattr(current, "modify_index", 0) == index
 
 
