@@ -36,7 +36,8 @@ _UNQUOTED = frozenset(
 def quoted(text: str) -> str:
     """Percent-encode a URL path or query value, leaving slashes unencoded.
 
-    Importing ``urllib.parse`` would add about 50% to the command's run time.
+    This avoids ``urllib.parse``, whose import would add about 50% to a command's run
+    time.
     """
     data = text.encode("utf-8", "surrogateescape")
     if _UNQUOTED.issuperset(data):

@@ -93,7 +93,9 @@ class Command(commandline.Command):
             ctx.exit(1)
 
     def _misplaced_flag_hint(self, ctx: click.Context) -> str:
-        """Return a hint if a flag appears among the positional arguments, else ""."""
+        """Return a hint if a flag was given after a positional argument, else
+        ``""``.
+        """
         known = {f"-{flag.label}" for flag in self.flags()}
         for word in ctx.args:
             flag = word.removeprefix("-" * word.startswith("--")).partition("=")[0]

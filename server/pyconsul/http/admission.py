@@ -26,13 +26,18 @@ status 403 unless the token can write through that route.
 """
 
 Admission = Future[Response | None] | None
-"""``None`` if the body may be read, or else a future of the rejection, if any."""
+"""The result of ``admit_body``. ``None`` means that the body can be read now. Otherwise
+it is a future that yields an error response, or ``None`` if the body can be read.
+"""
 
 
 def admit_body(request: Request) -> Admission:
-    """Decide whether to read a body that is larger than ``UNCHECKED_BODY_BYTES``.
+    """Check the request's ACL token before a large body is read.
 
-    The decision is made once per request; later calls return it again.
+    A large body is one that exceeds ``UNCHECKED_BODY_BYTES``. Return ``None`` if the
+    body can be read now. Otherwise return a future that yields an error response, or
+    ``None`` if the token is sufficient. Later calls for the same request return the
+    same result.
     """
     if not request.is_body_checked:
         request.is_body_checked = True

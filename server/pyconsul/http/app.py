@@ -1,8 +1,8 @@
 """The sans-IO HTTP application, which turns a parsed request into a response.
 
-``HttpApp.open`` resolves a target to a ``Request``, and sets its ``early`` response if
-no handler is needed. ``HttpApp.handle`` runs the handler. ``HttpApp.render`` serializes
-the headers and body.
+``HttpApp.open`` resolves a request target (path and query string) to a ``Request``, and
+sets its ``early_response`` if no handler is needed. ``HttpApp.handle`` runs the
+handler. ``HttpApp.render`` serializes the headers and body.
 """
 
 from __future__ import annotations
@@ -70,11 +70,13 @@ DNS_REBINDING_MESSAGE = (
 
 
 class HttpApp:
-    """The routes, options and response caches of the HTTP API, on top of a ``Caller``.
+    """The HTTP API's route table, options and caches. Handlers make RPCs via
+    ``caller``.
 
-    ``default_token`` (the agent's token) can be set at any time. ``response_cache``
-    holds encoded responses, and ``agent_cache`` holds the replies for ``?cached``. The
-    agent calls ``invalidate_cache()`` when leadership, its tokens or settings change.
+    ``default_token`` (the agent's default ACL token) can be set at any time.
+    ``response_cache`` holds encoded responses, and ``agent_cache`` holds the RPC
+    replies for ``?cached`` requests. The agent calls ``invalidate_cache()`` when
+    leadership, its tokens or its settings change.
     """
 
     def __init__(
@@ -144,7 +146,9 @@ class HttpApp:
         headers: Mapping[bytes, bytes],
         remote: str = "",
     ) -> Request:
-        """Parse and route a target such as ``/v1/kv/a?raw``, and return its request."""
+        """Parse a request target such as ``/v1/kv/a?raw`` and return a routed
+        ``Request``.
+        """
         known = self._targets.get(target)
         if known is not None:
             path, query, route, argument = known
@@ -267,10 +271,11 @@ class HttpApp:
         return None
 
     def render(self, request: Request, response: Response) -> tuple[bytes, bytes]:
-        """Return the header lines that follow the status and date, and the body.
+        """Serialize a response and return ``(header lines, body)``.
 
-        The body is compressed if the client accepts gzip. The result excludes
-        ``Connection`` headers and the blank line that ends the headers.
+        The body is compressed if the client accepts gzip. The caller adds the status
+        line, the ``Date`` and ``Connection`` headers, and the blank line that ends the
+        headers.
         """
         route = request.route
         v1 = route is not None and route.v1
@@ -301,10 +306,10 @@ def _absolute(raw: bytes) -> bytes:
 
 
 def index_routes(routes: Routes, ui_path: str) -> None:
-    """Add ``/``, which redirects to ``ui_path`` if given and otherwise returns a
-    banner.
+    """Add the route for ``/``, which redirects to the web UI at ``ui_path``.
 
-    The route accepts all methods. With a UI, also add a ``robots.txt`` that disallows
+    If ``ui_path`` is empty, the route returns the text "Consul Agent" instead. It
+    accepts all HTTP methods. With a UI, also add a ``robots.txt`` that disallows
     crawling.
     """
 

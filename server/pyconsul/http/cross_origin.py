@@ -24,11 +24,12 @@ def is_cross_origin_write(
     *,
     has_cookie: bool = False,
 ) -> bool:
-    """Return whether a request is a cross-origin write from a browser.
+    """Return whether a request is a cross-origin browser write that must be rejected.
 
-    ``allowed`` is the configured response headers; the origin in their
-    ``Access-Control-Allow-Origin`` can also write. ``remote`` is the client's address.
-    As in CORS, ``*`` does not cover a request whose token is in a cookie.
+    ``allowed`` holds the configured response headers. If they include
+    ``Access-Control-Allow-Origin``, that origin is permitted to write. As in CORS, the
+    origin ``*`` does not cover a request whose token is in a cookie. ``remote`` is the
+    client's address.
     """
     if method in _READS:
         return False
@@ -86,10 +87,11 @@ def _is_loopback(remote: str) -> bool:
 
 
 def _is_public_name(host: bytes) -> bool:
-    """Return whether a host is a public name that an attacker could point here.
+    """Return whether ``host`` is a public DNS name, which an attacker could control.
 
-    A page under that name would share the agent's origin (DNS rebinding). HTTPS
-    prevents this, because the agent has no valid certificate for the name.
+    The attacker could resolve the name to the agent's address, so that a page served
+    under it would share the agent's origin (DNS rebinding). HTTPS prevents this,
+    because the agent has no valid certificate for the name.
     """
     name = host.rpartition(b":")[0] or host
     last = name.rpartition(b".")[2]

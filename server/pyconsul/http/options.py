@@ -51,6 +51,4 @@ class HttpOptions:
     translate_wan_addrs: bool = False
     """Whether to return WAN addresses for nodes and services in other datacenters."""
     server: bool = True
-    """Whether this agent is a server. Clients handle some operator calls
-    differently.
-    """
+    """Whether this agent is a server. A client agent rejects keyring operations."""

@@ -29,12 +29,16 @@ from pyconsul.types.errors import (
 from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, Reply, Row
 
 FILTERED_HEADER = b"X-Consul-Results-Filtered-By-Acls: true\r\n"
-"""Marks a list from which ACLs removed items; anonymous callers never receive it."""
+"""The response header that reports that ACLs removed items from a list. It is never
+sent to anonymous callers.
+"""
 
 _MS = 1_000_000
 _QUERY = "PreparedQuery."
 _COALESCED_METHODS = ("KVS.Get", "Catalog.", "Health.")
-"""Reads whose response is built in the same loop iteration that reads the state."""
+"""Prefixes of the RPC methods whose identical blocking queries can be coalesced. Their
+responses are built in the same event loop iteration that reads the state store.
+"""
 _INDEXED_ERROR_METHODS = (
     "Catalog.",
     "Health.",
@@ -45,12 +49,16 @@ _INDEXED_ERROR_METHODS = (
     "DiscoveryChain.",
     _QUERY,
 )
-"""Reads whose error responses also have index headers (observed in Consul 1.8)."""
+"""Prefixes of the RPC methods whose error responses also have ``X-Consul-Index`` and
+related headers (observed in Consul 1.8).
+"""
 _TRUE = ("1", "t", "T", "TRUE", "true", "True")
 _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 View = Callable[[Request, Reply, bytes], HandlerResult]
-"""Builds a response from a request, an RPC reply and the read's header lines."""
+"""A response builder, called with the request, the RPC reply and the encoded
+``X-Consul-*`` header lines.
+"""
 
 
 def check_edition(request: Request) -> None:
@@ -74,7 +82,11 @@ def write_options(request: Request) -> dict[str, Any]:
 
 
 def checked_write_options(request: Request) -> dict[str, Any]:
-    """Return the write options, and also reject invalid read parameters."""
+    """Return the ``datacenter`` and ``token`` arguments of a write request.
+
+    Unlike ``write_options``, also raise ``BadRequestError`` if a read parameter such as
+    ``?index`` or ``?stale`` is invalid.
+    """
     if request.query or b"cache-control" in request.headers:
         read_options(request)
     return write_options(request)
@@ -178,7 +190,10 @@ def node_meta(request: Request) -> dict[str, str] | None:
 
 
 def source_of(request: Request) -> QuerySource:
-    """Return the node that ``?near`` sorts by RTT from; ``_agent`` is this agent."""
+    """Return the node given by ``?near``, from which results are sorted by RTT.
+
+    The value ``_agent`` means this agent's node.
+    """
     near = request.query.get("near") if request.query else ""
     if not near:
         return NO_SOURCE
@@ -231,9 +246,11 @@ def read(
     discovery: bool = False,
     cacheable: bool = False,
 ) -> HandlerResult:
-    """Make a read RPC and return the response that ``view`` builds, or its future.
+    """Make a read RPC and return the response that ``view`` builds from its reply.
 
-    ``discovery`` adds the consistency header. ``cacheable`` honours ``?cached``.
+    The result is a future if the response is not ready yet. ``discovery`` adds the
+    ``X-Consul-Effective-Consistency`` header. ``cacheable`` lets ``?cached`` requests
+    use the agent cache.
     """
     if cacheable and "cached" in request.query and request.app.options.use_cache:
         return read_cached(request, method, args, view, discovery)
@@ -264,7 +281,10 @@ def _indexed_error_response(error: ConsulError) -> Response:
 
 
 def _allow_coalescing(request: Request, args: QueryOptions) -> None:
-    """Set how long identical requests can be coalesced with this blocking query."""
+    """Let identical requests share this blocking query's response until it times out.
+
+    Only queries in the default consistency mode are shared.
+    """
     if not (args.allow_stale or args.require_consistent):
         options = request.app.options
         wait = args.max_query_time or options.default_query_time
@@ -314,7 +334,7 @@ def read_cached(
     view: View,
     discovery: bool = False,
 ) -> HandlerResult:
-    """Serve a read from the agent cache, which outlives a failure of the servers."""
+    """Serve a read from the agent cache, which keeps working if the servers fail."""
     options = request.app.options
     if args.min_query_index:
         wait = args.max_query_time or options.default_query_time
@@ -345,9 +365,10 @@ def read_cached(
 
 
 def by_datacenter(near: View, far: View) -> View:
-    """Return a view that selects ``far`` if ``?dc`` names another datacenter.
+    """Return a response builder that chooses between LAN and WAN addresses.
 
-    Without ``translate_wan_addrs``, the view always uses ``near``.
+    It calls ``far`` if ``translate_wan_addrs`` is set and ``?dc`` names another
+    datacenter. Otherwise it calls ``near``.
     """
 
     def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
@@ -362,7 +383,11 @@ def by_datacenter(near: View, far: View) -> View:
 
 
 def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
-    """Return a view for a large result. Identical waiters share the encoded stream."""
+    """Return a response builder that encodes a large RPC result incrementally.
+
+    ``make`` converts the result to a ``JsonStream``. Blocking queries that receive the
+    same reply share that stream.
+    """
 
     def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         encoded: tuple[object, JsonStream[Any]] | None = reply.encoded
@@ -375,7 +400,10 @@ def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
 
 
 def rows_view(encoder: Callable[[Any], bytes]) -> View:
-    """Return a view that encodes each row of a list with ``encoder``."""
+    """Return a response builder that encodes a list of state store rows as JSON.
+
+    ``encoder`` encodes one record, and each row caches its encoding.
+    """
 
     def write(rows: Sequence[Row]) -> bytes:
         return b",".join([row.json(encoder) for row in rows])
@@ -384,12 +412,18 @@ def rows_view(encoder: Callable[[Any], bytes]) -> View:
 
 
 def list_view(convert: Callable[[Any], Any]) -> View:
-    """Return a view that encodes ``convert(item)`` for each item as a JSON array."""
+    """Return a response builder that encodes a list result as a JSON array.
+
+    ``convert`` turns each item into a JSON-serializable value.
+    """
     return listing_view(lambda items: array_stream(items, convert))
 
 
 def value_view(convert: Callable[[Any], Any]) -> View:
-    """Return a view that encodes ``convert(value)`` as JSON, for small results."""
+    """Return a response builder that encodes a small RPC result as JSON in one step.
+
+    ``convert`` turns the result into a JSON-serializable value.
+    """
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         encoded: tuple[object, bytes] | None = reply.encoded

@@ -29,7 +29,9 @@ FROM_AGENT_CACHE = -2
 """The ``max_contact_ms`` of a ``?cached`` response, which needs no leader."""
 
 TIMED_HITS = 256
-"""One in this many cache hits is timed. The others report the same duration."""
+"""Sampling interval for timing cache hits. One in this many hits is timed, and the
+metrics reuse that duration for the hits in between.
+"""
 
 _CONTACT = b"X-Consul-Lastcontact: "
 _MAX_SEEN = 8192
@@ -73,7 +75,10 @@ class CachedResponse(CacheEntry):
 
 
 class ResponseCache(Cache[CachedResponse]):
-    """Cached responses by request bytes, limited in size and evicted oldest first."""
+    """A size-limited cache of responses, keyed by the raw bytes of the request.
+
+    The oldest entry is evicted first.
+    """
 
     def __init__(self, max_bytes: int = 32 << 20) -> None:
         super().__init__(max_bytes=max_bytes)
@@ -89,7 +94,11 @@ class ResponseCache(Cache[CachedResponse]):
         max_contact_ms: int = -1,
         tally: RequestCounter | None = None,
     ) -> None:
-        """Cache a response if its request has been seen before."""
+        """Cache a response if the same request has been seen before.
+
+        ``key`` is the raw request. The entry is invalidated when one of the watch
+        ``cells`` changes.
+        """
         if len(body) > MAX_RESPONSE or key in self.entries:
             return
         if max_contact_ms >= 0 and _CONTACT not in head:

@@ -140,7 +140,9 @@ class Query:
         return name in self._values
 
     def get(self, name: str) -> str:
-        """Return the first value, or ``""``."""
+        """Return the first value of the parameter ``name``, or ``""`` if it is
+        absent.
+        """
         values = self._values.get(name)
         return values[0] if values else ""
 
@@ -153,13 +155,16 @@ class Query:
         return list(self._values)
 
     def without(self, name: str) -> Query:
-        """Return the query without one parameter."""
+        """Return the query with the parameter ``name`` removed."""
         if name not in self._values:
             return self
         return Query({key: self._values[key] for key in self._values if key != name})
 
     def encode(self, without: Sequence[str] = ()) -> str:
-        """Return the query sorted by name and escaped, as Go prints it."""
+        """Encode the parameters as a query string, sorted by name as in Go.
+
+        The parameters named in ``without`` are omitted.
+        """
         return "&".join(
             f"{quote_plus(name)}={quote_plus(value)}"
             for name in sorted(self._values)
@@ -206,7 +211,9 @@ def parse_query(raw: bytes) -> Query:
 
 
 _BINARY_PARAMETERS = frozenset((b"separator", b"seperator"))
-"""Parameters that are part of a KV key and can therefore contain any bytes."""
+"""Query parameters whose values are matched against KV keys and can therefore contain
+any bytes.
+"""
 
 
 def _unquote_plus(raw: bytes, errors: str = "replace") -> str:
@@ -218,7 +225,11 @@ def _unquote_plus(raw: bytes, errors: str = "replace") -> str:
 
 
 def decode_path(raw: bytes) -> str:
-    """Percent-decode a path, or raise ``MalformedPath``. KV keys can be any bytes."""
+    """Percent-decode a URL path, or raise ``MalformedPath``.
+
+    The result must be valid UTF-8, except under ``/v1/kv/``, because keys can contain
+    any bytes.
+    """
     if b"%" in raw:
         if not _valid_escapes(raw):
             raise MalformedPath
@@ -323,7 +334,10 @@ class Routes:
         write_acl: Permission | None = None,
         **handlers: Handler,
     ) -> None:
-        """Add a pattern: ``add("session/create", PUT=create, acl=SESSION_WRITE)``."""
+        """Add a route: ``add("session/create", PUT=create, acl=SESSION_WRITE)``.
+
+        Each upper-case keyword gives the handler for that HTTP method.
+        """
         absolute = pattern.startswith("/")
         path = pattern if absolute else "/v1/" + pattern
         route = Route(
@@ -354,7 +368,9 @@ class Routes:
         return sorted((*self._exact.items(), *prefixed), key=lambda entry: entry[0])
 
     def find(self, path: str) -> tuple[Route, str] | None:
-        """Return the route for a path and the rest of the path, or ``None``."""
+        """Return ``(route, rest of the path after its prefix)``, or ``None`` if no
+        match.
+        """
         route = self._exact.get(path)
         if route is not None:
             return route, ""
@@ -367,7 +383,9 @@ class Routes:
         return None
 
     def wants_slash(self, path: str) -> bool:
-        """Return whether the path would match a prefix route with a trailing slash."""
+        """Return whether ``path`` would match a prefix route if a slash were
+        appended.
+        """
         return path + "/" in self._all_prefixes
 
 
@@ -441,17 +459,19 @@ class Request:
         self.argument = ""
         self.body: bytes = b""
         self.upload: BinaryIO | None = None
-        """The body file of a ``spooled`` route. A handler that takes it must close
-        it.
+        """The temporary file that holds the body, if the route is ``spooled``. A
+        handler that takes ownership of the file must close it.
         """
         self.body_length = 0
         self.chunked = False
         self.is_body_checked = False
-        """Whether ``admission`` is set; see ``admission.py``."""
+        """Whether ``admit_body`` has started the ACL check for a large body and has set
+        ``self.admission``.
+        """
         self.route: Route | None = None
         self.remaining_wait_s = 0.0
-        """The remaining ``wait`` of a blocking query in seconds; 0 means the full
-        time.
+        """Seconds left of a blocking query's ``wait`` after it has waited on an
+        identical request. 0 means that the whole ``wait`` is left.
         """
         self.coalesce_s = 0.0
         """How long identical requests can be coalesced with this blocking query, in

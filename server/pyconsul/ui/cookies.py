@@ -20,7 +20,11 @@ _YEAR_S = 365 * 86400
 
 
 def cookies(request: Request) -> dict[str, list[str]]:
-    """Return all cookie values by name, with the most specific path first."""
+    """Return a map from each cookie name in the request to its values.
+
+    A name can have several values. Browsers send the cookie with the most specific path
+    first.
+    """
     found: dict[str, list[str]] = {}
     given = request.header(b"cookie")
     for part in given.split(";") if given else ():

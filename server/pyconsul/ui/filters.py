@@ -33,7 +33,10 @@ def format_span(seconds: float) -> str:
 
 
 def ago(then: float, now: float) -> Markup:
-    """Return a ``<time>`` element with the elapsed time and an exact tooltip."""
+    """Return an HTML ``<time>`` element that shows how long ago ``then`` was.
+
+    Its tooltip shows the exact UTC time. Both arguments are Unix times in seconds.
+    """
     exact = datetime.fromtimestamp(then, UTC)
     return Markup('<time datetime="{}" title="{}">{}</time>').format(
         exact.strftime("%Y-%m-%dT%H:%M:%SZ"),

@@ -1,5 +1,6 @@
-"""Page definitions, their request object and their responses
-(``docs/design/ui.md``).
+"""The types that UI pages use: ``Page``, ``PageRequest`` and the response types.
+
+See ``docs/design/ui.md``.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ class DeniedError(PermissionDeniedError):
 
 @dataclass(frozen=True, slots=True)
 class TemplateResponse:
-    """A template to render. ``make`` builds its context in the UI's worker thread."""
+    """A page response that is rendered from an HTML template.
+
+    ``make`` returns the template's context and is called in the UI's worker thread.
+    """
 
     template: str
     make: Callable[[], Mapping[str, Any]]
@@ -74,13 +78,15 @@ Outcome = TemplateResponse | Redirect | Download
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A UI page under ``/ui/DATACENTER/``.
+    """The definition of a UI page under ``/ui/DATACENTER/``.
 
-    In ``path``, a ``{}`` segment matches any name and a final ``*`` matches the rest;
-    the matches are in ``PageRequest.names``. ``menu`` is the page's label in the
-    navigation, ordered by ``place``. ``act`` handles form submissions. ``live=False``
-    disables live updates, as pages with forms require. ``acl`` and ``write_acl``
-    declare the ACL permissions that ``view`` and ``act`` need.
+    - ``path`` is the URL pattern. A ``{}`` segment matches any one segment, and a final
+      ``*`` matches the rest of the path. The matches are in ``PageRequest.names``.
+    - ``view`` handles GET requests, and ``act`` handles form submissions.
+    - ``menu`` is the page's label in the navigation, which is sorted by ``place``.
+    - ``live=False`` disables live updates. Pages with forms must set it.
+    - ``acl`` and ``write_acl`` declare the ACL permissions that ``view`` and ``act``
+      need.
     """
 
     path: str
@@ -115,7 +121,9 @@ class PageRequest:
     )
     """The reads to watch for changes, as ``(method, arguments, reply)``."""
     version: Version | None = None
-    """Watches the cells of each read, if the page is rendered for the page cache."""
+    """Detects changes to the state store data that this request reads. It is set only
+    if the page is rendered for the page cache.
+    """
     has_leader: bool = True
 
     # -- data
@@ -168,7 +176,8 @@ class PageRequest:
     def need(self, found: object, rule: str) -> None:
         """Raise ``DeniedError`` if ACLs are enabled and ``found`` is empty.
 
-        Use this for lists that are never really empty: ACLs filter lists silently.
+        Use this for lists that always have items, such as the nodes. ACLs filter lists
+        silently, so an empty list means that the token lacks the ACL rule ``rule``.
         """
         if not found and self.options.acl_enabled:
             raise DeniedError(rule)
@@ -199,7 +208,9 @@ class PageRequest:
     def link(self, *names: str, rest: str | None = None, **values: object) -> str:
         """Return a page's relative URL: ``link("services", name, state="critical")``.
 
-        ``rest`` ends the path and can contain slashes, as a key does.
+        Positional arguments become path segments, and other keywords become query
+        parameters. ``rest`` is appended to the path and can contain slashes, as a KV
+        key does.
         """
         parts = [self.datacenter, *names]
         address = self.root + "/".join(segment(part) for part in parts)

@@ -27,7 +27,9 @@ from pyconsul_client.limits import Limit
 
 MIN_RENDER_INTERVAL_S = 0.5
 LONG_POLL_S = 50.0
-"""Seconds until a long poll returns unchanged. Many proxies time out after a minute."""
+"""Timeout in seconds of a browser's long poll for page changes. It is below one minute,
+after which many proxies time out.
+"""
 LINGER_S = 5.0
 """Seconds that a page stays cached after its last request."""
 REFRESH_S = 60.0
@@ -40,8 +42,9 @@ instead.
 
 PageContent = Rendered | Redirect | Download
 Renderer = Callable[[bool, Version | None], Awaitable[tuple[PageRequest, PageContent]]]
-"""Reads data and renders a page. The first argument selects reading from the leader,
-and the version, if any, watches the reads.
+"""A function that reads a page's data and renders the page. If its first argument is
+true, it reads from the leader. Its second argument is an optional ``Version`` that
+watches the data for changes.
 """
 
 
@@ -68,8 +71,9 @@ class PageCache(Cache["CachedPage"]):
     async def wait(
         self, key: Hashable, source: PageSource, index: str
     ) -> PageContent | None:
-        """Wait until a page's index differs from ``index``; return ``None`` on
-        timeout.
+        """Wait until a page's content hash differs from ``index``, and return the page.
+
+        Return ``None`` on timeout.
         """
         view = self.entries.get(key)
         made = (view and view.content) or await self.show(key, source)
@@ -83,7 +87,10 @@ class PageCache(Cache["CachedPage"]):
         return changed if view.cache is not None else await self.show(key, source)
 
     async def _add(self, key: Hashable, source: PageSource) -> CachedPage | None:
-        """Add a page, unless its token cannot be resolved or the cache is full."""
+        """Add a page to the cache and return its entry.
+
+        Return ``None`` if its ACL token cannot be resolved or the cache is full.
+        """
         try:
             cells = await token_cells(source.resolver, source.token)
         except PermissionDeniedError:
@@ -103,7 +110,8 @@ class PageCache(Cache["CachedPage"]):
 class CachedPage(CacheEntry):
     """One rendered page, shared by identical requests and rendered again on change.
 
-    The entry's own cells are those of its token.
+    A change to the page's data only marks it as stale. A change to its ACL token
+    removes it from the cache.
     """
 
     def __init__(self, key: Hashable, source: PageSource) -> None:
@@ -122,7 +130,9 @@ class CachedPage(CacheEntry):
         self._render_timer: asyncio.TimerHandle | None = None
         self._due = 0.0
         self._version = Version()
-        """Watches the data of the latest render, from the moment it is read."""
+        """Detects changes to the data that the latest render used, starting from the
+        moment when that data was read.
+        """
         self._calls: list[Future[Reply]] = []
         self._waiters: set[Future[PageContent | None]] = set()
         self._requests: set[Future[PageContent | None]] = set()
@@ -147,8 +157,9 @@ class CachedPage(CacheEntry):
         return made
 
     async def next(self) -> PageContent | None:
-        """Wait for the page to change; return ``None`` after ``LONG_POLL_S`` without a
-        change.
+        """Wait until the page changes and return its new content.
+
+        Return ``None`` after ``LONG_POLL_S`` seconds without a change.
         """
         future: Future[PageContent | None] = self._loop.create_future()
         self._waiters.add(future)

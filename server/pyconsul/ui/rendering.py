@@ -23,7 +23,9 @@ from pyconsul.ui.urls import unescape_segment
 
 HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
-"""A single worker. More threads would only compete with the event loop for the GIL."""
+"""The UI's worker thread, which renders pages. More threads would only compete with the
+event loop for the GIL.
+"""
 
 CSRF_PLACEHOLDER = token_hex(16)
 """Placeholder in cached pages that is replaced by each user's CSRF token."""
@@ -99,7 +101,11 @@ class Library:
         self._names[name] = file.name
 
     def find(self, path: str) -> tuple[Page, tuple[str, ...]] | None:
-        """Return the page for a path under a datacenter, and the path's parameters."""
+        """Return the page whose URL pattern matches ``path``, and the wildcard matches.
+
+        ``path`` is the part of the URL after the datacenter. Return ``None`` if no page
+        matches.
+        """
         parts = path.split("/")
         for pattern, page in self._by_first_segment.get(parts[0], ()):
             names = _match(pattern, parts)

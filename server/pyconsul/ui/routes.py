@@ -1,4 +1,4 @@
-"""The HTTP route of the web UI, which is imported lazily on its first request."""
+"""The HTTP route of the web UI. The UI's code is imported on the first request."""
 
 from __future__ import annotations
 

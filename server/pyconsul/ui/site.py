@@ -108,7 +108,11 @@ class Site:
         return _to_response(request, made, visit)
 
     def _resolve(self, request: Request) -> tuple[Page | None, PageRequest | Redirect]:
-        """Return the page for a request's URL, and a ``PageRequest`` or a redirect."""
+        """Route a request and return ``(page, page request)``.
+
+        The page is ``None`` if no page matches. For the root of the UI or of a
+        datacenter, the second item is instead a redirect to the overview page.
+        """
         options, path = request.app.options, request.argument
         datacenter, _, rest = path.partition("/")
         if not rest and "." not in datacenter:

@@ -46,9 +46,11 @@ def table(
 ) -> Table[T]:
     """Filter, sort and paginate rows by ``?state``, ``?q``, ``?sort`` and ``?page``.
 
-    Each word of ``q`` is searched in ``names``. A word like ``tag:http`` is matched
-    against ``facts["tag"]``, and any other pair, like ``zone:a``, against ``meta``. The
-    first of ``sorts`` is the default, and a leading ``-`` reverses the order.
+    Each word of ``?q`` must occur in one of the strings that ``names(row)`` returns. A
+    word like ``tag:http`` is instead matched against ``facts["tag"](row)``. Any other
+    pair, like ``zone:a``, can also match ``meta(row)``. ``sorts`` maps the values of
+    ``?sort`` to key functions, and its first item is the default. A leading ``-`` in
+    ``?sort`` reverses the order.
     """
     everything = list(rows)
     text, wanted = query.get("q"), query.get("state")

@@ -219,8 +219,10 @@ class ListOf:
         self._zeros = [""] if kind is STRING else list[Any]()
 
     def __call__(self, value: Any, where: str) -> list[Any]:
-        """Validate an array. Null items become ``""`` for strings and are otherwise
-        dropped.
+        """Validate a JSON array and return its items.
+
+        A null item becomes ``""`` in an array of strings and is dropped from other
+        arrays.
         """
         if not isinstance(value, list):
             _raise_type_error(value, where, self.go_type)
@@ -333,7 +335,9 @@ def _constant(text: str) -> NoReturn:
 
 
 def _integer(text: str) -> float:
-    """Parse an integer, or return a float if it is too long for any field."""
+    """Parse a JSON integer, using a float if it has more than ``_DIGITS_MAX``
+    digits.
+    """
     return int(text) if len(text) <= _DIGITS_MAX else float(text)
 
 
@@ -357,7 +361,10 @@ _STRING_LITERALS = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
 def _go_error_context(problem: str, before: str) -> str:
-    """Translate Python's JSON syntax error to the context phrase that Go reports."""
+    """Return Go's wording for a JSON syntax error, such as "after object key".
+
+    ``problem`` is Python's error message, and ``before`` is the text before the error.
+    """
     if problem.startswith("Expecting property name"):
         return "looking for beginning of object key string"
     if problem.startswith("Expecting ':'"):
@@ -424,7 +431,11 @@ def _parse(body: bytes) -> Any:
 def decode(
     body: bytes, kind: Kind, prefix: str = "Request decode failed: "
 ) -> dict[str, Any]:
-    """Return a body's fields by canonical name; a ``null`` body is empty."""
+    """Decode and validate a JSON request body, and return its fields as a dict.
+
+    The keys are the canonical field names. The body ``null`` gives an empty dict. An
+    invalid body raises ``BadRequestError`` with a message that starts with ``prefix``.
+    """
     return _decoded(body, kind, prefix, {})
 
 
@@ -434,7 +445,10 @@ def decode_list(
     prefix: str = "Request decode failed: ",
     go_type: str = "",
 ) -> list[Any]:
-    """Decode a body that is an array of ``kind``; a ``null`` body is empty."""
+    """Decode a JSON array body, validating each item with ``kind``.
+
+    The body ``null`` gives an empty list.
+    """
     items = list_of(kind)
     return _decoded(body, Named(items, go_type) if go_type else items, prefix, [])
 

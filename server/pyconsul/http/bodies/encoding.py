@@ -99,7 +99,9 @@ def _sanitize_strings(value: Any) -> Any:
 
 
 def escape(data: bytes) -> bytes:
-    """Apply Go's HTML escaping to encoded JSON; the characters occur only in
+    """Escape HTML-sensitive characters in encoded JSON, as Go's encoder does.
+
+    Plain byte replacement is safe, because these characters can only occur inside JSON
     strings.
     """
     if b"<" in data:
@@ -151,7 +153,11 @@ def join_rows(rows: Iterable[Row], encoder: Callable[[Any], bytes]) -> bytes:
 
 
 def entry_json(entry: DirEntry) -> bytes:
-    """Encode a KV entry. An empty ``Value`` is null; ``Session`` appears if locked."""
+    """Encode a KV entry as JSON.
+
+    An empty ``Value`` is encoded as null. ``Session`` is present only if the key is
+    locked.
+    """
     value = b'"' + b64encode(entry.value) + b'"' if entry.value else b"null"
     session = b""
     if entry.session:
@@ -190,7 +196,9 @@ def node_json(node: Node) -> bytes:
 
 
 def sorted_map(value: Mapping[str, V] | None) -> dict[str, V] | None:
-    """Return a map sorted by key, as Go encodes it, or ``None`` for ``None``."""
+    """Return a copy of a map sorted by key, as Go encodes it. ``None`` stays
+    ``None``.
+    """
     if value is None:
         return None
     return {key: value[key] for key in sorted(value)}
@@ -229,8 +237,10 @@ def proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def catalog_proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy configuration for the catalog, where upstreams keep empty
-    fields.
+    """Return a proxy configuration as the catalog and health endpoints represent it.
+
+    Unlike in ``proxy_view``, each upstream has ``DestinationType``, ``Datacenter`` and
+    ``MeshGateway`` even if they are empty.
     """
     view = proxy_view(proxy)
     upstreams: list[Mapping[str, Any]] | None = view.get("Upstreams")
@@ -375,7 +385,9 @@ def instance_json(instance: ServiceInstance) -> bytes:
 
 
 def healthy_view(instance: CheckServiceNode) -> dict[str, Any]:
-    """Return the ``Node``, ``Service``, ``Checks`` row of ``health/service``."""
+    """Return a service instance with its node and checks, for
+    ``/v1/health/service``.
+    """
     return {
         "Node": node_view(instance.node),
         "Service": service_view(instance.service),

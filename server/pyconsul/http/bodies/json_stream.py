@@ -31,7 +31,7 @@ CHUNK_BYTES = 64 << 10
 """Size in bytes at which a chunk of a streamed response is sent."""
 
 BATCH = 16
-"""Number of items encoded between checks of the time slice."""
+"""Number of items encoded before the encoder can yield to the event loop."""
 
 _CACHED_CHUNKS = 4  # recent chunks, cached for clients that read at the same pace
 _GZIP = b"\x1f\x8b"
@@ -39,9 +39,10 @@ _Style = tuple[bool, bool]  # (indented, compressed)
 
 
 class JsonStream(Generic[T]):
-    """An incrementally encoded JSON collection between ``opening`` and ``closing``.
+    """A JSON array or object that is encoded in batches, to keep the event loop free.
 
-    ``write`` encodes up to ``batch`` items, separated by commas. One call should take
+    The output is ``opening``, the encoded ``items``, and ``closing``. The ``write``
+    callback encodes up to ``batch`` items, separated by commas. One call should take
     less than a millisecond.
     """
 
@@ -70,14 +71,18 @@ class JsonStream(Generic[T]):
         self._opening = opening
         self._closing = closing
         self._whole: dict[_Style, bytes | None] = {}
-        """Finished bodies by style; ``None`` if the response must be streamed."""
+        """Finished bodies, keyed by ``(indented, compressed)``. The value is ``None``
+        if the response is too large for one body and must be streamed.
+        """
         self._making: dict[_Style, asyncio.Future[None]] = {}
         self._pieces: dict[int, tuple[int, bytes]] = {}
-        """Maps a chunk's first item index to the next chunk's index and the chunk."""
+        """Recently encoded chunks, as ``{first item index: (next item index,
+        chunk)}``.
+        """
 
     def respond(self, request: Request, headers: bytes = b"") -> HandlerResult:
-        """Return the response, or a future for it if encoding takes several time
-        slices.
+        """Return the HTTP response, or a future of it if encoding has to yield
+        first.
         """
         style = wants_pretty(request), accepts_gzip(request)
         if style not in self._whole:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 _UINT_MAX = (1 << 64) - 1
 _DIGITS = 20
-"""Digits of the largest uint64. Longer input is rejected before the slow conversion."""
+"""Number of digits in the largest uint64. Longer input is rejected without calling
+``int()``, which is slow on long strings.
+"""
 
 
 class NumberError(ValueError):

@@ -78,7 +78,7 @@ _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRI
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the auth method, binding rule and login routes, if ACLs are enabled."""
+    """Add the auth method, binding rule and login routes of an ACL-enabled agent."""
     routes.add("acl/auth-method", PUT=create_method, acl=ACL_WRITE)
     routes.add(
         "acl/auth-method/",

@@ -23,7 +23,10 @@ READ_ONLY_FIELDS = {
 
 
 def show_list(view: Callable[[Any], Any]) -> View:
-    """Return a view that encodes ``view(record)`` for each record as a JSON array."""
+    """Return a response builder that encodes a list of ACL records as a JSON array.
+
+    ``view`` converts one record to its API representation.
+    """
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:
         return json_response(request, [view(one) for one in reply.value], headers)
@@ -62,7 +65,10 @@ def body_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
 def read_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any], missing: int
 ) -> HandlerResult:
-    """Read and return one record. ``missing`` is the status if it does not exist."""
+    """Read one ACL record by RPC and respond with ``view(record)`` as JSON.
+
+    ``missing`` is the HTTP status to return if the record does not exist.
+    """
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:
         if reply.value is not None:

@@ -124,7 +124,7 @@ def list_tokens(request: Request) -> HandlerResult:
 
 
 def clone(request: Request) -> HandlerResult:
-    """Create a legacy token with the same rules as an existing one."""
+    """Create a legacy token with the same rules as the token in the path."""
     args = ACLSpecificRequest(acl=_secret(request), **read_options(request))
 
     def copy(request: Request, reply: Reply, headers: bytes) -> HandlerResult:

@@ -36,7 +36,7 @@ from pyconsul.http.routing import Routes
 def build_routes(
     options: HttpOptions, *, ui_path: str = "", ui_folder: str = ""
 ) -> Routes:
-    """Build the route table, except for the routes that the agent adds itself."""
+    """Build the HTTP route table, without the routes of ``add_agent_routes``."""
     routes = Routes()
     index_routes(routes, ui_path)
     kv.add_routes(routes, max_value=options.kv_max_value_size)

@@ -36,7 +36,7 @@ _AREA = Shape({"PeerDatacenter": STRING, "RetryJoin": list_of(STRING), "UseTLS":
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of network areas."""
+    """Add the network area routes."""
     routes.add(
         "operator/area",
         GET=list_areas,
@@ -73,12 +73,12 @@ def _areas_view(areas: list[Area]) -> list[dict[str, Any]]:
 
 
 def create(request: Request) -> HandlerResult:
-    """Create an area."""
+    """Create a network area."""
     return _apply(request, "create", decode_as(request.body, _AREA, Area))
 
 
 def change(request: Request) -> HandlerResult:
-    """Update an area, or join servers to it (``ID/join``)."""
+    """Update a network area, or join servers to it if the path ends in ``/join``."""
     area_id, _, action = request.argument.partition("/")
     if action == "join":
         return _join(request, area_id)
@@ -93,7 +93,7 @@ def change(request: Request) -> HandlerResult:
 
 
 def delete(request: Request) -> HandlerResult:
-    """Delete an area."""
+    """Delete a network area."""
     return _apply(request, "delete", Area(id=request.argument))
 
 
@@ -122,7 +122,7 @@ def _join(request: Request, area_id: str) -> HandlerResult:
 
 
 def of_area(request: Request) -> HandlerResult:
-    """Return an area, or its members (``ID/members``)."""
+    """Return a network area, or its members if the path ends in ``/members``."""
     area_id, _, what = request.argument.partition("/")
     if not what:
         return list_areas(request)

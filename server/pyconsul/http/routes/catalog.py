@@ -73,7 +73,11 @@ def _write(request: Request, method: str, args: Any) -> HandlerResult:
 
 
 def _decode(body: bytes, shape: Shape) -> dict[str, Any]:
-    """Decode a request body, explaining a ``Namespace`` field as Enterprise-only."""
+    """Decode a catalog request body, or raise ``BadRequestError``.
+
+    If the body has a ``Namespace`` field, the error explains that namespaces are a
+    Consul Enterprise feature.
+    """
     try:
         return decode(body, shape)
     except BadRequestError as error:
@@ -98,9 +102,10 @@ def register(request: Request) -> HandlerResult:
 def validate_ports(service: NodeService) -> None:
     """Raise ``BadRequestError`` if a service has a port that DNS cannot represent.
 
-    Only the HTTP API checks this. If a server rejected such a service by RPC, a Consul
-    agent that had accepted it would stop syncing everything else. DNS omits invalid
-    ports that were registered that way.
+    Only the HTTP API checks ports. The RPC endpoint does not, because a Consul agent
+    might already have accepted such a service, and a rejection would stop that agent
+    from syncing its other services and checks. DNS responses omit invalid ports that
+    were registered by RPC.
     """
     problem = port_problem(service.port, service.tagged_addresses)
     if problem:
@@ -240,7 +245,7 @@ def _node_request(request: Request) -> NodeSpecificRequest:
 
 
 def node(request: Request) -> HandlerResult:
-    """Return a node with its services by id, or null."""
+    """Return a node and its services keyed by ID, or null if the node is unknown."""
     args = _node_request(request)
     return read(request, "Catalog.NodeServices", args, _node, discovery=True)
 

@@ -49,7 +49,9 @@ _IGNORED = frozenset(("kind", "namespace", "partition", "createindex", "modifyin
 _MAX_INDEX = (1 << 64) - 1
 _MAX_DEPTH = 64
 _INTEGER = re.compile(r"[+-]?[0-9][0-9a-fA-FxXoObB_]*", re.ASCII)
-"""Matches text that looks like an integer literal. Go and Python share the prefixes."""
+"""Matches text that looks like an integer literal. Go and Python use the same base
+prefixes (``0x``, ``0o``, ``0b``).
+"""
 
 
 def add_routes(routes: Routes) -> None:
@@ -139,7 +141,7 @@ def delete(request: Request) -> HandlerResult:
 
 
 def gateway_services(request: Request) -> HandlerResult:
-    """Return the services of a gateway, ``null`` when there are none."""
+    """Return the services behind a gateway, or ``null`` if there are none."""
     check_edition(request)
     if not request.argument:
         raise BadRequestError("Missing gateway name")
@@ -186,7 +188,7 @@ _gateway_services = value_view(
 
 
 def entry_json(entry: ConfigEntry) -> bytes:
-    """Encode a config entry as JSON, with the field order of its kind."""
+    """Encode a config entry as JSON, with the fields in Consul's order for its kind."""
     spec = KINDS.get(entry.kind)
     shown = dict(entry.fields) if spec is None else struct_view(spec, entry.fields)
     if entry.kind == "mesh":
@@ -425,7 +427,11 @@ def _as_int(value: Any) -> int | None:
 
 
 def _as_uint(value: Any, bits: int) -> int | None:
-    """Convert to an unsigned integer. Numbers wrap as in Go; signed strings fail."""
+    """Convert a JSON value to an unsigned integer of ``bits`` bits.
+
+    An out-of-range number wraps around, as in Go. Return ``None`` for an invalid value,
+    including a string that starts with a sign.
+    """
     number = _as_int(value)
     if number is None or (isinstance(value, str) and value[0] in "+-"):
         return None
@@ -476,7 +482,9 @@ _GO_PARSERS = {
     "float": ("float", "ParseFloat"),
     "bool": ("bool", "ParseBool"),
 }
-"""The Go type and ``strconv`` function that errors name for each field type."""
+"""Maps each field type to the Go type and ``strconv`` function shown in parse
+errors.
+"""
 
 
 def _go_type(value: Any) -> str:

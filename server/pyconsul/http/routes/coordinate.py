@@ -213,7 +213,7 @@ def nodes(request: Request) -> HandlerResult:
 
 
 def node(request: Request) -> HandlerResult:
-    """Return a node's coordinates; 404 when it has none."""
+    """Return a node's network coordinates, or a 404 if it has none."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         found = _of_segment(request, reply.value)

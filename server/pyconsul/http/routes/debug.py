@@ -53,9 +53,10 @@ _INDEX = "cmdline\ngoroutine\nheap\nprofile\ntrace\n"
 
 
 def add_routes(routes: Routes, agent: AgentApi, command_line: Sequence[str]) -> None:
-    """Add the debug routes, which expose code and type names to ``operator:read``.
+    """Add the ``/debug/pprof/`` routes, which require ``operator:read``.
 
-    ``command_line`` is the process's arguments, with their secrets already redacted.
+    Their responses reveal the names of functions and types. ``command_line`` holds the
+    process's arguments, with secrets already redacted.
     """
 
     def guarded(handler: Handler) -> Handler:
@@ -140,7 +141,9 @@ class _Profiler:
         self._tracing = False
 
     def profile(self, request: Request) -> HandlerResult:
-        """Profile the event loop for ``?seconds``; ``pstats.Stats`` loads it."""
+        """Profile the event loop for ``?seconds`` and return the data in ``pstats``
+        format.
+        """
         seconds = _seconds(request)
         if self._profiling:
             raise ConflictError("a profile is already running")

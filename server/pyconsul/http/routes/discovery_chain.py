@@ -26,7 +26,9 @@ from pyconsul.types.messages import Reply
 
 _MODES = ("", "none", "local", "remote")
 _NAMED_MAX = 50
-"""Maximum config entries listed in the header, because clients limit header size."""
+"""Maximum number of config entries listed in the ``X-Consul-Config-Entries`` header.
+Clients limit the size of headers.
+"""
 _MESH_GATEWAY = Field("MeshGateway", (Field("Mode", "str"),), omit=False)
 _OVERRIDES = (
     Field("OverrideMeshGateway", (Field("Mode", "str"),)),
@@ -105,7 +107,10 @@ def _view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
 
 
 def chain(request: Request) -> HandlerResult:
-    """Return a service's discovery chain. A POST body can override its settings."""
+    """Return a service's compiled discovery chain.
+
+    A POST body can override the mesh gateway mode, protocol and connect timeout.
+    """
     options = read_options(request)
     if not request.argument:
         raise BadRequestError("Bad request: Missing chain name")

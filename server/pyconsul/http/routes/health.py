@@ -107,7 +107,7 @@ def _instances_of(request: Request, args: ServiceSpecificRequest) -> HandlerResu
 
 
 def service(request: Request) -> HandlerResult:
-    """Return the instances of a service with node and checks."""
+    """Return the instances of a service, each with its node and health checks."""
     return _instances_of(request, service_request(request))
 
 

@@ -47,7 +47,7 @@ from pyconsul.types.messages import Reply
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of intentions."""
+    """Add the intention routes."""
     routes.add(
         "connect/intentions",
         GET=intentions,
@@ -103,7 +103,10 @@ def _permission_view(permission: IntentionPermission) -> dict[str, Any]:
 
 
 def intention_view(one: Intention) -> dict[str, Any]:
-    """Return an intention's API representation. Only legacy ones have IDs and times."""
+    """Return an intention's API representation.
+
+    Only intentions created through the legacy API have an ID and timestamps.
+    """
     view: dict[str, Any] = {
         "CreatedAt": one.created_at and time_text(one.created_at),
         "UpdatedAt": one.updated_at and time_text(one.updated_at),
@@ -191,7 +194,10 @@ def exact(request: Request) -> HandlerResult:
 
 
 def match(request: Request) -> HandlerResult:
-    """Return the intentions that match each ``?name``, or ``null`` for no match."""
+    """Return a map from each ``?name`` to the intentions that match it.
+
+    A name without matching intentions maps to ``null``.
+    """
     options = read_options(request)
     by = request.query.get("by")
     if not by:
@@ -222,7 +228,10 @@ def match(request: Request) -> HandlerResult:
 
 
 def check(request: Request) -> HandlerResult:
-    """Return whether a source can connect to a destination, without an index header."""
+    """Return whether intentions allow ``?source`` to connect to ``?destination``.
+
+    The response has no ``X-Consul-Index`` header.
+    """
     options = read_options(request)
     source, destination = _source_and_destination(request)
     wanted = IntentionQueryCheck(
@@ -308,7 +317,9 @@ def _body(request: Request, prefix: str) -> Intention:
 
 
 def _by_names(request: Request, like: Intention) -> Intention:
-    """Return a copy of ``like`` with the source and destination from the query."""
+    """Return a copy of the intention ``like`` with ``?source`` and ``?destination``
+    set.
+    """
     source, destination = _source_and_destination(request)
     return replace(
         like,

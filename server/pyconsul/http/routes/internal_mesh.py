@@ -65,7 +65,7 @@ def _gateway(request: Request) -> str:
 
 
 def gateway_services(request: Request) -> HandlerResult:
-    """Return a summary of each service behind a gateway, by name."""
+    """Return a summary of each service behind a gateway, sorted by service name."""
     args = ServiceSpecificRequest(
         service_name=_gateway(request), **read_options(request)
     )
@@ -113,7 +113,7 @@ def _addresses(one: GatewayService, datacenter: str, domain: str) -> list[str]:
 
 
 def gateway_intentions(request: Request) -> HandlerResult:
-    """Return the intentions to the services of a terminating gateway."""
+    """Return the intentions whose destination is behind a terminating gateway."""
     entry = IntentionMatchEntry(namespace=NAMESPACE, name=_gateway(request))
     match = IntentionQueryMatch(type="destination", entries=[entry])
     args = IntentionQueryRequest(match=match, **read_options(request))

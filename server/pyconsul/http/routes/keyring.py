@@ -118,8 +118,9 @@ def _relay_factor(text: str) -> int:
 
 
 def problems(responses: list[KeyringResponse]) -> list[str]:
-    """Return the error messages of each gossip pool, followed by its members'
-    errors.
+    """Return the error messages of a keyring operation.
+
+    Each gossip pool's own error is followed by the errors of its members.
     """
     found: list[str] = []
     for response in responses:

@@ -35,7 +35,9 @@ from pyconsul.types.records import DirEntry
 _KEYS_PER_BATCH = 1000  # key names encoded per batch
 
 _MAX_CACHED_VALUE = 16 << 10
-"""Larger values are encoded on each read, so that they are not stored twice."""
+"""Maximum size in bytes of a KV value whose JSON encoding is cached. Larger values are
+encoded on each read, so that they are not stored twice.
+"""
 
 _RAW = b"Content-Security-Policy: sandbox\r\n"
 
@@ -57,7 +59,10 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
 
 
 def public_key(key: str) -> str:
-    """Return a key or prefix, or raise ``InternalKeyError`` if it is reserved."""
+    """Return ``key`` unchanged, or raise ``InternalKeyError`` if it is internal.
+
+    Keys under ``HIDDEN_PREFIX`` are reserved and cannot be accessed through the KV API.
+    """
     if key.startswith(HIDDEN_PREFIX):
         raise InternalKeyError(HIDDEN_PREFIX)
     return key

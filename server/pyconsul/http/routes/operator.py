@@ -105,7 +105,7 @@ def add_routes(routes: Routes) -> None:
 
 
 def _options(request: Request) -> dict[str, Any]:
-    """Return the options of a read that never blocks."""
+    """Parse the request's read options, ignoring ``?index`` so that it never blocks."""
     options = read_options(request)
     options.pop("min_query_index", None)
     return options
@@ -122,7 +122,7 @@ def segments(request: Request) -> HandlerResult:
 
 
 def raft_configuration(request: Request) -> HandlerResult:
-    """Return the servers of the Raft configuration; no index header."""
+    """Return the servers in the Raft configuration, without an index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         return json_response(request, reply.value)
@@ -166,7 +166,7 @@ def transfer_leader(request: Request) -> HandlerResult:
 
 
 def autopilot_config(request: Request) -> HandlerResult:
-    """Return autopilot's settings; no index header."""
+    """Return the Autopilot configuration, without an index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         return json_response(request, config_view(reply.value))
@@ -219,7 +219,7 @@ def _cas(text: str) -> int:
 
 
 def server_health(request: Request) -> HandlerResult:
-    """Return the health of the servers; 429 as long as one is unhealthy."""
+    """Return Autopilot's server health report, with status 429 if it is unhealthy."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         health: AutopilotHealth = reply.value
@@ -282,7 +282,7 @@ def replication(request: Request) -> HandlerResult:
 
 
 def server_states(request: Request) -> HandlerResult:
-    """Return the Autopilot state of all servers, by ID.
+    """Return the Autopilot state of all servers, keyed by server ID.
 
     Node metadata and read replica status come from the catalog.
     """

@@ -97,7 +97,7 @@ _ACTIONS = {
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of prepared queries."""
+    """Add the prepared query routes."""
     routes.add(
         "query",
         GET=all_queries,
@@ -186,7 +186,7 @@ def _apply(request: Request, op: str, query: PreparedQuery) -> HandlerResult:
 
 
 def create(request: Request) -> HandlerResult:
-    """Store a new query and return its id."""
+    """Create a prepared query and return its ID."""
     return _apply(request, "create", _body(request))
 
 
@@ -199,14 +199,17 @@ def _not_found(request: Request, headers: bytes) -> Response:
 def _action(request: Request) -> str:
     """Return the final path segment if it is ``execute`` or ``explain``, else ``""``.
 
-    This includes ``query/execute``, which executes the query named ``execute``.
+    The path ``/v1/query/execute`` also counts: it executes the query named ``execute``.
     """
     last = request.path.rpartition("/")[2]
     return last if last in _ACTIONS else ""
 
 
 def _other(request: Request) -> Response:
-    """Handle unsupported methods. Unlike other routes, the 405 omits ``OPTIONS``."""
+    """Respond to ``OPTIONS``, or return a 405 for an unsupported HTTP method.
+
+    Unlike on other routes, the ``Allow`` header of the 405 does not list ``OPTIONS``.
+    """
     allowed = "GET" if _action(request) else "GET,PUT,DELETE"
     if request.method == "OPTIONS":
         return body_response(request, b"{}", header_line("Allow", "OPTIONS," + allowed))
@@ -225,14 +228,17 @@ def update(request: Request) -> HandlerResult:
 
 
 def delete(request: Request) -> HandlerResult:
-    """Remove a query."""
+    """Delete a prepared query."""
     if _action(request):
         return _other(request)
     return _apply(request, "delete", PreparedQuery(id=request.argument))
 
 
 def one(request: Request) -> HandlerResult:
-    """Return a query, or execute or explain it."""
+    """Return a prepared query's definition, or execute or explain the query.
+
+    A path that ends in ``/execute`` or ``/explain`` selects that action.
+    """
     action = _action(request)
     if action:
         return _execute_or_explain(

@@ -43,7 +43,9 @@ _log = logging.getLogger(__name__)
 
 
 def add_routes(routes: Routes, port: SnapshotService) -> None:
-    """Add the snapshot route, which saves and restores through ``port``."""
+    """Add the ``/v1/snapshot`` route. ``port`` is the service that saves and
+    restores.
+    """
     handlers = _Handlers(port)
     routes.add(
         "snapshot",
@@ -72,7 +74,7 @@ class _Handlers:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def save(self, request: Request) -> HandlerResult:
-        """Stream an archive of the state."""
+        """Stream a snapshot archive of the cluster state to the client."""
         return asyncio.get_running_loop().create_task(
             self._save(_request(request, SAVE))
         )

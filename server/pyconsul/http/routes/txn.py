@@ -42,7 +42,11 @@ _Uint = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Kv(msgspec.Struct, rename="pascal", forbid_unknown_fields=True, gc=False):
-    """A KV operation in its canonical spelling, for the fast decoding path."""
+    """A KV transaction operation, for the fast path that decodes with msgspec.
+
+    The fast path accepts field names only in their exact API spelling, such as
+    ``Verb``.
+    """
 
     verb: str = ""
     key: str = ""

@@ -33,7 +33,7 @@ _SERVERS = "consul"
 
 
 def usage(request: Request) -> HandlerResult:
-    """Return the usage counts of one datacenter, or of all with ``?global``."""
+    """Return one datacenter's usage counts, or every datacenter's with ``?global``."""
     options = read_options(request)
     if "global" not in request.query:
         name = options.get("datacenter") or request.app.options.datacenter
@@ -48,7 +48,10 @@ def usage(request: Request) -> HandlerResult:
 def _require_operator(
     request: Request, args: DCSpecificRequest
 ) -> Reply | asyncio.Future[Reply]:
-    """Have a datacenter's servers check ``operator:read``, by reading a setting."""
+    """Make the target datacenter's servers check that the token has ``operator:read``.
+
+    This reads the Autopilot configuration, which fails without that permission.
+    """
     if not request.app.options.acl_enabled:
         return Reply(None)
     now = replace(args, min_query_index=0)

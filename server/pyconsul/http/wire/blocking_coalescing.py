@@ -31,15 +31,17 @@ class Subscriber(Protocol):
     """A connection whose unparsed request waits for an identical request's response."""
 
     subscribed_to: Any
-    """The coalesced read that the connection waits for; reset when it is removed."""
+    """The coalesced read that the connection is waiting for, or ``None``."""
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
         """Send the shared response of the byte-identical ``request``."""
         ...
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run the request separately, with ``remaining_wait_s`` seconds to wait unless
-        that is 0.
+        """Run the raw request ``data``, which had been waiting on an identical request.
+
+        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
+        request's whole ``wait``.
         """
         ...
 
@@ -76,7 +78,9 @@ class CoalescedBlockingRead:
         self._deadline = self._wait_s = 0.0
         self.key = key
         self.subscribers: dict[Subscriber, float] = {}
-        """Each subscriber's deadline. All wait equally long, so these are in order."""
+        """Maps each subscriber to its deadline. All subscribers have the same timeout,
+        so insertion order is also deadline order.
+        """
 
     @property
     def is_vacant(self) -> bool:
@@ -84,7 +88,7 @@ class CoalescedBlockingRead:
         return self._request is None
 
     def take(self, request: Request) -> None:
-        """Make ``request`` the one that runs on behalf of the subscribers."""
+        """Make ``request`` the active request, whose response the subscribers share."""
         self._request = request
         self._wait_s = self._wait_s or request.coalesce_s
         self._deadline = self._loop.time() + (
@@ -92,7 +96,12 @@ class CoalescedBlockingRead:
         )
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Subscribe a request; return ``False`` if the state has already been read."""
+        """Subscribe a request to the active query's response; return whether that
+        worked.
+
+        It fails if there is no active query, or if that query has already read the
+        state store, because its response could then miss a recent write.
+        """
         request = self._request
         if request is None or not request.coalesce_s:
             return False
@@ -109,8 +118,10 @@ class CoalescedBlockingRead:
         return max(due - self._loop.time(), 0.001)
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Send the response to all subscribers, or promote one if the query timed
-        out.
+        """Send the active query's response to all subscribers.
+
+        If the query only timed out, the subscribers keep waiting, and the oldest
+        subscriber becomes the active request.
         """
         if self._loop.time() >= self._deadline:
             self.lost()
@@ -120,8 +131,9 @@ class CoalescedBlockingRead:
             run_sliced(self._broadcast(request, answer))
 
     def lost(self) -> None:
-        """Promote the oldest subscriber after the active request was lost or timed
-        out.
+        """Make the oldest subscriber the active request.
+
+        This is called when the active request times out or its client disconnects.
         """
         self._request = None
         if self.subscribers:
@@ -165,8 +177,10 @@ class CoalescedBlockingRead:
         run_sliced(self._expire_subscribers())
 
     def _expire_subscribers(self) -> SlicedWork[None]:
-        """Run the requests of expired subscribers, with only their jitter left to
-        wait.
+        """Run the request of each subscriber whose ``wait`` has elapsed.
+
+        Each request blocks for only a short random time, so that they do not all end
+        together.
         """
         now = self._loop.time()
         while self.subscribers:

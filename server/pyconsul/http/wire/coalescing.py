@@ -14,14 +14,21 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead, Subscriber
 
 SLOW_S = 0.05
-"""Seconds after which requests stop waiting for the next round and run separately."""
+"""Seconds that a coalesced read can run before the identical requests that are queued
+behind it run separately.
+"""
 
 _PATHS = ("/v1/kv/", "/v1/catalog/", "/v1/health/")
 _NOT_SHARED = ("index", "near", "cached")
 
 
 class CoalescedRead:
-    """A read in progress, with the subscribers of this round and of the next round."""
+    """A non-blocking read in progress, and the identical requests that wait on it.
+
+    A round is one execution of the request. The subscribers in ``now`` share this
+    round's response. The subscribers in ``next`` arrived after it started, and share
+    the response of the next round.
+    """
 
     __slots__ = ("_flights", "began", "key", "next", "now")
 
@@ -33,19 +40,23 @@ class CoalescedRead:
         self.next: list[Subscriber] = []
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Subscribe a request to the next round."""
+        """Queue a request to share the response of the read's next execution."""
         subscriber.subscribed_to = self
         self.next.append(subscriber)
         return True
 
     def leave(self, subscriber: Subscriber) -> float:
-        """Unsubscribe a request. Return 0, because it has no deadline."""
+        """Unsubscribe a request and return its remaining wait, which is always 0
+        here.
+        """
         subscriber.subscribed_to = None
         return 0.0
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Start the next round and send the response to this round's subscribers.
+        """Send the response to the subscribers that waited for this execution of the
+        read.
 
+        The read is first started again for the subscribers that arrived later.
         ``answer`` is the encoded response, or a ``Response`` that each subscriber
         streams.
         """
@@ -62,14 +73,18 @@ class CoalescedRead:
             subscriber.on_response(request, answer)
 
     def lost(self) -> None:
-        """Start a new round because the active request's client disconnected."""
+        """Restart the read for all subscribers after the active client has
+        disconnected.
+        """
         self._flights.remove(self)
         subscribers = [*self.now, *self.next]
         self.now, self.next = [], []
         self._start_round(subscribers)
 
     def release(self) -> None:
-        """Let the next round's subscribers run their own requests."""
+        """Stop coalescing, and run each request that is queued behind this read
+        separately.
+        """
         self._flights.remove(self)
         later, self.next = self.next, []
         for subscriber in later:
@@ -126,8 +141,9 @@ class RequestCoalescer:
     def begin_wait(
         self, key: bytes, request: Request, loop: AbstractEventLoop
     ) -> CoalescedBlockingRead | None:
-        """Register a blocking query for sharing; return ``None`` if it cannot be
-        shared.
+        """Register a blocking query so that identical requests can share its response.
+
+        Return the coalesced read, or ``None`` if the query cannot be shared.
         """
         found = self._by_key.get(key)
         if found is None:
@@ -140,16 +156,19 @@ class RequestCoalescer:
         return found
 
     def release_waits(self) -> None:
-        """Let all subscribers of blocking queries run separately, after an
-        invalidation.
+        """Stop coalescing blocking queries, and run each subscriber's request
+        separately.
+
+        This is called after the response cache is invalidated.
         """
         for flight in list(self._by_key.values()):
             if isinstance(flight, CoalescedBlockingRead):
                 flight.release()
 
     def begin(self, key: bytes, request: Request, now: float) -> CoalescedRead | None:
-        """Register a pending read for sharing; return ``None`` if it cannot be
-        shared.
+        """Register a non-blocking read so that identical requests can be coalesced.
+
+        Return the coalesced read, or ``None`` if the request cannot be shared.
         """
         if key in self._by_key or not request.path.startswith(_PATHS):
             return None

@@ -57,7 +57,9 @@ _HOST_CHARS = (
 )
 """The bytes allowed in a ``Host`` header (observed in Consul 1.8)."""
 _JOINED_HEADERS = frozenset((b"host", b"transfer-encoding"))
-"""Headers whose duplicates are joined so that they can be detected."""
+"""Headers whose repeated values are joined with commas, so that validation can detect
+and reject the repetition.
+"""
 _NO_HEADERS: dict[bytes, bytes] = {}
 _TOO_MANY = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n"
 
@@ -98,7 +100,9 @@ class ServerContext(Protocol):
     write_backlog: WriteBacklog
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Register a connection; return ``False`` if its client is at the limit."""
+        """Register a connection, or return ``False`` if ``remote`` has too many
+        open.
+        """
         ...
 
     def leave(self, connection: Client, remote: str) -> None:
@@ -106,7 +110,7 @@ class ServerContext(Protocol):
         ...
 
     def start_http2(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Serve HTTP/2 on a connection that has started with ``data``."""
+        """Switch a connection to HTTP/2. ``data`` holds the bytes received so far."""
         ...
 
     def begin_coalescing(
@@ -118,7 +122,11 @@ class ServerContext(Protocol):
         ...
 
     def cached_head(self, answer: CachedResponse) -> bytes | None:
-        """Return a cached response's head, or ``None`` if it cannot be served now."""
+        """Return a cached response's status line and headers.
+
+        Return ``None`` if the response cannot be served now, because this server lacks
+        the leader lease or its data is too stale.
+        """
         ...
 
     def status_prefix(self, status: int) -> bytes:
@@ -248,7 +256,11 @@ class Connection(asyncio.Protocol):
         self.parser = None
 
     def data_received(self, data: bytes) -> None:
-        """Handle data through the cache and coalescing fast paths, or else parse it."""
+        """Handle bytes received from the client.
+
+        A complete request is served from the response cache, or coalesced with an
+        identical request, where possible. Otherwise the bytes are parsed.
+        """
         if self._close_after or self._final:
             return
         if self.subscribed_to is not None:
@@ -286,8 +298,10 @@ class Connection(asyncio.Protocol):
         self._feed(data, idle)
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run a request that was coalesced, with ``remaining_wait_s`` seconds to wait
-        unless 0.
+        """Run the raw request ``data``, which had been waiting on an identical request.
+
+        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
+        request's whole ``wait``.
         """
         if self._close_after or self._final:
             return
@@ -296,7 +310,7 @@ class Connection(asyncio.Protocol):
             self._feed(data, True)
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Send the response of an identical request from another connection."""
+        """Send this client the response to another connection's identical request."""
         if isinstance(answer, Response):
             self._send(request, answer, True, False, None)
             return
@@ -487,8 +501,10 @@ class Connection(asyncio.Protocol):
         return None
 
     def _check_expect(self, request: Request) -> Response | None:
-        """Return the final response to an ``Expect`` header, or ``None`` to
-        continue.
+        """Check the ``Expect`` header before the client sends the body.
+
+        Return the response that rejects the request, or ``None`` to send ``100
+        Continue``.
         """
         if self._headers[b"expect"].lower() != b"100-continue":
             return Response(417)
@@ -529,7 +545,7 @@ class Connection(asyncio.Protocol):
             self._body.append(body)
 
     def _check_token(self, request: Request) -> None:
-        """Pause reading a large body until its token is known to be sufficient."""
+        """Pause reading a large body until the request's ACL token has been checked."""
         admission = admit_body(request)
         if admission is None:
             return
@@ -603,8 +619,10 @@ class Connection(asyncio.Protocol):
         self._transport.abort()
 
     def _stop_reading(self, status: int | None) -> None:
-        """Stop reading and close, after sending the pending responses or else
-        ``status``.
+        """Stop reading requests and close the connection after any pending responses.
+
+        If no response is pending and ``status`` is given, send an error with that HTTP
+        status first.
         """
         self._final = True
         if self._backlog or self._pending_response is not None:
@@ -739,7 +757,10 @@ class Connection(asyncio.Protocol):
             transport.close()
 
     def _write(self, head: bytes, body: bytes) -> None:
-        """Write a head and a body without copying the body, which can be shared."""
+        """Write the header bytes and the body to the transport.
+
+        The body is not copied, because other connections might share it.
+        """
         self._written = body
         self._transport.writelines([head, body])
         self._written = b""
@@ -773,7 +794,11 @@ def render_response(
     key: bytes | None,
     began: float,
 ) -> tuple[bytes, bytes]:
-    """Record a response in the metrics and cache; return its header lines and body."""
+    """Serialize a response and return ``(header lines, body)``.
+
+    Also record the request in the metrics, and offer the response to the response
+    cache.
+    """
     if server.measure is not None:
         server.measure(request, began)
     head, body = server.app.render(request, response)

@@ -41,10 +41,12 @@ BODIES_BYTES_MAX = Limit(8 << 20, "http2_body_bytes")
 stream is refused and can be retried.
 """
 _INLINE_S = 0.001
-"""The time after which the rest of a read continues in shared time slices."""
+"""Seconds that ``data_received`` spends on frames before it defers the remaining frames
+to later event loop iterations.
+"""
 _FRAMES_PER_STEP = 8
 _SLOW_BYTES = 1 << 16
-"""The amount of queued data at which a streamed response pauses."""
+"""Number of unsent bytes at which a streamed response pauses."""
 _CONTINUE = hpack.encode([(b":status", b"100")])
 
 
@@ -118,7 +120,7 @@ class Http2Connection(asyncio.Protocol):
         self._update_reading()
 
     def resume_writing(self) -> None:
-        """Continue after the write buffer has drained."""
+        """Resume reading and sending after the write buffer has drained."""
         self._is_paused = False
         self._update_reading()
         self._flush_soon()
@@ -260,12 +262,12 @@ class Http2Connection(asyncio.Protocol):
         self.on_data(stream_id, b"", True)
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """Cancel a request."""
+        """Cancel the request on a stream that has been reset."""
         if (exchange := self._exchanges.get(stream_id)) is not None:
             self._release(exchange)
 
     def on_drained(self, stream_id: int) -> None:
-        """Resume a streamed response."""
+        """Resume a streamed response after its queued data has been sent."""
         exchange = self._exchanges.get(stream_id)
         if exchange is not None and exchange.stream is not None:
             exchange.stream.resume()
@@ -273,7 +275,7 @@ class Http2Connection(asyncio.Protocol):
     # --- requests
 
     def _check_token(self, exchange: Exchange) -> None:
-        """Pause reading until the token of a large body is known to be sufficient."""
+        """Pause reading a large body until the request's ACL token has been checked."""
         admission = admit_body(exchange.request)
         if admission is None:
             return
@@ -360,7 +362,9 @@ class Http2Connection(asyncio.Protocol):
         response.stream(exchange.stream)
 
     def respond_shared(self, exchange: Exchange, data: bytes) -> None:
-        """Send the HTTP/1.1 response that an identical request has received."""
+        """Send the response of an identical request, converting it from HTTP/1.1
+        bytes.
+        """
         if self._server.measure is not None:
             self._server.measure(exchange.request, exchange.began)
         del self._exchanges[exchange.stream_id]
@@ -411,7 +415,11 @@ class Http2Connection(asyncio.Protocol):
 
 
 class Exchange:
-    """An unfinished request: a ``Subscriber`` and a ``StreamTransport``."""
+    """One HTTP/2 stream: a request and the state of its unfinished response.
+
+    It implements ``Subscriber`` for request coalescing and ``StreamTransport`` for
+    streamed responses.
+    """
 
     __slots__ = (
         "_connection",
@@ -436,7 +444,7 @@ class Exchange:
         """The body so far, or ``None`` if any further data is discarded."""
         self.pending: asyncio.Future[Response] | None = None
         self.flight: CoalescedRead | CoalescedBlockingRead | None = None
-        """The identical requests that share the pending response."""
+        """The coalesced read through which identical requests share this response."""
         self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
         self.stream: Stream | None = None
 
@@ -448,7 +456,11 @@ class Exchange:
             self._connection.respond_shared(self, answer)
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run a request that was coalesced, with ``left_s`` to wait unless it is 0."""
+        """Run the raw request ``data``, which had been waiting on an identical request.
+
+        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
+        request's whole ``wait``.
+        """
         self.request.remaining_wait_s = left_s
         self._connection.dispatch(self, data)
 
@@ -464,7 +476,7 @@ class Exchange:
             self.write(part)
 
     def get_write_buffer_size(self) -> int:
-        """Return the number of bytes that wait for the client."""
+        """Return the number of bytes that are queued for sending on this stream."""
         return self._connection.core.queued_bytes_of(self.stream_id)
 
     def abort(self) -> None:

@@ -16,7 +16,10 @@ _MAX_LINE_BYTES = 256
 
 
 def request_key(target: bytes, headers: Mapping[bytes, bytes]) -> bytes:
-    """Return the HTTP/1.1 bytes of a ``GET`` request that the core has validated."""
+    """Return the cache key of an HTTP/2 ``GET``: the same request as HTTP/1.1 bytes.
+
+    The HTTP/2 protocol layer must already have validated the target and headers.
+    """
     lines = b"\r\n".join(map(b": ".join, headers.items()))
     return b"GET %b HTTP/1.1\r\n%b\r\n\r\n" % (target, lines)
 

@@ -36,8 +36,9 @@ from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import listen_arguments
 
 ROLE_SECONDS = 0.001
-"""Seconds for which cache hits reuse the lease and last-contact status. This is safe
-because the lease expires long before another server can become the leader.
+"""Seconds for which cache hits reuse the last check of the leader lease and of the time
+since leader contact. This is safe because the lease expires long before another server
+can become the leader.
 """
 
 CLIENT_CONNECTIONS = Limit(200, "http_conns_per_client")
@@ -168,7 +169,9 @@ class HttpServer:
         self._sweeper = self.loop.call_later(_SWEEP_SECONDS, self._sweep)
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Register a connection; return ``False`` if its client is at the limit."""
+        """Register a connection, or return ``False`` if ``remote`` has too many
+        open.
+        """
         if remote:
             count = self._clients.get(remote, 0)
             limit = self.app.options.max_conns_per_client
@@ -190,7 +193,7 @@ class HttpServer:
                 del self._clients[remote]
 
     def start_http2(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Serve HTTP/2 on a connection that has started with ``data``."""
+        """Switch a connection to HTTP/2. ``data`` holds the bytes received so far."""
         connection = Http2Connection(self)
         transport.set_protocol(connection)
         connection.connection_made(transport)
@@ -231,7 +234,7 @@ class HttpServer:
         self._role_until = 0.0
 
     def cached_head(self, answer: CachedResponse) -> bytes | None:
-        """Return a cached response's head, including the body if that is small.
+        """Return a cached response's status line and headers, and its body if small.
 
         Return ``None`` if the response cannot be served now, because this server lacks
         the leader lease or its data is too stale.

@@ -34,7 +34,12 @@ class WriteBacklog:
         return len(self._clients)
 
     def add(self, client: SlowClient, size: int, shared: bytes = b"") -> None:
-        """Count a client's unsent bytes; over the limit, abort the oldest client."""
+        """Record that a slow client has ``size`` unsent bytes.
+
+        ``shared`` is the response body if other clients might share it, so that it is
+        counted only once. While the total exceeds the limit, disconnect the client that
+        has been stalled longest.
+        """
         self.remove(client)
         size, held = (len(shared), shared) if shared else (size, client)
         self._clients[client] = size, held

@@ -18,9 +18,10 @@ RECORD = 1 << 14
 
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
-    """A TLS connection: the TCP socket's protocol and the inner protocol's transport.
+    """A TLS layer between a TCP transport and an inner protocol such as HTTP.
 
-    ``make`` creates the inner protocol after the handshake.
+    It acts as the asyncio protocol of the TCP transport, and as the transport of the
+    inner protocol. ``make`` creates the inner protocol after the handshake.
     """
 
     __slots__ = (

@@ -31,7 +31,11 @@ _READ = 1 << 16
 
 
 class TlsListener:
-    """Accepts TLS connections. ``connection`` creates each one's inner protocol."""
+    """A listening socket that accepts TLS connections.
+
+    ``connection`` is the factory for the asyncio protocol that runs over each
+    connection.
+    """
 
     def __init__(
         self,

@@ -22,13 +22,15 @@ from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 
 READ, WRITE = 'acl = "read"', 'acl = "write"'
 MAX_CHECKBOXES = 40
-"""Maximum number of checkboxes. With more names, only the selected ones get one."""
+"""Maximum number of policies or roles that a form offers as checkboxes. If there are
+more, only the selected names get a checkbox.
+"""
 
 
 def needs_acls(
     view: Callable[[PageRequest], Awaitable[Outcome]],
 ) -> Callable[[PageRequest], Awaitable[Outcome]]:
-    """Decorate a view to show how to enable ACLs if they are disabled."""
+    """Decorate a page's view so that it explains how to enable ACLs if they are off."""
 
     async def shown(visit: PageRequest) -> Outcome:
         try:
@@ -57,8 +59,7 @@ class NameSelector:
 def name_selector(
     name: str, title: str, chosen: Iterable[str], known: Iterable[str]
 ) -> NameSelector:
-    """Build the field that offers the ``known`` names, with ``selected_names``
-    selected."""
+    """Build a form field that offers the ``known`` names, with ``chosen`` selected."""
     held, every = list(chosen), sorted(known)
     if len(every) > MAX_CHECKBOXES:
         return NameSelector(name, title, held, (), every[:500])
@@ -102,7 +103,10 @@ def format_node_identities(some: Iterable[ACLNodeIdentity] | None) -> str:
 
 
 def parse_node_identities(text: str, datacenter: str) -> list[ACLNodeIdentity]:
-    """Parse node identities from an input field; ``@dc`` defaults to ``datacenter``."""
+    """Parse node identities, written as ``NODE@DC``, from an input field.
+
+    An identity without ``@DC`` is in ``datacenter``.
+    """
     found: list[ACLNodeIdentity] = []
     for word in split_names(text):
         name, _, of = word.partition("@")
@@ -126,7 +130,11 @@ class Grant:
 
 
 def policy_grants(policy: ACLPolicy, role: str = "") -> list[Grant]:
-    """Return a policy's rules, or one grant with the error if they do not parse."""
+    """Return one ``Grant`` for each rule of an ACL policy.
+
+    If the rules cannot be parsed, return a single ``Grant`` that holds the error
+    message.
+    """
     try:
         rules = parse(policy.rules)
     except ConsulError as error:
@@ -140,7 +148,10 @@ def policy_grants(policy: ACLPolicy, role: str = "") -> list[Grant]:
 def identity_grants(
     holder: ACLToken | ACLRole, here: str, role: str = ""
 ) -> list[Grant]:
-    """Return the rules that a token's or role's identities grant in a datacenter."""
+    """Return the ACL rules that a token's or role's service and node identities grant.
+
+    ``here`` is the datacenter in which the identities are evaluated.
+    """
     found: list[Grant] = []
     for service in holder.service_identities or ():
         name = f"service {service.service_name}"

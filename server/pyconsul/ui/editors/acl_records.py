@@ -45,7 +45,10 @@ async def list_tokens(
 async def read_record(
     visit: PageRequest, what: str, method: str, args: Any, field: str
 ) -> Any:
-    """Read the ACL record named in the URL; return ``None`` on a create page."""
+    """Read the ACL record whose ID or name is in the URL.
+
+    Return ``None`` if the URL has none, as on the page that creates a record.
+    """
     if not visit.names:
         return None
     fields: dict[str, Any] = {field: visit.names[0]}
@@ -66,15 +69,15 @@ class DeleteConfirmation:
 
     what: str
     back: tuple[str, str, str]
-    """Path segments of the record's page. The first two are the path of its list."""
+    """The URL path segments of the record's page, such as ``("acls", "roles", ID)``.
+    The first two segments are the path of the page that lists such records.
+    """
     fingerprint: str
     lines: Sequence[str]
     affected: Sequence[str] = ()
 
     def render(self, wrong: str = "") -> TemplateResponse:
-        """Return the confirmation page, with the error of a failed deletion if
-        given.
-        """
+        """Return the confirmation page. ``wrong`` is the error of a failed deletion."""
         context = {
             "what": self.what,
             "back": self.back,

@@ -20,9 +20,9 @@ DELETE_CONFLICT = "Another client changed this record. This is the current versi
 
 
 def fingerprint_of(*parts: object) -> str:
-    """Return a fingerprint of a record's state.
+    """Return a hash of ``parts``, the values that identify a record's version.
 
-    Where the API has no check-and-set, a form carries the fingerprint so that saving
+    Where the API has no check-and-set, a form carries this fingerprint so that saving
     can detect a concurrent change.
     """
     return blake2b(repr(parts).encode("utf-8", "replace"), digest_size=12).hexdigest()
@@ -53,7 +53,11 @@ async def attempt_if_unchanged(
     write: Callable[[], Awaitable[Any]],
     changed: str = SAVE_CONFLICT,
 ) -> WriteResult:
-    """Run a write only if the form's fingerprint still equals ``began``."""
+    """Run ``write`` unless the record has changed since the form was loaded.
+
+    ``began`` is the record's current fingerprint, which must equal the fingerprint in
+    the form. If it differs, the result has the error message ``changed``.
+    """
     if form.get("began") != began:
         return WriteResult(error=changed)
     return await attempt(write())

@@ -182,7 +182,11 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
 
 
 async def apply_stored_edits(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Apply edits saved in the undo store: an undo or a confirmed import."""
+    """Apply the KV edits that the form selects from the undo store.
+
+    The edits either undo an earlier operation or carry out an import that the user has
+    confirmed.
+    """
     done = UNDO_STORE.get(visit, form.get("id"))
     if done is None or not done.back:
         raise ConsulError("This operation has expired and is no longer available")
@@ -238,7 +242,10 @@ async def import_form(visit: PageRequest, folder: str, problem: str = "") -> Out
 
 
 async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome:
-    """Preview an import, and save its edits in the undo store until confirmed."""
+    """Show the keys that importing the uploaded file would change.
+
+    The edits are kept in the undo store until the user confirms the import.
+    """
     data, first = form.files.get("file", b""), form.get("below").strip()
     if first and not first.endswith("/"):
         first += "/"

@@ -21,7 +21,10 @@ _OP_OVERHEAD = 100
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """A change to one key. ``before`` or ``after`` is ``None`` if the key is absent."""
+    """A change to one KV key, given as its entry ``before`` and ``after`` the change.
+
+    ``before`` is ``None`` for a new key, and ``after`` is ``None`` for a deletion.
+    """
 
     key: str
     before: DirEntry | None
@@ -59,7 +62,10 @@ class WriteDeniedError(DeniedError):
 
 
 def rule(key: str, policy: str = "write") -> str:
-    """Return the ACL rule that grants ``policy`` on a key or prefix."""
+    """Return the text of the ACL rule that grants access to a key or prefix.
+
+    ``policy`` is the access level, such as ``read`` or ``write``.
+    """
     kind = "key_prefix" if not key or key.endswith("/") else "key"
     name = key.replace("\\", "\\\\").replace('"', '\\"')
     return f'{kind} "{name}" {{ policy = "{policy}" }}'
@@ -136,11 +142,11 @@ async def _apply_transaction(
 async def delete_tree(
     visit: PageRequest, folder: str, back: Sequence[Edit]
 ) -> Sequence[Edit]:
-    """Delete a prefix atomically and return the edits that restore it.
+    """Delete all keys under a prefix atomically and return the edits that restore them.
 
     ``back`` has one restoring edit per key. If the keys fit in one transaction, each is
     deleted with check-and-set. A larger prefix is deleted with ``delete-tree``, which
-    also deletes keys written in the short time since it was read.
+    also deletes any keys that were written after the prefix was read.
     """
     if len(back) <= MAX_OPERATIONS:
         return await apply_edits(

@@ -28,7 +28,10 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TreeRow:
-    """A row of the sidebar tree: a prefix, or a count of ``more`` omitted ones."""
+    """A row of the KV sidebar tree, which normally shows one prefix.
+
+    If ``more`` is not 0, the row is a placeholder for that many omitted prefixes.
+    """
 
     key: str
     depth: int
@@ -53,10 +56,10 @@ class KeyIndex:
         return start, self._end(folder, start)
 
     def _end(self, folder: str, start: int) -> int:
-        """Return the index after the last key with this prefix, searching from
+        """Return the index after the last key under ``folder``, searching from
         ``start``.
 
-        The search is exponential because most prefixes have few keys.
+        This uses exponential (galloping) search, because most prefixes have few keys.
         """
         keys, step, known = self.keys, 1, start
         while known < len(keys) and keys[known].startswith(folder):
@@ -94,8 +97,9 @@ class KeyIndex:
             at = stop
 
     def tree(self, folder: str) -> Iterator[TreeRow]:
-        """Yield the sidebar rows: the path to ``folder``, with some siblings per
-        level.
+        """Yield the rows of the sidebar tree, expanded down to the prefix ``folder``.
+
+        Each level shows at most ``MAX_SIBLINGS`` prefixes.
         """
         yield from self._branches("", folder, 0)
 
@@ -118,7 +122,11 @@ class KeyIndex:
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """A search result. The values of ``seen`` out of ``total`` keys were searched."""
+    """The entries that a KV search found, and how much of the data it covered.
+
+    ``seen`` is the number of values that were searched before a limit was reached, out
+    of ``total``.
+    """
 
     entries: Sequence[DirEntry]
     seen: int
@@ -131,7 +139,11 @@ class SearchResult:
 
 
 def search(entries: Sequence[DirEntry], text: str, below: int) -> SearchResult:
-    """Search key names (from character offset ``below``), then values, for ``text``."""
+    """Return the entries whose key or value contains ``text``, ignoring case.
+
+    Keys are searched first, skipping their first ``below`` characters. The search stops
+    after ``MAX_RESULTS`` matches or ``SEARCH_S`` seconds of CPU time.
+    """
     until = thread_time() + SEARCH_S
     wanted = text.casefold()
     hits: dict[str, DirEntry] = {}

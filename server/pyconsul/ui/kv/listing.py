@@ -99,7 +99,10 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
 
 
 async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
-    """Show search results, without live updates, which would repeat the search."""
+    """Show the keys under ``folder`` whose name or value contains ``text``.
+
+    The page has no live updates, because each update would repeat the search.
+    """
     entries = await entries_under(visit, folder)
     found = await in_thread(lambda: search(entries, text, len(folder)))
     rows = [Row(one.key, 0, one, text) for one in found.entries]

@@ -31,8 +31,9 @@ async def in_thread(job: Callable[[], T]) -> T:
 
 
 async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyIndex:
-    """Return all keys that the user can list, or just ``folder``'s if that is
-    denied.
+    """Return an index of all key names that the user's token can list.
+
+    If ACLs deny listing the root, return only the keys under ``folder``.
     """
     try:
         keys: Sequence[str] = await visit.read(
@@ -76,7 +77,10 @@ async def entries_under(visit: PageRequest, folder: str) -> list[DirEntry]:
 async def holders(
     visit: PageRequest, entries: Iterable[DirEntry | None]
 ) -> Mapping[str, Session]:
-    """Return all sessions by ID if any of the entries is locked, otherwise ``{}``."""
+    """Return all sessions keyed by ID, for looking up the lock holders of ``entries``.
+
+    If no entry is locked, return ``{}`` without making an RPC.
+    """
     if not any(one is not None and one.session for one in entries):
         return {}
     no_sessions: Sequence[Session] = ()
@@ -87,8 +91,8 @@ async def holders(
 class KeyAges:
     """The times of recent key writes, as recorded by the queried server.
 
-    The server records the last 500 changes. Any other key is only known to be older
-    than the oldest of them.
+    The server records the last 500 changes. For a key that is not among them, the UI
+    can only say that its last write is older than the oldest recorded key change.
     """
 
     def __init__(self, known: Changes | None) -> None:
@@ -122,7 +126,10 @@ class KeyAges:
 
 
 async def key_ages(visit: PageRequest) -> KeyAges:
-    """Fetch the times of recent key writes. A Consul server provides none."""
+    """Fetch the times of recent key writes from a server.
+
+    The result is empty if the server is HashiCorp Consul, which does not record them.
+    """
     nothing: Changes | None = None
     return KeyAges(await visit.read_or(nothing, "Internal.Changes", follow=False))
 

@@ -34,7 +34,9 @@ from pyconsul.ui.page import (
 )
 
 MAX_SHOWN_CHARS = 64_000
-"""Characters of a value shown by default. A hex dump shows ``SHOWN // 100`` lines."""
+"""Maximum characters of a value that are shown by default. The hex dump of a binary
+value shows ``MAX_SHOWN_CHARS // 100`` lines.
+"""
 
 
 async def show(visit: PageRequest, key: str) -> Outcome:
@@ -93,7 +95,9 @@ class Draft:
     text: str
     index: int
     agreed: Sequence[str] = ()
-    """The warnings that the user has confirmed: ``locked`` or ``json``."""
+    """The warnings that the user has accepted: ``locked`` (the key is locked) or
+    ``json`` (the value is not valid JSON).
+    """
     is_text: bool = True
     """Whether the value can be edited as text."""
 

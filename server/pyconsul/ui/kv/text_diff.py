@@ -13,11 +13,17 @@ from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 
 _MAX_LINES = 5000
-"""Maximum lines to diff in detail. A longer region counts as a single change."""
+"""Maximum lines in a changed region that is diffed line by line. A longer region counts
+as a single change.
+"""
 _MAX_MATCHES = 500_000
-"""Maximum pairs of equal lines to diff in detail; they dominate the running time."""
+"""Maximum number of pairs of equal lines in a region that is diffed line by line. The
+running time grows with this number, so a region with more counts as a single change.
+"""
 _SPLIT_THRESHOLD = 1000
-"""A region with more lines is first split at lines that are unique in both texts."""
+"""Number of lines above which a changed region is split before it is diffed. It is
+split at lines that occur exactly once in each text.
+"""
 _CONTEXT_LINES = 2
 """Context lines shown around a change."""
 MAX_DIFF_LINES = 400
@@ -165,8 +171,9 @@ def _unique_anchors(left: Sequence[str], right: Sequence[str]) -> list[tuple[int
 
 
 def merge(base: str, mine: str, theirs: str) -> str | None:
-    """Merge two edits of ``base`` by line; return ``None`` if they overlap or
-    adjoin.
+    """Return the three-way merge of ``mine`` and ``theirs``, two edits of ``base``.
+
+    Return ``None`` if their changes affect the same or adjacent lines.
     """
     lines = base.splitlines(True)
     edits = [
@@ -190,7 +197,11 @@ def merge(base: str, mine: str, theirs: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A diff line: ``-`` removed, ``+`` added, a space unchanged or ``…`` omitted."""
+    """One line of a displayed diff.
+
+    ``kind`` is ``-`` (removed), ``+`` (added), a space (unchanged) or ``…`` (omitted
+    lines).
+    """
 
     kind: str
     old: int
@@ -200,7 +211,11 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Diff:
-    """A diff of ``places`` changes, truncated by ``more`` lines."""
+    """A line diff that is ready to display.
+
+    ``places`` is the number of changed regions. ``more`` is the number of changed lines
+    that were omitted because the diff is too long.
+    """
 
     lines: Sequence[Line]
     places: int

@@ -32,7 +32,10 @@ class UndoEntry:
 
 
 class UndoStore:
-    """Recent operations, stored under random IDs and tied to the user's token."""
+    """The undo information of recent UI operations, stored under random IDs.
+
+    An entry can be retrieved only with the ACL token that created it.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[str, UndoEntry] = {}
@@ -55,7 +58,11 @@ class UndoStore:
         return name
 
     def get(self, visit: PageRequest, name: str) -> UndoEntry | None:
-        """Return an entry, unless it expired or has another token or datacenter."""
+        """Return the undo entry with the ID ``name``.
+
+        Return ``None`` if it has expired, or was created with another ACL token or in
+        another datacenter.
+        """
         self._expire()
         done = self._entries.get(name)
         if done is None or (done.token, done.datacenter) != (

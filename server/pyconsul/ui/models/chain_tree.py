@@ -16,7 +16,9 @@ from pyconsul.types.discovery_chain import (
 from pyconsul.types.durations import format_duration
 
 MAX_STEPS = 200
-"""Maximum number of steps drawn. Chains with many splitters can have more."""
+"""Maximum number of discovery chain nodes that are drawn. A chain with many splitters
+can exceed it and is then truncated.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +42,10 @@ class Step:
 
 @dataclass(slots=True)
 class ChainTree:
-    """A service's routing tree. ``entries`` are config entries not shown at any
-    step.
+    """A service's discovery chain as a tree for display.
+
+    ``entries`` lists the config entries that affect the chain but are not shown at any
+    node of the tree.
     """
 
     start: Step
@@ -71,7 +75,12 @@ class _Builder:
         )
 
     def after(self, node_id: str) -> tuple[str, list[Step]]:
-        """Return the config entry that defines a chain node, and the node's steps."""
+        """Convert a discovery chain node to display steps: its routes, splits or
+        target.
+
+        Return ``(config entry, steps)``. The config entry is the ``KIND/NAME`` of the
+        router or splitter that defines the node, or ``""``.
+        """
         node = (self.chain.nodes or {}).get(node_id)
         self.left -= 1
         if node is None or self.left < 0:

@@ -16,21 +16,27 @@ S = 1_000_000_000
 
 
 class CheckAges:
-    """Looks up when checks changed state. Empty if the server keeps no history."""
+    """The times at which health checks last changed status.
+
+    No times are known if the server keeps no change history.
+    """
 
     def __init__(self, known: Changes | None) -> None:
         self.known = known or Changes()
         self._now = time_ns()
 
     def changed(self, checks: Iterable[HealthCheck]) -> int:
-        """Return the latest state change among the checks (Unix ns), or 0 if
-        unknown.
+        """Return the time of the most recent status change among ``checks``.
+
+        The time is in Unix nanoseconds, or 0 if it is unknown.
         """
         return max(map(self._since, checks), default=0)
 
     def lasts(self, checks: Iterable[HealthCheck], state: str) -> int:
-        """Return the earliest time a check entered ``state`` (Unix ns), or 0 if
-        unknown.
+        """Return the earliest time at which a check that is now in ``state`` entered
+        it.
+
+        The time is in Unix nanoseconds, or 0 if it is unknown.
         """
         return min(
             (self._since(one) for one in checks if one.status == state), default=0
@@ -40,8 +46,10 @@ class CheckAges:
         return self.known.since.get(f"{check.node}/{check.check_id}", 0)
 
     def show(self, at: int) -> Markup:
-        """Return HTML for the time since ``at``; for 0, "more than" the server's
-        uptime.
+        """Return HTML that shows the time elapsed since ``at`` (Unix nanoseconds).
+
+        If ``at`` is 0 (unknown), show the server's uptime as a lower bound, such as ``>
+        3 h``.
         """
         if at:
             return ago(at / S, self._now / S)
@@ -54,6 +62,9 @@ class CheckAges:
 
 
 async def ages(visit: PageRequest) -> CheckAges:
-    """Fetch the times of check state changes. A Consul server provides none."""
+    """Fetch the times at which health checks last changed status.
+
+    The result is empty if the server is HashiCorp Consul, which does not record them.
+    """
     nothing: Changes | None = None
     return CheckAges(await visit.read_or(nothing, "Internal.Changes", follow=False))

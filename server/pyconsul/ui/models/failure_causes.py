@@ -1,4 +1,8 @@
-"""Grouping of failing checks by cause, such as one full disk under four services."""
+"""Grouping of failing health checks by cause, for the overview page.
+
+For example, one failing disk check on a node that runs four services is shown as one
+cause.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,11 @@ from pyconsul.ui.models.health import SERF, Service
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """A failing node check, or a service's failing checks with the same status."""
+    """One cause of failure, shown as a row of the overview page.
+
+    It is either a failing node check, or all of a service's failing checks that have
+    the same status.
+    """
 
     state: str
     what: str

@@ -44,9 +44,10 @@ class ServiceStatus:
 
 
 def _levels(calls: Mapping[str, Sequence[str]], names: Sequence[str]) -> dict[str, int]:
-    """Assign each service a column to the right of its callers.
+    """Return each service's column number in the topology diagram.
 
-    One edge of each cycle is ignored, because a cycle has no valid order.
+    A service is placed to the right of its callers. One edge of each cycle is ignored,
+    because a cycle has no valid order.
     """
     levels = dict.fromkeys(names, 0)
     done: set[str] = set()
@@ -83,7 +84,10 @@ def services_svg(
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:
-    """Draw the service topology as SVG, left to right; ``denied`` calls are dotted."""
+    """Return an SVG diagram of the service topology, with callers on the left.
+
+    The ``(source, destination)`` pairs in ``denied`` are drawn as dotted lines.
+    """
     drawn, alone = _partition_connected(spots, calls)
     levels = _levels(calls, drawn)
     columns: list[list[str]] = [[] for _ in range(max(levels.values(), default=0) + 1)]

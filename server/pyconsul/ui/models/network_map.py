@@ -38,7 +38,10 @@ class Dot:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The label of a node group; ``away`` is its RTT from the centre in seconds."""
+    """The map label of a group of nodes, such as a zone or rack.
+
+    ``away`` is the group's median RTT from the node at the centre, in seconds.
+    """
 
     name: str
     away: float
@@ -48,7 +51,11 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class NetworkMap:
-    """A network map ready to draw; ``step`` is the RTT between rings in seconds."""
+    """A two-dimensional map of nodes by RTT, ready to draw.
+
+    Concentric rings mark the RTT from the centre node. ``step`` is the RTT between
+    adjacent rings in seconds.
+    """
 
     dots: Sequence[Dot]
     labels: Sequence[Label]
@@ -73,10 +80,12 @@ def build_network_map(
     metas: Mapping[str, Mapping[str, str] | None],
     middle: str = "",
 ) -> NetworkMap | None:
-    """Build a map centred on the node ``middle``, or else on the largest node group.
+    """Build a network map that is centred on the node named ``middle``.
 
-    Return ``None`` for fewer than two nodes. The last map is cached, because pages are
-    rendered again on every check change, which rarely affects the map.
+    If that node has no coordinate, the map is centred on the largest group of nodes,
+    such as a zone. Return ``None`` for fewer than two nodes. The last map is cached,
+    because pages are rendered again on every check change, which rarely affects the
+    map.
     """
     global _last
     given = coordinates, states, metas, middle
@@ -139,7 +148,11 @@ def _build_map(
 def _grouped(
     coordinates: Mapping[str, Coord], metas: Mapping[str, Mapping[str, str] | None]
 ) -> dict[str, list[str]]:
-    """Group nodes by the first location metadata key that yields 2 to 12 groups."""
+    """Group node names by location metadata, such as ``zone`` or ``rack``.
+
+    Use the first key in ``_GROUPS`` that gives 2 to 12 groups. If no key does, return
+    all nodes as one group.
+    """
     for key in _GROUPS:
         groups: dict[str, list[str]] = {}
         for name in coordinates:
@@ -202,7 +215,7 @@ def _principal_component(
 
 
 def _step(wanted: float) -> float:
-    """Round a ring spacing down to 1, 2 or 5 times a power of ten."""
+    """Round the RTT between the map's rings down to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(max(wanted, 1e-6)))
     return max((n * power for n in _STEPS if n * power <= wanted), default=power)
 
@@ -210,7 +223,7 @@ def _step(wanted: float) -> float:
 def _place_label(
     others: list[Label], dots: Sequence[Dot], label: Label, below: int
 ) -> Label:
-    """Position a label above or below its group, avoiding dots and other labels."""
+    """Position a map label above or below its nodes, avoiding dots and other labels."""
     # On phones a character is about 14 units wide. The RTT follows the name.
     half = 7 * (len(label.name) + (7 if label.away else 0))
     x = min(max(label.x, half), max(WIDTH - half, half))

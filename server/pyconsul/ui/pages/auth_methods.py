@@ -41,7 +41,9 @@ from pyconsul.ui.tables import table
 TYPES = ("jwt", "kubernetes")
 _HIDDEN = "<hidden>"
 _SECRETS = ("ServiceAccountJWT", "OIDCClientSecret")
-"""Settings that the form masks. They keep their value unless the mask is edited."""
+"""Secret auth method settings, which the edit form shows as ``<hidden>``. Saving keeps
+the stored value unless the user replaces that placeholder.
+"""
 _EXAMPLE_CONFIG = {
     "JWKSURL": "https://sso.example/keys",
     "BoundIssuer": "https://sso.example/",

@@ -70,7 +70,7 @@ _EXAMPLES: Mapping[str, Mapping[str, Any]] = {
     },
     "terminating-gateway": {"Services": [{"Name": "outside"}]},
 }
-"""The example that the form for a new entry starts with, by kind."""
+"""The example content that prefills the form for a new config entry, keyed by kind."""
 _LINE = 80
 
 

@@ -28,7 +28,11 @@ from pyconsul.ui.page import (
 
 @dataclass(frozen=True, slots=True)
 class Datacenter:
-    """The status of a datacenter. ``failing`` is ``None`` if it is unreachable."""
+    """The health and replication status of a datacenter.
+
+    ``failing`` holds the names of its critical services and nodes, or is ``None`` if
+    the datacenter is unreachable.
+    """
 
     name: str
     failing: Sequence[str] | None

@@ -58,14 +58,15 @@ async def _services(visit: PageRequest) -> list[str]:
 
 
 def _action(one: Intention) -> str:
-    """Return an intention's action: ``allow``, ``deny`` or ``suggestions`` (HTTP
-    permissions).
-    """
+    """Return ``allow``, ``deny``, or ``some`` if the intention has HTTP permissions."""
     return "some" if one.permissions else one.action
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """List the readable intentions, and check a source and destination if given."""
+    """List the intentions that the user's token can read.
+
+    With ``?source`` and ``?destination``, also show whether that connection is allowed.
+    """
     rules = await _all(visit)
     services = await _services(visit)
     source, target = visit.query.get("source"), visit.query.get("destination")
@@ -213,8 +214,9 @@ async def _write(visit: PageRequest, op: str, intention: Intention) -> Any:
 
 
 async def confirm_delete(visit: PageRequest, wrong: str = "") -> Outcome:
-    """Show the delete confirmation, with the action that will apply afterwards.
+    """Show the confirmation page for deleting an intention.
 
+    The page shows whether the connection will be allowed or denied afterwards.
     ``wrong`` is the error message of a failed attempt.
     """
     rules = await _all(visit)
@@ -252,7 +254,10 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
 
 
 async def redirect_consul_url(visit: PageRequest) -> Outcome:
-    """Redirect a Consul UI URL, which has an ID or names, to the intention's page."""
+    """Redirect an intention URL in the format of Consul's UI to the intention's page.
+
+    Such a URL contains either the intention's ID or its source and destination names.
+    """
     wanted = visit.names[0]
     parts = wanted.split(":")
     if len(parts) == 4:

@@ -1,4 +1,8 @@
-"""Pages for ACL policies: their rules, their users and the resources they affect."""
+"""Pages that list, edit and delete ACL policies.
+
+A policy's page also shows the tokens and roles that use it, and the resources that its
+rules match.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,10 @@ key_prefix "config/shop/" {
 
 @dataclass(frozen=True, slots=True)
 class RuleMatches:
-    """An ACL rule and the existing names that it matches, or ``None`` if unknown."""
+    """An ACL rule and the names of the existing services or nodes that it matches.
+
+    ``names`` is ``None`` for resource types that are not looked up, such as keys.
+    """
 
     rule: str
     kind: str

@@ -17,7 +17,9 @@ from pyconsul.ui.models.health import state_of
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
 _MAX_TARGETS = 20
-"""Maximum number of targets whose instance health is fetched."""
+"""Maximum number of discovery chain targets for which the page fetches instance
+health.
+"""
 
 
 async def view(visit: PageRequest) -> Outcome:

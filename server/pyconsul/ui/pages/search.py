@@ -35,7 +35,10 @@ Describe = Callable[[str], tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class ResultGroup:
-    """The results for one resource kind. ``more`` is the URL of its filtered list."""
+    """The search results for one resource type, such as services.
+
+    ``more`` is the URL of that type's list page, filtered by the search text.
+    """
 
     kind: str
     places: Sequence[SearchHit]
@@ -44,10 +47,10 @@ class ResultGroup:
 
 
 def best_matches(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
-    """Return the best names that contain all words, and the total number of matches.
+    """Return the top-ranked names that contain all search words, and the match count.
 
-    Exact matches of the first word rank first, then prefix matches, then the rest.
-    Shorter names break ties.
+    Names that equal the first word rank first, then names that start with it, then the
+    rest. Shorter names break ties. At most ``SHOWN`` names are returned.
     """
     first = words[0]
     found = [name for name in names if all(word in name.casefold() for word in words)]
@@ -82,7 +85,11 @@ async def view(visit: PageRequest) -> Outcome:
         def add(
             kind: str, names: Iterable[str], place: Describe, more: str = ""
         ) -> None:
-            """Add one kind's results, building URLs only for shown names."""
+            """Add the group of search results for one resource type.
+
+            ``place`` returns a name's URL and detail text. It is called only for the
+            names that are shown.
+            """
             matches, count = best_matches(names, words)
             if matches:
                 shown = [(name, *place(name)) for name in matches]
@@ -144,7 +151,7 @@ def _is_exact(found: ResultGroup, text: str) -> bool:
 
 
 async def _acl_records(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
-    """Return the URL and detail text of each readable ACL record, by kind and name."""
+    """Return the searchable ACL records as ``{type: {name: (URL, detail text)}}``."""
     tokens: list[ACLTokenListStub] = await visit.read_or(
         [],
         "ACL.TokenList",

@@ -39,7 +39,9 @@ from pyconsul.ui.urls import segment
 
 RULE = 'service_prefix "" { policy = "read" }'
 TABS = ("instances", "topology", "intentions", "tags")
-"""Tabs of Consul's service page that are sections of the page here."""
+"""The tabs of the service page in Consul's UI that are sections of one page in this
+UI.
+"""
 
 
 async def view(visit: PageRequest) -> Outcome:
@@ -145,7 +147,7 @@ async def one_service(visit: PageRequest) -> Outcome:
 
 
 async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
-    """Return the intentions whose destination is a service, in precedence order."""
+    """Return the intentions that apply to destination ``name``, in precedence order."""
     wanted = IntentionMatchEntry(namespace=NAMESPACE, name=name)
     match = IntentionQueryMatch(type="destination", entries=[wanted])
     nothing: Sequence[Sequence[Intention]] = ((),)
@@ -169,8 +171,9 @@ async def tab(visit: PageRequest) -> Outcome:
 
 
 async def old_instance(visit: PageRequest) -> Outcome:
-    """Redirect Consul's ``services/NAME/instances/NODE/ID/...`` to the instance's
-    row.
+    """Redirect an instance URL of Consul's UI to that instance on the service page.
+
+    Such a URL has the form ``services/NAME/instances/NODE/ID/...``.
     """
     name, node, one = visit.names[:3]
     return Redirect(

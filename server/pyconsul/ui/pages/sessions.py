@@ -42,7 +42,10 @@ class SessionLocks:
 
 
 async def _locks(visit: PageRequest) -> Sequence[Row]:
-    """Return all KV rows. Only a server watches them, because it has them locally."""
+    """Return all KV entries, from which the page finds the keys that sessions lock.
+
+    The page watches them for changes only on a server agent, where the data is local.
+    """
     nothing: Sequence[Row] = ()
     return await visit.read_or(
         nothing, "KVS.List", KeyRequest, follow=visit.options.server

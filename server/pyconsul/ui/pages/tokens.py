@@ -65,7 +65,9 @@ RESOURCES = (
     *_FIRST,
     *(one for one in (*NAMED_RESOURCES, *UNNAMED_RESOURCES) if one not in _FIRST),
 )
-"""The resource types offered by the permission check, most common first."""
+"""The ACL resource types in the token page's form for testing a permission, most common
+first.
+"""
 
 
 @needs_acls
@@ -115,8 +117,9 @@ async def _read(visit: PageRequest, wanted: str) -> ACLToken:
 
 
 async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
-    """Return a token's rules from its identities and its readable roles and
-    policies.
+    """Return the ACL rules that a token gets from its policies, roles and identities.
+
+    Policies and roles that the user cannot read are omitted.
     """
     no_roles: list[ACLRole] = []
     roles = await visit.read_or(
@@ -145,7 +148,11 @@ async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
 
 @needs_acls
 async def one_token(visit: PageRequest) -> Outcome:
-    """Show a token and its rules, and run the permission check given in the query."""
+    """Show a token and its ACL rules.
+
+    With ``?resource``, ``?name`` and ``?access``, also explain whether the token has
+    that permission.
+    """
     token = await _read(visit, visit.names[0])
     grants = await _grants(visit, token)
     permission_check = ACLAuthorizationRequest(

@@ -177,7 +177,10 @@ def nodes(flags: Flags) -> list[Record]:
 
 
 def merge_links(current: object, more: list[Record]) -> list[Record]:
-    """Append ``more`` to a list of links or identities, replacing duplicates."""
+    """Return the ``current`` policy links, role links or identities plus ``more``.
+
+    An item of ``more`` replaces an existing item that refers to the same target.
+    """
     known = cast("list[Record] | None", current) or []
     return [
         one for one in known if not any(_same_target(one, new) for new in more)

@@ -65,7 +65,9 @@ class AgentApi(Protocol):
         ...
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return a service's local checks, or the node checks for an empty ID."""
+        """Return a local service's checks, or the node checks if ``service_id`` is
+        empty.
+        """
         ...
 
     def checks(self) -> Mapping[str, HealthCheck]:
@@ -83,13 +85,17 @@ class AgentApi(Protocol):
         ...
 
     def configured_now(self, service: NodeService) -> NodeService:
-        """Return a local service merged with the config entries that are already
-        cached.
+        """Return a local service merged with config entry defaults, without waiting.
+
+        Only the config entries that are already cached are used.
         """
         ...
 
     def on_service_change(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Subscribe to changes in the results of ``configured_now``."""
+        """Call ``callback`` when a local service or its config entry defaults change.
+
+        Return a function that cancels the subscription.
+        """
         ...
 
     def check(self, check_id: str) -> HealthCheck | None:
@@ -101,7 +107,11 @@ class AgentApi(Protocol):
         ...
 
     def record_writes(self, authz: Authorizer) -> RecordWrites:
-        """Return the authorizer for one request's writes to the local records."""
+        """Return an object that checks whether ``authz`` can write local services and
+        checks.
+
+        Create one for each request.
+        """
         ...
 
     def planned_records(
@@ -138,8 +148,10 @@ class AgentApi(Protocol):
     def update_ttl(
         self, check_id: str, status: str, output: str, token: str
     ) -> Done | None:
-        """Update a TTL check's status. Return ``None`` if there is nothing to wait
-        for.
+        """Set a TTL check's status and output.
+
+        Return a future of the sync with the servers, or ``None`` if there is nothing to
+        wait for.
         """
         ...
 
@@ -165,23 +177,23 @@ class AgentApi(Protocol):
     def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
         """Return the members of the WAN pool or of a LAN network segment.
 
-        An empty ``segment`` is the agent's own. ``_all`` selects every member of the
-        datacenter that this agent knows.
+        An empty ``segment`` selects the agent's own segment. ``_all`` selects every
+        member of the datacenter that this agent knows.
         """
         ...
 
     def metrics_view(self) -> Mapping[str, Any]:
-        """Return the metrics of the last completed interval."""
+        """Return the metrics of the last completed aggregation interval."""
         ...
 
     def metrics_stream(self) -> Callable[[StreamSink], None]:
-        """Return a function that streams each interval's metrics as the interval
-        ends.
+        """Return a function that streams metrics at the end of each aggregation
+        interval.
         """
         ...
 
     def prometheus(self) -> str | None:
-        """Return the metrics in Prometheus text format, or ``None`` if it is
+        """Return the metrics in Prometheus text format, or ``None`` if that is
         disabled.
         """
         ...
@@ -193,9 +205,10 @@ class AgentApi(Protocol):
     async def leaf(
         self, service: str, datacenter: str, token: str, min_index: int, wait: int
     ) -> IssuedCert:
-        """Return a service's leaf certificate, blocking until it is past ``min_index``.
+        """Return a service's leaf certificate, as a blocking query.
 
-        After ``wait`` nanoseconds, return the current certificate.
+        Wait until the certificate's index exceeds ``min_index``. After ``wait``
+        nanoseconds, return the current certificate.
         """
         ...
 
@@ -205,8 +218,9 @@ class AgentApi(Protocol):
         ...
 
     async def authorize(self, target: str, uri: str, token: str) -> Decision:
-        """Decide whether the client with certificate ``uri`` can connect to
-        ``target``.
+        """Decide whether a mesh client can connect to the service ``target``.
+
+        ``uri`` is the SPIFFE URI in the client's certificate.
         """
         ...
 
@@ -219,7 +233,11 @@ class AgentApi(Protocol):
         ...
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Set one of the agent's own tokens."""
+        """Set the agent's ACL token of type ``kind``, such as ``default``, to
+        ``secret``.
+
+        ``token`` is the ACL token of the request.
+        """
         ...
 
     def join(self, address: str, wan: bool, token: str) -> Done:
@@ -281,23 +299,30 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
 
 
 def _mark_filtered(response: Response) -> Response:
-    """Return a copy of a response, which may be shared, with the ACL filter header."""
+    """Return a copy of a response with ``X-Consul-Results-Filtered-By-Acls`` added.
+
+    The original is not modified, because other requests might share it.
+    """
     marked = copy.copy(response)
     marked.headers += FILTERED_HEADER
     return marked
 
 
 def require(allowed: bool, missing: str = "") -> None:
-    """Raise ``PermissionDeniedError``, naming ``missing``, unless ``allowed``."""
+    """Raise ``PermissionDeniedError`` unless ``allowed`` is true.
+
+    ``missing`` is the required permission to show in the error message.
+    """
     if not allowed:
         text = f"Permission denied: Missing {missing}" if missing else ""
         raise PermissionDeniedError(*([text] if text else []))
 
 
 def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
-    """Raise ``PermissionDeniedError`` for a denied write, in Consul's words.
+    """Raise ``PermissionDeniedError`` for a write unless ``allowed`` is true.
 
-    ``name`` replaces the name of the service or node that the token may not write.
+    As in Consul, the message shows the permission that ``authz`` denied last. If
+    ``name`` is given, it is shown in place of the denied service or node name.
     """
     if not allowed:
         denied = authz.last_denied
@@ -307,7 +332,10 @@ def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
 
 
 def empty_response_after(done: Done | None) -> HandlerResult:
-    """Return an empty 200 response after ``done`` completes, or now for ``None``."""
+    """Return an empty 200 response once the future ``done`` completes.
+
+    If ``done`` is ``None``, return the response immediately.
+    """
     return Response(200) if done is None else then(done, lambda _: Response(200))
 
 

@@ -51,7 +51,7 @@ class _Checks:
             raise ConsulError(f'Unknown check "{check_id}"')
 
     def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """List the local checks that the token can read, by ID."""
+        """Return the local checks that the token can read, keyed by check ID."""
         check_edition(request)
         visible = {
             key: check

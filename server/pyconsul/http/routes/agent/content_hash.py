@@ -20,7 +20,10 @@ _ABSENT = 0  # the value hashed for a nil pointer in Go
 
 
 def content_hash(service: NodeService) -> str:
-    """Return the hash of a service definition as 16 hex digits, in linear time."""
+    """Return a service definition's ``ContentHash`` as 16 hex digits.
+
+    The running time is linear in the size of the definition.
+    """
     weights = service.weights
     connect = service.connect or {}
     native = {"Native": True, "SidecarService": _ABSENT}

@@ -39,7 +39,10 @@ def event_view(event: UserEvent) -> dict[str, Any]:
 
 
 def list_index(events: list[UserEvent]) -> int:
-    """Return an event list's index: the XOR of the halves of the last event's UUID."""
+    """Return the ``X-Consul-Index`` of an event list.
+
+    The index is the XOR of the two 64-bit halves of the last event's UUID.
+    """
     if not events:
         return EMPTY_INDEX
     digits = events[-1].id.replace("-", "")

@@ -18,7 +18,11 @@ def guarded_stream(
     stream: Callable[[StreamSink], None],
     is_allowed: Callable[[Authorizer], bool],
 ) -> Response:
-    """Return a response that streams for as long as the token ``is_allowed``."""
+    """Return a streaming response that ends when the request's token loses access.
+
+    ``is_allowed`` is called with the token's authorizer at the start and whenever the
+    token's permissions might have changed.
+    """
     resolver, token = request.app.resolver, token_of(request)
 
     async def guard(sink: StreamSink) -> None:

@@ -82,7 +82,7 @@ class _Info:
         return json_response(request, self._agent.metrics_view())
 
     def metrics_stream(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """Stream the metrics of each interval as it ends."""
+        """Stream the agent's metrics at the end of each aggregation interval."""
         require(authz.agent_read(self._agent.node_name))
         return guarded_stream(request, self._agent.metrics_stream(), self._can_read)
 
@@ -118,7 +118,9 @@ class _Info:
         )
 
     def token(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """Set one of the agent's own tokens."""
+        """Set the agent ACL token whose type, such as ``default``, is given in the
+        path.
+        """
         if not self._agent.acl_enabled:
             raise AclDisabledError
         require(authz.agent_write(self._agent.node_name))
@@ -127,7 +129,7 @@ class _Info:
         return Response(200)
 
     def join(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """Join another agent."""
+        """Join the gossip pool of the agent whose address is in the path."""
         require(authz.agent_write(self._agent.node_name))
         wan = bool(request.query.get("wan"))
         return empty_response_after(

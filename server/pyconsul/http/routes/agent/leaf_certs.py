@@ -36,8 +36,9 @@ class _LeafHandlers:
         self._agent = agent
 
     def leaf(self, request: Request) -> HandlerResult:
-        """Return a service's leaf certificate and key. ``?index`` waits for a new
-        one.
+        """Return a service's leaf certificate and private key.
+
+        With ``?index``, block until a newer certificate is issued.
         """
         options = read_options(request)
         if not request.argument:

@@ -122,7 +122,7 @@ def agent_check_view(check: HealthCheck) -> dict[str, Any]:
 
 
 def aggregated(checks: Iterable[HealthCheck]) -> str:
-    """Return the worst status; maintenance is worse than critical."""
+    """Return the worst status among the checks. Maintenance is worse than critical."""
     worst = 0
     for check in checks:
         if check.check_id.startswith(MAINTENANCE_IDS):
@@ -143,7 +143,7 @@ class _Services:
         self._agent = agent
 
     def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """List the local services that the token can read, by ID."""
+        """Return the local services that the token can read, keyed by service ID."""
         check_edition(request)
         dc = self._agent.datacenter
         visible = {
@@ -216,7 +216,9 @@ class _Services:
     def _authorize_registration(
         self, given: ServiceDefinition, authz: Authorizer
     ) -> None:
-        """Authorize the service, its sidecar and the checks of both."""
+        """Require ACL write permission for a service, its sidecar and all their
+        checks.
+        """
         require_write(authz.service_write(given.name), authz)
         if authz.allows_all:
             return
@@ -287,8 +289,9 @@ class _Services:
         return _health_response(request, _CODES[status], status, view)
 
     def health_by_name(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """Return the health of a service's local instances; the worst sets the
-        status.
+        """Return the health of each local instance of the named service.
+
+        The least healthy instance determines the HTTP status code.
         """
         name = request.argument
         if not name:

@@ -44,11 +44,16 @@ def add_routes(routes: Routes) -> None:
 
 
 _Part = tuple[bytes, Any, bytes]
-"""A prefix, a record and a suffix. Joined by commas, the encoded parts form JSON."""
+"""A fragment of a JSON response: ``(prefix bytes, record or None, suffix bytes)``. The
+response is the encoded fragments joined by commas.
+"""
 
 
 def _parts(info: NodeInfo) -> list[_Part]:
-    """Split a node into parts to encode incrementally, as it can have many services."""
+    """Split a node, its services and its checks into JSON fragments.
+
+    The fragments are encoded incrementally, because a node can have many services.
+    """
     view = {
         "ID": info.id,
         "Node": info.node,
@@ -98,7 +103,7 @@ def nodes(request: Request) -> HandlerResult:
 
 
 def node(request: Request) -> HandlerResult:
-    """Return one node; 404 when it is unknown."""
+    """Return a node with its services and checks, or a 404 if it is unknown."""
     if not request.argument:
         raise BadRequestError("Missing node name")
 
@@ -112,13 +117,16 @@ def node(request: Request) -> HandlerResult:
 
 
 def services(request: Request) -> HandlerResult:
-    """Return a summary of each service, by name."""
+    """Return a summary of each service, sorted by service name."""
     args = DCSpecificRequest(**read_options(request, filtered=True))
     return read(request, "Internal.ServiceDump", args, _services)
 
 
 def summaries(rows: Iterable[Row]) -> list[dict[str, Any]]:
-    """Summarize services like ``summarise``, but without yielding to the event loop."""
+    """Return one ``ServiceSummary`` per service for the ``CheckServiceNode`` rows.
+
+    This runs ``summarise`` to completion without yielding to the event loop.
+    """
     return run_to_end(summarise(rows))
 
 
@@ -217,7 +225,7 @@ def _count(summary: dict[str, Any], checks: Iterable[HealthCheck]) -> None:
 
 
 def _add_distinct(summary: dict[str, Any], name: str, values: Sequence[str]) -> None:
-    """Add values to a summary field, which is a dict used as an ordered set."""
+    """Add ``values`` to ``summary[name]``, which is a dict used as an ordered set."""
     if values:
         if summary[name] is None:
             summary[name] = {}
@@ -230,7 +238,10 @@ def _summary_stream(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]
 
 
 def _services(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
-    """Return the service summaries, computed once for identical waiters."""
+    """Build the response that lists the service summaries.
+
+    Blocking queries that receive the same reply share one computation.
+    """
     encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
     if encoded is None or encoded[0] is not summarise:
         encoded = (summarise, LazyValue(_summary_stream(reply.value)))
@@ -242,7 +253,7 @@ def _services(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
 
 
 def changes(request: Request) -> HandlerResult:
-    """Return the recent changes that the queried server has recorded."""
+    """Return the queried server's history of recent catalog, health and KV changes."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "Internal.Changes", args, _changes)
 

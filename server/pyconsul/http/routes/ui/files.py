@@ -23,7 +23,10 @@ _NO_SNIFFING = header_line("X-Content-Type-Options", "nosniff")
 
 
 def add_routes(routes: Routes, path: str, folder: str) -> None:
-    """Serve ``folder`` below ``path`` (which ends in a slash)."""
+    """Add a route that serves the files in ``folder`` under the URL prefix ``path``.
+
+    ``path`` must end in a slash.
+    """
     files = partial(serve, os.path.realpath(folder))
     routes.add(path, GET=files, HEAD=files, acl=NO_DATA)
 
