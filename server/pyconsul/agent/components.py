@@ -232,8 +232,9 @@ class Components:
         await asyncio.Event().wait()
 
     def _ready_if_leading(self) -> None:
-        """Tell systemd that the agent is ready if it is the leader, even before
-        joins.
+        """Tell systemd that the agent is ready if it has started and is the leader.
+
+        A leader does not wait for ``retry_join`` to succeed.
         """
         if self._is_serving and self._delegate.is_leader():
             self._systemd.ready()
@@ -288,7 +289,9 @@ class Components:
     # -- control
 
     async def leave(self) -> None:
-        """Leave the cluster gracefully, drain, and then shut down."""
+        """Leave the cluster gracefully, let requests drain, and then shut the agent
+        down.
+        """
         log.info("Requesting agent leave")
         self._systemd.stopping()
         has_peers = self._pools.alive() > 1

@@ -17,7 +17,10 @@ from pyconsul_client.system.interfaces import interfaces
 
 
 def host_facts() -> HostFacts:
-    """Return this host's ``HostFacts``; addresses are looked up on demand."""
+    """Return the host name, addresses and open file limit that the configuration needs.
+
+    The addresses are looked up only when they are used.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return HostFacts(
         socket.gethostname().strip(),
@@ -59,7 +62,9 @@ def _inside(
 
 
 def host_node_id() -> str:
-    """Return a stable node ID derived from the host's identity, or ``""`` if none."""
+    """Return a stable node ID derived from the machine's UUID, or ``""`` if it has
+    none.
+    """
     identity = host_identity()
     digest = hashlib.sha512(identity.encode()).digest()
     return str(uuid.UUID(bytes=digest[:16])) if identity else ""

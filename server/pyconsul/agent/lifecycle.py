@@ -31,7 +31,10 @@ from pyconsul_client.tool.notify import Notifier, for_this_process
 log = logging.getLogger("agent")
 GRACEFUL_S = 15.0
 LoadConfig = Callable[[Mapping[str, Any]], AgentConfig]
-"""A function that rereads flags and files and merges in the auto-config settings."""
+"""A function that builds the agent configuration again from its flags and files.
+
+Its argument is the auto-config settings to merge in.
+"""
 
 
 def node_id(config: AgentConfig) -> str:
@@ -110,8 +113,9 @@ class Lifecycle:
         return self._shutdown.status
 
     async def _started(self, closing: contextlib.AsyncExitStack) -> Components | None:
-        """Start the agent and return its components, or ``None`` if a signal aborted
-        it.
+        """Start the agent and return its components.
+
+        Return ``None`` if a signal aborted the startup.
         """
         loop = asyncio.get_running_loop()
         starting = loop.create_task(self._start(closing))

@@ -89,7 +89,10 @@ class Listeners:
             server.cache.clear()
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Open all listeners until ``closing`` exits; raises ``StartError``."""
+        """Open the DNS, HTTP and HTTPS listeners; raises ``StartError``.
+
+        They are closed when the exit stack ``closing`` exits.
+        """
         config = self._config
         for address, server in zip(config.dns_addrs, self._dns, strict=False):
             host = address.strip("[]")

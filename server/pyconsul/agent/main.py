@@ -48,14 +48,16 @@ def agent_main(flags: ParsedFlags) -> int:
 GC_THRESHOLDS = (10_000, 3, 1500)
 """The garbage collector's generation thresholds.
 
-A young collection scans 10,000 objects, or 50,000 (30 ms) after thousands of new
-connections. A full collection takes 100 ms with a thousand Envoys, so it is rare.
+A young-generation collection scans 10,000 objects. After thousands of new connections,
+it scans 50,000, which takes 30 ms. A full collection takes 100 ms with a thousand
+Envoys, so the last threshold is high to make it rare.
 """
 
 SWITCH_S = 0.0005
-"""The thread switch interval: how long the loop waits for the GIL after a syscall.
+"""Python's thread switch interval, in seconds.
 
-With Python's default of 5 ms, reading a snapshot stalls the loop for 50 ms.
+It is how long the event loop can wait for the GIL after a system call. With the default
+of 5 ms, reading a snapshot stalls the loop for 50 ms.
 """
 
 

@@ -26,7 +26,9 @@ def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]
 
 
 def _validate_policies(config: AgentConfig) -> None:
-    """Raise ``StartError`` for an unsupported default or down ACL policy."""
+    """Raise ``StartError`` if ``acl.default_policy`` or ``acl.down_policy`` is
+    invalid.
+    """
     acl: Mapping[str, Any] = config.raw.get("acl") or {}
     kind = "server" if config.server else "client"
     down = ("allow", "deny", "extend-cache", "async-cache")

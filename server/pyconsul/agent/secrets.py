@@ -43,9 +43,9 @@ def _hide_in_url(text: str) -> str:
 
 
 def redact_arguments(arguments: Sequence[str]) -> list[str]:
-    """Return a command line without the values of flags that can contain secrets.
+    """Return command-line arguments with the values of secret flags redacted.
 
-    An ``-hcl`` fragment can set any configuration key, so its whole value is hidden.
+    An ``-hcl`` fragment can set any configuration key, so its whole value is redacted.
     """
     redacted: list[str] = []
     hide_next = False
@@ -66,7 +66,7 @@ def redact_arguments(arguments: Sequence[str]) -> list[str]:
 
 
 def redact_join_entry(text: str) -> str:
-    """Return a join entry with the values of its secret settings hidden."""
+    """Return a ``retry_join`` entry with its cloud auto-join credentials redacted."""
     if "provider=" not in text:
         return text
 

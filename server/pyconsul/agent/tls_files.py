@@ -38,8 +38,9 @@ class ReceivedTls:
 
 
 def tls_files(config: AgentConfig, listener: str = "") -> TlsFiles:
-    """Return the TLS files of a listener in ``LISTENERS``, or the defaults for
-    ``""``.
+    """Return the TLS files and options configured for a listener, such as ``https``.
+
+    An empty ``listener`` returns the default TLS settings.
     """
     settings = tls_settings(config.raw, listener)
     return TlsFiles(
@@ -64,9 +65,10 @@ def _grpc_files(config: AgentConfig) -> TlsFiles:
 def server_names(
     config: AgentConfig, datacenter: str, given: ReceivedTls | None = None
 ) -> Sequence[str] | None:
-    """Return the names that the certificate of a datacenter's servers must match.
+    """Return the names to accept in the certificate of a server in ``datacenter``.
 
-    An empty result means no name check, and ``None`` means no outgoing TLS.
+    An empty result means that the name is not verified. ``None`` means that outgoing
+    connections do not use TLS.
     """
     settings = tls_settings(config.raw, RPC)
     if not settings.verify_outgoing and not wants_certificate(config.raw):
@@ -174,7 +176,10 @@ class AgentTls:
         return self._current.rpc.verify_incoming
 
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
-        """Return the RPC server context; ``newcomers`` need no client certificate."""
+        """Return the TLS context for inbound RPC connections.
+
+        With ``newcomers``, the context does not request a client certificate.
+        """
         return self._current.newcomers if newcomers else self._current.incoming
 
     def client_context(self) -> ssl.SSLContext:
@@ -182,8 +187,10 @@ class AgentTls:
         return self._current.outgoing
 
     def names(self, datacenter: str = "") -> Sequence[str] | None:
-        """Return the expected server certificate names, by default for this
-        datacenter.
+        """Return the names to accept in the certificate of a server in ``datacenter``.
+
+        The default is the local datacenter. An empty result means that the name is not
+        verified. ``None`` means that outgoing connections do not use TLS.
         """
         config, given = self._current.config, self._current.given
         return server_names(config, datacenter or config.datacenter, given)
@@ -191,7 +198,11 @@ class AgentTls:
     def outgoing(
         self, names: Callable[[str, int], Sequence[str] | None] | None = None
     ) -> OutgoingTls:
-        """Return the settings for RPC connections, by default within the datacenter."""
+        """Return the TLS settings for outbound RPC connections.
+
+        ``names`` returns the certificate names to accept for a host and port. By
+        default, the servers of the local datacenter are accepted.
+        """
         return OutgoingTls(
             self,
             names or (lambda host, port: self.names()),
@@ -226,7 +237,9 @@ def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:
 
 
 def warn_of_tls(config: AgentConfig, tls: AgentTls) -> None:
-    """Log a warning for each TLS setting that would reject all connections."""
+    """Log a warning for each TLS misconfiguration that makes a port reject
+    connections.
+    """
     has_any = tls_files(config, "https").cert_file or tls.given.certificate
     if config.ports.https > 0 and not has_any:
         log.warning("HTTPS rejects all connections: set cert_file and key_file")

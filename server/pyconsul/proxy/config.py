@@ -40,7 +40,7 @@ class UpstreamListener:
     datacenter: str = ""
     is_query: bool = False
     connect_s: float = 0.0
-    """The connect timeout; 0 means the timeout of the service's resolver."""
+    """The connect timeout in seconds; 0 uses the timeout from the service resolver."""
     gateways: str = ""
     """The mesh gateway mode: ``none``, ``local`` or ``remote``."""
 

@@ -108,8 +108,10 @@ class PublicPort(Port):
         authorizer.on_change.append(self._reauthorize)
 
     def close(self) -> None:
-        """Stop accepting connections; intentions still apply to the open
-        connections.
+        """Stop accepting connections.
+
+        Open connections continue, and are still closed if an intention change denies
+        them.
         """
         super().close()
         self._retire()
@@ -255,8 +257,9 @@ def start_tunnel(
     pair: tuple[str, str],
     on_end: Callable[[Tunnel], None],
 ) -> Tunnel | None:
-    """Start a tunnel and record its metrics; return ``None`` if it closed
-    immediately.
+    """Start relaying between a plaintext socket and a TLS socket, and record metrics.
+
+    Return the tunnel, or ``None`` if it closed immediately.
     """
     counts.opened[pair] += 1
     counts.open[pair] += 1

@@ -35,7 +35,10 @@ P = TypeVar("P", bound=Port)
 
 
 class Proxy:
-    """Applies the latest ``Plan``; open connections survive configuration changes."""
+    """The built-in proxy, which keeps its listeners in line with its configuration.
+
+    Open connections survive configuration changes.
+    """
 
     def __init__(self, client: Client) -> None:
         self.counts = Counts()
@@ -50,8 +53,10 @@ class Proxy:
         self._query: Query | None = None
 
     async def run(self, plan: Plan | str) -> None:
-        """Run until cancelled, with a fixed plan or by watching the given service
-        ID.
+        """Run the proxy until cancelled.
+
+        ``plan`` is either a fixed configuration or the ID of a proxy service, whose
+        registration is then watched for the configuration.
         """
         await self._queries.start()
         try:
@@ -83,7 +88,9 @@ class Proxy:
         )
 
     async def _apply_with_retry(self, plan: Plan) -> None:
-        """Apply a plan, retrying failures until they succeed or a new plan arrives."""
+        """Apply a proxy configuration, retrying until it succeeds or a newer one
+        arrives.
+        """
         _log.debug("got new config")
         is_first = self._plan is None
         while self._plans.empty():
@@ -100,8 +107,8 @@ class Proxy:
             await asyncio.wait([asyncio.ensure_future(asyncio.sleep(_RETRY_S))])
 
     async def _apply(self, plan: Plan) -> bool:
-        """Open and close listeners to match a plan; return whether all could be
-        opened.
+        """Open and close listeners to match a configuration; return whether all are
+        open.
         """
         identity, authorizer = await self._load_identity(plan.service)
         is_done = await self._listen(plan.public, identity, authorizer)
@@ -203,10 +210,12 @@ class Proxy:
         )
 
     async def _own_address(self) -> str:
-        """Return the agent's advertise address, the default for a service without one.
+        """Return the agent's advertise address, for a proxy that has no address of its
+        own.
 
-        Checks and members are tried first, because a service token might not be allowed
-        to read ``/agent/self``.
+        The address is first looked up through ``/v1/agent/checks`` and
+        ``/v1/agent/members``, because a service token might not be allowed to read
+        ``/v1/agent/self``.
         """
         agent = self._client.agent
         try:

@@ -22,7 +22,11 @@ MAX_LINE = 64 * 1024 * 1024
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A command to the child: an action on an agent, or the environment to adopt."""
+    """A command from the test process to the child process.
+
+    It starts, inspects or kills an agent, or sets the child's environment and working
+    directory.
+    """
 
     action: str
     name: str = ""

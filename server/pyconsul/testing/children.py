@@ -1,4 +1,4 @@
-"""A host that runs agents in a child process, which exits with this process."""
+"""Run test agents in a child process, which exits when the test process exits."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from pyconsul.testing.settings import Spec
 
 
 def prepare() -> None:
-    """Start the fork server in the background.
+    """Start the fork server, which creates the child processes, in the background.
 
-    Call this early so that the first ``process=True`` does not wait for Python to
-    start.
+    Call this early so that the first ``run_agent(process=True)`` does not wait for
+    Python to start.
     """
     forks.prepare()
 

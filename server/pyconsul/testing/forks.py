@@ -1,4 +1,4 @@
-"""The client of the fork server, which starts it once and requests child processes."""
+"""The fork server's client, which starts the server and requests child processes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,10 @@ class Forked:
         os.close(self._status_fd)
 
     def _read(self, count: int, seconds: float | None) -> None:
-        """Read from the status pipe until ``count`` numbers arrive, EOF or timeout."""
+        """Read the child's PID and exit status from the status pipe.
+
+        Reading stops once ``count`` of these numbers are known, at EOF, or on timeout.
+        """
         while len(self._numbers) < count:
             if not select.select([self._status_fd], [], [], seconds)[0]:
                 return

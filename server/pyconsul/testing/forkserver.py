@@ -145,7 +145,7 @@ class ForkServer:
 
 
 def _wake(_signal: int, _frame: FrameType | None) -> None:
-    """Do nothing; a signal needs a handler to reach the wakeup descriptor."""
+    """Do nothing; Python writes a signal to the wakeup fd only if it has a handler."""
 
 
 def _write_status(status_fd: int, number: int) -> None:

@@ -48,7 +48,7 @@ class Agent:
         self._host = host
         self._spec = spec
         self.server = server
-        """Whether it is a server, not a client agent."""
+        """Whether this agent is a server instead of a client agent."""
         self.token = token
         """The management token, or ``""`` if ACLs are disabled."""
 
@@ -125,9 +125,11 @@ class Agent:
     def wait_for(
         self, path: str, right: Callable[[Any], Any] = bool, seconds: float = 10.0
     ) -> Any:
-        """Poll a GET endpoint until ``right`` accepts the response, and return it.
+        """Poll ``GET path`` until ``right(body)`` is true, and return that response
+        body.
 
-        Raises ``TimeoutError`` with the last response.
+        Raises ``TimeoutError`` after ``seconds``; its message includes the last
+        response.
         """
         deadline = time.monotonic() + seconds
         last: Any = None
@@ -147,8 +149,9 @@ class Agent:
         return self.log[-_LOG_SHOWN:]
 
     def join_datacenter(self, other: Agent) -> None:
-        """Federate with another server's datacenter and wait until both see each
-        other.
+        """Join this server to the server ``other`` over the WAN.
+
+        Wait until both servers list more than one datacenter.
         """
         self.request("PUT", f"/v1/agent/join/{HOST}:{other.ports['serf_wan']}?wan=1")
         for one in (self, other):
@@ -159,7 +162,10 @@ class Agent:
         self._host.kill(self.name)
 
     def start(self) -> None:
-        """Restart the agent after ``kill``; a cluster member keeps its data."""
+        """Restart the agent after ``kill`` and wait until it is ready.
+
+        An agent from ``run_cluster`` keeps its data.
+        """
         self.launch()
         self.ready()
 
@@ -301,7 +307,10 @@ def _host(process: bool) -> Generator[tuple[Host, Path]]:
 
 
 def _started(host: Host, make: Callable[[], list[Agent]]) -> list[Agent]:
-    """Start agents, retrying with new ports if another process took one first."""
+    """Start the agents that ``make`` creates, and return them once they are ready.
+
+    If another process has taken one of their ports, retry with new ports.
+    """
     for attempt in range(1, _PORT_TRIES + 1):
         agents = make()
         for agent in agents:

@@ -1,7 +1,8 @@
-"""Hosts that run test agents on an event loop in a thread or a child process.
+"""Run test agents on an event loop in a thread or in a child process.
 
-All agents of a host share one loop, because agents are mostly idle. A context variable
-attributes each log record to its agent. The child process host is in ``children``.
+A ``Host`` runs all its agents on one loop, because agents are mostly idle. A context
+variable attributes each log record to its agent. The ``Host`` that uses a child process
+is in ``children.py``.
 """
 
 from __future__ import annotations

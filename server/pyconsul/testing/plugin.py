@@ -2,7 +2,8 @@
 
 ``consul_agent`` and ``consul_cluster`` are created for each test. So are
 ``consul_child_agent`` and ``consul_child_cluster``, which run in a child process.
-``consul_session_agent`` is shared by all tests, so they must use distinct names.
+``consul_session_agent`` is shared by all tests, so the tests must use distinct names
+for their keys and services.
 """
 
 from __future__ import annotations

@@ -39,7 +39,10 @@ QUICK: Mapping[str, Any] = {
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
-    """An agent to start. ``election_s`` replaces Raft's election timeout."""
+    """The name, flags and ports of a test agent to start.
+
+    ``election_s`` is the Raft election timeout in seconds.
+    """
 
     name: str
     flags: tuple[str, ...]
@@ -72,13 +75,14 @@ def free_ports(count: int) -> list[int]:
 
 
 def settings_flag(settings: Mapping[str, Any]) -> str:
-    """Return a flag that gives an agent the settings of a configuration file."""
+    """Return an ``-hcl`` flag that sets the given configuration file keys."""
     return f"-hcl={json.dumps(settings)}"
 
 
 def locked(token: str) -> Mapping[str, Any]:
-    """Return settings that enable ACLs with ``token`` as the management token, if
-    set.
+    """Return settings that enable ACLs with ``token`` as the management token.
+
+    If ``token`` is empty, return no settings, so that ACLs stay disabled.
     """
     if not token:
         return {}

@@ -36,7 +36,10 @@ class Runner(Protocol):
 
 
 class CommandTimeoutError(Exception):
-    """A check command timed out, which is critical regardless of the thresholds."""
+    """A check's command timed out.
+
+    The check becomes critical immediately, regardless of ``failures_before_critical``.
+    """
 
 
 class Probe(ABC):
@@ -77,8 +80,10 @@ class ProbeLimiter:
 
 
 class TimedRunner:
-    """Runs a probe every ``interval`` seconds and reports results per the
-    thresholds.
+    """Runs a check's probe every ``interval`` seconds and reports the results.
+
+    A status change is reported only after the check's success or failure threshold is
+    reached.
     """
 
     def __init__(
@@ -150,9 +155,11 @@ class TimedRunner:
             self._schedule(self._interval)
 
     async def probe(self) -> tuple[str, str, bool]:
-        """Run the probe with its timeout; every exception becomes a critical result.
+        """Run the probe once with its timeout; every exception becomes a critical
+        result.
 
-        Return the status, the output, and whether to bypass the thresholds.
+        Return the status, the output, and whether to report them immediately instead of
+        waiting for ``failures_before_critical``.
         """
         try:
             async with asyncio.timeout(self._probe.timeout):
@@ -169,7 +176,11 @@ class TimedRunner:
             return "critical", f"internal error: {type(error).__name__}", False
 
     def report(self, status: str, output: str, *, at_once: bool = False) -> None:
-        """Report a result if it reaches its threshold, or if ``at_once`` is true."""
+        """Pass a probe result to ``notify`` if its success or failure threshold is
+        reached.
+
+        With ``at_once``, the thresholds are ignored.
+        """
         reported = self._thresholds.record(status)
         if at_once:
             reported = status

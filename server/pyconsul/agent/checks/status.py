@@ -29,8 +29,9 @@ class Thresholds:
         self._failures = self.critical
 
     def record(self, status: str) -> str | None:
-        """Record a result; return the status to report, or ``None`` if below
-        threshold.
+        """Record a probe result and return the check status to report.
+
+        Return ``None`` if there are not yet enough consecutive results to report it.
         """
         if status != "critical":
             self._successes += 1

@@ -59,7 +59,10 @@ class _Echo(asyncio.DatagramProtocol):
 
 
 class UdpProbe(Probe):
-    """A probe that passes on a UDP response or silence, and fails on a socket error."""
+    """A UDP probe, which fails only on a socket error such as "port unreachable".
+
+    Both a response and a timeout count as passing.
+    """
 
     def __init__(self, address: str, timeout: float) -> None:
         self.timeout = timeout + 1.0

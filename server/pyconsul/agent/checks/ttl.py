@@ -35,8 +35,9 @@ class TtlRunner:
             self._timer = None
 
     def update(self, status: str, output: str) -> str:
-        """Report a status, restart the timer and return the possibly truncated
-        output.
+        """Report the check's new status and output, and restart the TTL timer.
+
+        Return the output, truncated to the size limit.
         """
         output = self.cut(output)
         self._last_output = output

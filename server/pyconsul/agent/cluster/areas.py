@@ -36,7 +36,10 @@ from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
 RECONCILE_S = 30.0
-"""Seconds between periodic reconciliations of areas and local servers."""
+"""Seconds between periodic updates of the network areas' gossip pools.
+
+An update opens and closes pools to match the stored areas, and joins missing servers.
+"""
 OPEN_S = 5.0
 """Seconds to wait for an area's record to be replicated to this server."""
 NO_TLS = (
@@ -59,7 +62,7 @@ class Areas:
         on_members: OnMembers,
         tls: AgentTls,
     ) -> None:
-        """``neighbours`` returns the members of the LAN pool."""
+        """Create the manager; ``neighbours`` returns the members of the LAN pool."""
         self._config = config
         self._state = state
         self._neighbours = neighbours
@@ -67,7 +70,9 @@ class Areas:
         self._tls = tls
         self._open: dict[str, _OpenArea] = {}
         self._without_tls: dict[str, Area] = {}
-        """Areas that stay closed because they require TLS and this server has none."""
+        """Areas whose pools stay closed because they require TLS that is not
+        configured.
+        """
         self._known_peers: dict[str, Sequence[str]] = {}
         """Known peer addresses by area ID, for rejoining after the TLS setting
         changes.
@@ -89,8 +94,11 @@ class Areas:
         return sum(one.port.outgoing for one in self._open.values())
 
     def names_at(self, host: str, port: int) -> Sequence[str]:
-        """Return the TLS name expected at an address that belongs to a TLS area, if
-        any.
+        """Return the certificate name to expect from the server at ``host`` and
+        ``port``.
+
+        The result is empty unless that server is a member of a network area that uses
+        TLS.
         """
         for area in self._open.values():
             if area.record.use_tls:
@@ -104,7 +112,9 @@ class Areas:
         return (await self._opened(area_id)).pool
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Join an area through each address and return the result for each."""
+        """Join a network area through each of ``addresses``; return one result per
+        address.
+        """
         area = await self._opened(area_id)
         return [await area.join(address) for address in addresses]
 
@@ -125,12 +135,16 @@ class Areas:
     # -- records and neighbours
 
     def fire(self) -> None:
-        """Schedule a reconciliation because an area record has changed."""
+        """Schedule an update of the open gossip pools, because a stored area has
+        changed.
+        """
         self._is_current = False
         self._changed.set()
 
     def look_for_neighbours(self) -> None:
-        """Make each area try to join local servers, because LAN members have joined."""
+        """Retry joining this datacenter's servers to each area, after a LAN member
+        joined.
+        """
         for area in self._open.values():
             area.again.set()
 
@@ -242,7 +256,7 @@ def _ignore(area_id: str, event: MemberEvent) -> None:
 
 
 class _OpenArea:
-    """The gossip pool of one area and the task that joins its members."""
+    """The gossip pool of one network area, and the task that joins servers to it."""
 
     def __init__(
         self,
@@ -253,8 +267,9 @@ class _OpenArea:
         on_members: OnMembers,
         met: Sequence[str],
     ) -> None:
-        """``met`` lists the already known addresses of servers in the peer
-        datacenter.
+        """Create the area's gossip pool without starting it.
+
+        ``met`` lists the addresses of peer datacenter servers that are already known.
         """
         self.record = area
         self.peer = area.peer_datacenter
@@ -291,7 +306,9 @@ class _OpenArea:
         self._task = asyncio.create_task(self._keep_joining())
 
     async def stop(self) -> None:
-        """Stop the pool without leaving it."""
+        """Stop the area's gossip pool without announcing a leave to the other
+        members.
+        """
         await self._stop_joining()
         await self.pool.stop()
 
@@ -301,7 +318,7 @@ class _OpenArea:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def peers(self) -> list[str]:
-        """Return the addresses of the other datacenter's servers."""
+        """Return the addresses of the peer datacenter's live servers in this area."""
         return [
             join_host_port(member.host, member.port)
             for member in self.pool.members()
@@ -315,7 +332,9 @@ class _OpenArea:
         self._on_members = _ignore
 
     async def leave(self, *, forget: bool) -> None:
-        """Leave the pool gracefully; ``forget`` also deletes its member snapshot."""
+        """Leave the area's pool gracefully; ``forget`` also deletes its Serf snapshot
+        file.
+        """
         await self._stop_joining()
         self.end_paths()
         try:
@@ -381,7 +400,10 @@ class _OpenArea:
                     await self.again.wait()
 
     async def _join_peer(self) -> str:
-        """Join the peer datacenter if needed; return the last error, or ``""``."""
+        """Join the peer datacenter unless one of its servers is already a live member.
+
+        Return the last join error, or ``""`` if there was none.
+        """
         for member in self.pool.members():
             if member.tags.get("dc") == self.peer and member.status is Status.ALIVE:
                 return ""

@@ -73,7 +73,7 @@ _FILE_KEYS = {
     ("TLS", "MinVersion"): "tls_min_version",
     ("TLS", "CipherSuites"): "tls_cipher_suites",
 }
-"""Maps each setting's path in the message to its configuration file key."""
+"""Maps each field path in an auto-config response to its configuration file key."""
 
 
 # -- servers
@@ -136,10 +136,11 @@ def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
 
 
 async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
-    """Return this agent's auto-config settings, with configuration file keys.
+    """Return this agent's auto-config settings in the form of a configuration file.
 
-    Persisted settings are used if they exist. Otherwise the servers are queried until
-    one responds. Raises ``StartError`` if the file cannot be read or written.
+    Settings in ``auto-config.json`` are used if that file exists. Otherwise the servers
+    are queried until one responds, and the result is saved there. Raises ``StartError``
+    if the file cannot be read or written.
     """
     path = Path(config.data_dir) / FILE if config.data_dir else None
     if path is not None and path.exists():
@@ -168,7 +169,7 @@ async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
 
 
 def as_settings(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert an auto-config message to configuration file keys."""
+    """Convert the settings in an auto-config response to configuration file form."""
     found: dict[str, Any] = {}
     for path, key in _FILE_KEYS.items():
         value: Any = values
@@ -198,7 +199,10 @@ def _token(config: AgentConfig) -> str:
 
 
 async def _request_settings(config: AgentConfig) -> dict[str, Any] | None:
-    """Try each configured server once; return the first response, or ``None``."""
+    """Request the auto-config settings from each configured server in turn.
+
+    Return the first settings received, or ``None`` if no server provides them.
+    """
     try:
         token = await asyncio.to_thread(_token, config)
     except ConsulError as error:

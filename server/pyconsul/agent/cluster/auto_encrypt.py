@@ -35,9 +35,12 @@ LOCAL = ("127.0.0.1", "::1")
 SPREAD_S = 20.0
 """The maximum random delay after a CA rotation, which spreads out renewals."""
 _RENEW_FRACTION = (0.66, 0.9)
-"""The range of the lifetime fraction after which a certificate is renewed."""
+"""A certificate is renewed at a random fraction of its lifetime in this range."""
 _CLOCK_CHECK_S = 3600.0
-"""Seconds between wall clock checks, because the clock can jump or the host sleep."""
+"""The maximum seconds between checks of whether the certificate is due for renewal.
+
+One long timer is not enough, because the clock can jump and the host can sleep.
+"""
 _RETRY_S_MAX = 300.0
 
 
@@ -97,7 +100,11 @@ class AutoEncryptClient:
         token: Callable[[], str],
         servers: Callable[[], Sequence[str]],
     ) -> None:
-        """``servers`` returns the RPC addresses of the servers known through gossip."""
+        """Create the client.
+
+        ``servers`` returns the RPC addresses of the servers that are known through
+        gossip.
+        """
         self._config = config
         self._tls = tls
         self._token = token
@@ -177,7 +184,11 @@ class AutoEncryptClient:
         return [join_host_port(split_host_port(one, port)[0], port) for one in found]
 
     async def _get(self, servers: Iterable[str]) -> None:
-        """Request a certificate from each server in turn; raises ``ConsulError``."""
+        """Request a certificate from each server in turn, and install the first
+        received.
+
+        Raises ``ConsulError`` if no server issues a certificate.
+        """
         request = await make_request(self._config)
         args = CASignRequest(
             csr=request.csr, datacenter=self._config.datacenter, token=self._token()
@@ -209,7 +220,11 @@ class AutoEncryptClient:
 
 
 async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
-    """Keep a server trusting agent certificates from the current mesh CA roots."""
+    """Watch the mesh CA roots and add them to the CAs that this server trusts.
+
+    The server needs them to verify the auto-encrypt certificates of client agents. This
+    runs until it is cancelled.
+    """
     roots = RootsWatcher(caller, datacenter, Random())
     root = ""
     try:

@@ -41,7 +41,7 @@ class BootstrapEntries:
             self._entries.append(entry)
 
     def replace(self, fresh: BootstrapEntries) -> None:
-        """Adopt the entries of a reloaded configuration."""
+        """Replace the bootstrap config entries with ``fresh``, after a reload."""
         self._entries = fresh._entries
 
     def write(self, caller: Caller) -> None:

@@ -45,7 +45,7 @@ def _rate(config: AgentConfig) -> float:
 
 
 def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
-    """Return the settings for caching ACL tokens that other servers resolve."""
+    """Return the TTL and policies for caching ACL tokens that are resolved by RPC."""
     return AclCacheSettings(
         default_allow=config.acl_default_policy == "allow",
         down_policy=config.acl_down_policy,
@@ -89,7 +89,9 @@ class ClientDelegate:
         """Do nothing, because only servers use the replication token."""
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the tokens that are resolved locally, without a server."""
+        """Set the ACL tokens that this agent resolves itself, without asking a
+        server.
+        """
         self._resolver.local_tokens = known
 
     def server_addresses(self) -> Sequence[str]:
@@ -101,13 +103,14 @@ class ClientDelegate:
         return False
 
     def can_serve_cached(self) -> bool:
-        """Return ``False``, because only servers know when a cached response is
-        valid.
+        """Return ``False``, which disables the HTTP response cache on a client agent.
+
+        Only a server can tell whether a cached response is still current.
         """
         return False
 
     def cached_contact_ms(self) -> int:
-        """Return -1, because a client agent does not reuse cached stale responses."""
+        """Return -1, which means that stale reads cannot use cached HTTP responses."""
         return -1
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
@@ -115,7 +118,9 @@ class ClientDelegate:
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the client metrics and return a caller that counts RPC calls."""
+        """Register the client metrics; return the RPC caller wrapped to count its
+        calls.
+        """
 
         def collect(metrics: Metrics) -> None:
             metrics.gauge("client.known_servers", len(self.caller.servers))

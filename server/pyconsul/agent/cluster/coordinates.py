@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("agent")
 INTERVAL_MIN_S = 15.0
 UPDATES_PER_S = 64.0
-"""The target rate of coordinate updates for the whole cluster."""
+"""The target number of coordinate updates per second from all agents together."""
 
 
 class CoordinateSender:
@@ -41,7 +41,9 @@ class CoordinateSender:
         self._random = random or Random()
 
     async def run(self) -> None:
-        """Send updates until cancelled; a failed update is not retried."""
+        """Send this agent's coordinates periodically until cancelled; failures are
+        logged.
+        """
         config = self._config
         while True:
             interval = max(INTERVAL_MIN_S, self._pools.alive() / UPDATES_PER_S)

@@ -23,11 +23,11 @@ class AgentDelegate(Protocol):
     """The role-specific part of an agent, implemented for servers and clients."""
 
     on_leader_change: list[Callable[[bool], None]]
-    """Callbacks that receive the new state when this agent gains or loses
+    """Callbacks that run when this agent gains (``True``) or loses (``False``)
     leadership.
     """
     on_failure: list[Callable[[], None]]
-    """Callbacks that run after an error that this role cannot recover from."""
+    """Callbacks that run after an unrecoverable error, such as a Raft disk failure."""
     on_server: list[Callable[[], None]]
     """Callbacks that run when a server becomes available."""
     signs_agents: bool
@@ -52,7 +52,7 @@ class AgentDelegate(Protocol):
         ...
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the tokens that are resolved locally, such as the agent recovery
+        """Set the ACL tokens that this agent resolves itself, such as the recovery
         token.
         """
         ...
@@ -64,7 +64,10 @@ class AgentDelegate(Protocol):
         ...
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Start the role after the gossip pools have started; raises ``StartError``."""
+        """Start the server or client components once the gossip pools are running.
+
+        Raises ``StartError``.
+        """
         ...
 
     def on_members(self, event: MemberEvent) -> None:
@@ -88,22 +91,26 @@ class AgentDelegate(Protocol):
         ...
 
     def can_serve_cached(self) -> bool:
-        """Return whether cached responses may be served without a new read."""
+        """Return whether the HTTP API can reuse cached responses without a new read."""
         ...
 
     def cached_contact_ms(self) -> int:
-        """Return the last contact time for cached stale responses, or -1 to disable
-        them.
+        """Return the ``X-Consul-LastContact`` value, in ms, for cached stale reads.
+
+        Return -1 if stale reads must not use cached HTTP responses.
         """
         ...
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """Return this role's additions to the ``pyconsul info`` sections."""
+        """Return the server- or client-specific values of ``pyconsul info``, by
+        section.
+        """
         ...
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register this role's metrics and return the metered caller for HTTP and
-        DNS.
+        """Register the server or client metrics.
+
+        Return the RPC caller for the HTTP and DNS servers, wrapped to count its calls.
         """
         ...
 
@@ -116,5 +123,7 @@ class AgentDelegate(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Wait for other agents to stop using this agent after it has left."""
+        """After this agent has left the cluster, wait for other agents to stop using
+        it.
+        """
         ...

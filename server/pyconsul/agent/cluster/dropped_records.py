@@ -1,4 +1,7 @@
-"""Report and save the records of a snapshot that the state store could not keep."""
+"""Report and save the records that were dropped while a snapshot was loaded.
+
+A record is dropped if its ID differs only by case from the ID of another record.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,15 @@ DIRECTORY = "dropped"
 
 
 def report_dropped(data_dir: str, records: Sequence[DroppedRecord]) -> None:
-    """Log each record and save it in ``data_dir``, without blocking the event loop."""
+    """Log each dropped record and save a copy in ``data_dir/dropped``, in a thread."""
     asyncio.get_running_loop().run_in_executor(None, _report, data_dir, records)
 
 
 def _request_body(dropped: DroppedRecord) -> bytes:
-    """Return the body for ``PUT /v1/config`` or ``PUT /v1/catalog/register``."""
+    """Return the HTTP request body that would create a dropped record again.
+
+    The body is for ``PUT /v1/config`` or ``PUT /v1/catalog/register``.
+    """
     record = dropped.record
     if isinstance(record, ConfigEntry):
         return entry_json(record)

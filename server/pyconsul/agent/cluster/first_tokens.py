@@ -13,7 +13,7 @@ from pyconsul.types.errors import ConsulError, StartError
 
 
 def first_tokens(config: AgentConfig) -> Iterator[InitialToken]:
-    """Yield the configured first tokens; raises ``StartError`` for an invalid token."""
+    """Yield the ACL tokens in ``acl.first_tokens``; raise ``StartError`` if invalid."""
     acl: Mapping[str, Sequence[Mapping[str, str]]] = config.raw.get("acl", {})
     for at, one in enumerate(acl.get("first_tokens", ())):
         name, secret, rules = (one.get(key, "") for key in ("name", "secret", "rules"))

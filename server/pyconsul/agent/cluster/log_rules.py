@@ -1,8 +1,11 @@
-"""Decide which log rules a server starts with, and when the cluster switches.
+"""Select the log rules that a server starts with, and upgrade the cluster's rules.
 
-Releases before the rules had versions left no mark in the log. A server therefore
-derives the rules of the start of its log from its data directory or from the other
-servers, and records them in a file. See ``docs/design/log-rules.md``.
+The *log rules* are a numbered version of the effect that each Raft command has on the
+state store. See ``docs/design/log-rules.md``.
+
+Early pyconsul releases did not record their version in the log. A server therefore
+determines which version applies at the start of its log from its data directory or from
+the other servers, and records that version in a file.
 """
 
 from __future__ import annotations
@@ -32,25 +35,28 @@ from pyconsul_client.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
 FILE = "log-rules"
-"""The file in ``raft/`` with the version of the rules at the start of the log."""
+"""The name of the file in ``raft/`` that holds the initial log rules version."""
 POLL_S = 5.0
-"""Seconds between checks of whether all servers support the latest rules."""
+"""Seconds between checks of whether all servers support the latest log rules."""
 CONFLICT_POLL_S = 60.0
-"""Seconds between checks of whether the conflicting records still exist."""
+"""Seconds between upgrade attempts while IDs that differ only by case block them."""
 _UNKNOWN = "unknown"
 _RULES_2_FILE = "agent.lock"
 _LOGGED_CONFLICTS = 20
 _TIMEOUT_S = 5.0
 _RETRY_S, _RETRY_MAX_S = 0.02, 2.0
 _UNVERSIONED_BUILD = "1.10.11:"
-"""The ``build`` tag of the releases without ``Status.LogRules``; Consul's differs."""
+"""The ``build`` tag of the pyconsul releases that lack the ``Status.LogRules`` RPC.
+
+Consul servers have a different ``build`` tag.
+"""
 
 
 def mark_unversioned_log(data_dir: str) -> None:
-    """Record the rules of the release that last used a data directory.
+    """Record the log rules version of a data directory from an early pyconsul release.
 
-    Call this before locking the directory: the lock file is the only sign that the
-    release used rules 2. Raises ``StartError``.
+    Call this before locking the directory, because an existing lock file is the only
+    sign that the release used version 2. Raises ``StartError``.
     """
     directory = Path(data_dir)
     path = directory / "raft" / FILE
@@ -69,7 +75,10 @@ def _write(path: Path, rules: Rules | None) -> None:
 
 
 def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
-    """Return the recorded rules, recording ``rules`` if the file does not exist."""
+    """Return the log rules named in the file ``path``, or ``None`` if they are unknown.
+
+    If the file does not exist, it is first created with the version of ``rules``.
+    """
     try:
         if not path.exists():
             _write(path, rules)
@@ -86,7 +95,11 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
 
 
 class LogRules:
-    """Finds a server's initial log rules, and is the leader routine that upgrades."""
+    """Manages the log rules, which version the effect of Raft commands on the state.
+
+    At startup, it determines the version that applies at the start of the log. On the
+    leader, it upgrades the cluster once all servers support a newer version.
+    """
 
     def __init__(
         self,
@@ -105,9 +118,10 @@ class LogRules:
         self._upgrading: asyncio.Task[None] | None = None
 
     def open(self, directory: Path | None, *, bootstrap: bool) -> None:
-        """Give the state its initial rules before Raft starts; raises ``StartError``.
+        """Set the state store's initial log rules before Raft starts.
 
-        A server that joins with an empty log applies nothing until it has learned them.
+        A server that joins with an empty log applies no entries until it has learned
+        the rules from the other servers. Raises ``StartError``.
         """
         rules = DEFAULT if bootstrap else None
         path = None if directory is None else directory / FILE
@@ -119,7 +133,7 @@ class LogRules:
             self._learning = asyncio.get_running_loop().create_task(self._learn(path))
 
     def close(self) -> None:
-        """Cancel all work."""
+        """Cancel the tasks that learn the initial log rules and that upgrade them."""
         self.stop()
         if self._learning is not None:
             self._learning.cancel()
@@ -145,7 +159,10 @@ class LogRules:
             await asyncio.sleep(backoff_delay(failures, _RETRY_S, _RETRY_MAX_S))
 
     async def _ask_cluster(self) -> Rules | None:
-        """Return the cluster's initial rules, or ``None`` if the leader lacks them."""
+        """Ask the other servers which log rules apply at the start of the log.
+
+        Return ``None`` if the leader does not know them yet.
+        """
         if self._driver.leader_address != self._driver.address:
             return await self._initial_rules_of(self._driver.leader_address)
         results = await asyncio.gather(
@@ -182,13 +199,15 @@ class LogRules:
     # -- leader routine
 
     def start(self) -> None:
-        """Start switching to the latest rules, unless they already apply."""
+        """Start upgrading the cluster to the latest log rules, unless they already
+        apply.
+        """
         self.stop()
         if self._state.rules is not LATEST:
             self._upgrading = asyncio.get_running_loop().create_task(self._upgrade())
 
     def stop(self) -> None:
-        """Stop switching to the latest rules."""
+        """Stop trying to upgrade the cluster's log rules."""
         if self._upgrading is not None:
             self._upgrading.cancel()
             self._upgrading = None
@@ -203,7 +222,10 @@ class LogRules:
             await asyncio.sleep(wait_s)
 
     async def _try_upgrade(self) -> float:
-        """Switch to the newest rules that all servers support; return the next wait."""
+        """Try to upgrade the cluster to the newest log rules that all servers support.
+
+        Return the seconds to wait before the next attempt.
+        """
         servers = self._other_servers()
         version = LATEST.version
         for address in servers:
@@ -234,7 +256,10 @@ class LogRules:
         ]
 
     async def _status_of(self, address: str) -> LogRulesStatus | None:
-        """Return a server's rules, or ``None`` for Consul and unversioned releases."""
+        """Return the ``Status.LogRules`` response of the server at ``address``.
+
+        Return ``None`` if it lacks that RPC, as Consul and early pyconsul releases do.
+        """
         try:
             return await self._call(address, "Status.LogRules")
         except ConsulError as error:

@@ -50,7 +50,10 @@ def _networks(cidrs: Sequence[str]) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _within(cidrs: Sequence[str], name: str, check: MergeCheck) -> MergeCheck:
-    """Extend a merge check to reject members outside the allowed CIDR ranges."""
+    """Wrap a gossip merge check to also reject members whose IP is outside ``cidrs``.
+
+    The local member, called ``name``, is exempt.
+    """
     networks = _networks(cidrs)
     if not networks:
         return check
@@ -180,7 +183,11 @@ def wan_options(config: AgentConfig) -> PoolOptions:
 
 
 def area_options(config: AgentConfig, area: Area, *, use_tls: bool) -> PoolOptions:
-    """Return the options of a network area's pool: the WAN's, at the RPC port."""
+    """Return the options of a network area's gossip pool.
+
+    They are based on the WAN pool's options, but the pool uses the server's RPC port
+    and no gossip encryption key.
+    """
     return dataclasses.replace(
         wan_options(config),
         tags=wan_tags(replace(_server_tags(config), use_tls=use_tls)),
@@ -216,7 +223,9 @@ def _acls(config: AgentConfig) -> str:
 
 
 def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
-    """Return a gossip preset with the configured overrides applied."""
+    """Return the memberlist settings ``preset`` with the configured overrides
+    applied.
+    """
     changes: dict[str, Any] = {
         "dead_node_reclaim_time": DEAD_NODE_RECLAIM_S,
         "verify_incoming": config.encrypt_verify_incoming,
@@ -232,7 +241,11 @@ def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
 
 
 def _file(config: AgentConfig, name: str) -> Path | None:
-    """Return the path of a gossip state file, or ``None`` if it is not persisted."""
+    """Return the path of a keyring or snapshot file in ``data_dir/serf``.
+
+    Return ``None`` if there is no ``data_dir`` or, for a keyring, if
+    ``disable_keyring_file`` is set.
+    """
     if not config.data_dir:
         return None
     if name.endswith(".keyring") and config.disable_keyring_file:

@@ -43,24 +43,26 @@ OnEvent = Callable[[PoolEvent], None]
 
 
 def pause_s(attempt: int, most: float) -> float:
-    """Return the backoff in seconds after failed attempt number ``attempt`` (from 1).
+    """Return the seconds to wait after join attempt number ``attempt`` (from 1) failed.
 
-    The first delays are short because agents that start together miss each other only
-    briefly.
+    The delay doubles up to ``most`` seconds. The first delays are short because agents
+    that start together miss each other only briefly.
     """
     return backoff_delay(attempt, FIRST_RETRY_S, most)
 
 
 class Pools:
-    """The gossip pools of an agent: the LAN, and on servers also the WAN and
-    segments.
+    """An agent's gossip pools: its LAN pool and, on a server, the WAN and segment
+    pools.
     """
 
     def __init__(self, config: AgentConfig, on_lan: OnEvent, on_wan: OnEvent) -> None:
         self._config = config
         self._on_lan = on_lan
         self.servers_changed = asyncio.Event()
-        """Set when members join, to wake ``flood`` immediately."""
+        """An event that is set when LAN members join, so that ``flood`` runs
+        immediately.
+        """
         pools: dict[str, GossipPool] = {}
 
         def known_in(segment: str) -> Callable[[str], Member | None]:
@@ -78,18 +80,27 @@ class Pools:
         self._shared: list[tuple[GossipPool, Find]] = [
             (pools[one.name], in_segment(one.name)) for one in config.segments
         ]
-        """The pools that all local servers belong in, each with its address lookup."""
+        """The WAN and segment pools, which every server of this datacenter must join.
+
+        Each pool is paired with the function that finds a server's address in it.
+        """
         if config.server and config.ports.serf_wan > 0:
             self.wan = GossipPool(wan_options(config), on_wan)
             self._shared.append((self.wan, in_wan))
         self._foreign_servers: set[str] = set()
         self._warned: set[str] = set()
-        """WAN servers of a same-named datacenter that were already logged."""
+        """The servers already reported as using this datacenter's name in another
+        cluster.
+        """
         self._logged: dict[str, dict[str, str]] = {}
-        """The last logged reason why each server is missing, by pool."""
+        """The last logged reason why a server could not be joined, by pool and server
+        name.
+        """
 
     def _pool(self, options: PoolOptions) -> GossipPool:
-        """Create a LAN or segment pool whose events go to the common LAN handler."""
+        """Create a LAN or segment pool that passes its events to the ``on_lan``
+        callback.
+        """
 
         def on_event(event: PoolEvent) -> None:
             if not isinstance(event, MemberEvent):
@@ -227,8 +238,9 @@ class Pools:
     def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
         """Warn once per server if another cluster uses this datacenter's name.
 
-        Other datacenters would send requests to either cluster. A new server gets one
-        round to appear in both the LAN and the WAN pool.
+        Other datacenters would send requests to either cluster. A server is reported
+        only if it is in the WAN pool but not the LAN pool on two consecutive checks,
+        because a new server needs time to appear in both.
         """
         own = self._config.datacenter
         foreign = {
@@ -249,7 +261,11 @@ class Pools:
         self._foreign_servers = foreign
 
     async def join(self, addresses: Sequence[str], *, wan: bool) -> int:
-        """Join through any of the addresses; raises ``ConsulError``."""
+        """Join the LAN or WAN pool through ``addresses``; return the number of agents
+        joined.
+
+        Raises ``ConsulError`` if no join succeeds.
+        """
         pool = self.wan if wan else self.lan
         if pool is None:
             if self._config.server:
@@ -262,13 +278,13 @@ class Pools:
         return await pool.join(list(addresses))
 
     async def leave(self) -> None:
-        """Leave gracefully: the WAN first, then the LAN."""
+        """Leave all gossip pools gracefully, starting with the WAN pool."""
         for pool in reversed(self.all()):
             with contextlib.suppress(ConsulError):
                 await pool.leave()
 
     async def stop(self) -> None:
-        """Close the sockets."""
+        """Stop all gossip pools and close their sockets, without announcing a leave."""
         for pool in self.all():
             await pool.stop()
 
@@ -290,9 +306,10 @@ def log_members(event: MemberEvent, pool: str) -> None:
 
 
 async def discovered(addresses: Sequence[str], where: str) -> list[str]:
-    """Expand cloud auto-join entries to addresses; raise ``ConsulError`` if none.
+    """Return join addresses with each cloud auto-join entry replaced by its results.
 
-    Providers are queried on every call, and their failures are logged.
+    Providers are queried on every call, and their failures are logged. Raise
+    ``ConsulError`` if no address remains.
     """
     found: list[str] = []
     for text in addresses:

@@ -57,7 +57,9 @@ class RejoinAge:
             log.error("failed to write server metadata: %s", error.strerror)
 
     async def run(self) -> None:
-        """Update the metadata file now and then hourly, until cancelled."""
+        """Write the current time to ``server_metadata.json`` every hour, until
+        cancelled.
+        """
         while True:
             await asyncio.to_thread(self.write)
             await asyncio.sleep(EVERY_S)

@@ -15,11 +15,12 @@ from pyconsul.types.errors import ConsulError
 
 
 class Segments:
-    """Merges the members of all segments; implements ``SegmentPools``.
+    """Merges the members of all network segments; implements ``SegmentPools``.
 
-    Servers are in every pool, but only their state in the first pool counts. A client
-    is in one pool. After a client moves, only its newest pool counts; otherwise the old
-    pool would remove it from the catalog when reaping it.
+    A server is a member of every segment's pool, and its status is taken from this
+    agent's own pool. A client agent is a member of one pool. If it has moved between
+    segments, its status is taken from the pool in which it was alive most recently.
+    Otherwise, reaping it from the old pool would remove it from the catalog.
     """
 
     def __init__(self, pools: Mapping[str, GossipPool]) -> None:
@@ -27,7 +28,7 @@ class Segments:
         self._own, *self._others = pools.values()
 
     def members(self) -> list[Member]:
-        """Return every member once."""
+        """Return the members of all network segments, without duplicates."""
         members = self._own.members()
         if not self._others:
             return members
@@ -39,8 +40,10 @@ class Segments:
         return list(found.values())
 
     def members_of(self, segment: str) -> list[Member]:
-        """Return a segment's members; ``_all`` means all segments, ``""`` the agent's
-        own.
+        """Return the members of a network segment.
+
+        The name ``_all`` selects all segments, and ``""`` selects this agent's own
+        segment.
         """
         if segment == "_all":
             return self.members()
@@ -54,7 +57,10 @@ class Segments:
         raise ConsulError(f'Segment "{segment}" does not exist')
 
     def filter_event(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
-        """Filter an event to the members whose authoritative pool is ``pool``."""
+        """Return the event with only the members whose status is taken from ``pool``.
+
+        Return ``None`` if no member remains.
+        """
         if not self._others:
             return event
         members = [one for one in event.members if self._is_authoritative(pool, one)]

@@ -1,8 +1,8 @@
 """The server role of an agent: Raft, the state store, endpoints and the RPC port.
 
-It is created before the gossip pools start, because it receives their events. The RPC
-port opens first, so that agents that discover this server can reach it. Raft starts
-after the pools.
+``ServerDelegate`` is created before the gossip pools start, because it receives their
+events. The RPC port opens first, so that agents that discover this server can reach it.
+Raft starts after the pools.
 """
 
 from __future__ import annotations
@@ -322,7 +322,7 @@ class ServerDelegate:
         self.server.gateways.token = secret
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the tokens that are resolved locally, such as the agent recovery
+        """Set the ACL tokens that this agent resolves itself, such as the recovery
         token.
         """
         resolver = self.server.resolver
@@ -352,7 +352,9 @@ class ServerDelegate:
         }
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the server metrics and return a caller that counts local calls."""
+        """Register the server metrics; return the RPC caller wrapped to count local
+        calls.
+        """
         driver, server = self.driver, self.server
         collectors.collectors.append(
             RaftGauges(driver.stats, lambda: driver.is_leader, driver.last_contact_ms)
@@ -405,7 +407,7 @@ class ServerDelegate:
         )
 
     def can_serve_cached(self) -> bool:
-        """Return whether cached responses may be served without a new read.
+        """Return whether the HTTP API can reuse cached responses without a new read.
 
         This requires the leader lease. A read rate limit disables the cache, because
         every read must be counted.
@@ -413,8 +415,10 @@ class ServerDelegate:
         return not self.server.limiter.limits_reads and self.driver.has_lease()
 
     def cached_contact_ms(self) -> int:
-        """Return the last contact time for cached stale responses, or -1 to disable
-        them.
+        """Return the ``X-Consul-LastContact`` value, in ms, for cached stale reads.
+
+        Return -1 if stale reads must not use cached HTTP responses, because there is no
+        leader or reads are rate limited.
         """
         return (
             -1 if self.server.limiter.limits_reads else self.server.stale_contact_ms()
@@ -440,9 +444,11 @@ class ServerDelegate:
         return self.areas.pools.values()
 
     def _on_other_servers(self, path: str, event: MemberEvent) -> None:
-        """Update RPC routing from an event of the WAN or area pool named by ``path``.
+        """Update the list of other datacenters' servers from a membership event.
 
-        A server is tracked once per pool, so it stays reachable while any pool has it.
+        ``path`` identifies the WAN pool or network area that reported the event. A
+        server is listed once per pool, so it stays reachable while it is a member of
+        any pool.
         """
         own = self._config.datacenter
         if event.kind == "join" and path != WAN:
@@ -462,7 +468,9 @@ class ServerDelegate:
                     self._on_primary()
 
     def _on_primary(self) -> None:
-        """Retry replication and token resolution now that the primary is reachable."""
+        """Retry replication and ACL resolution now that the primary datacenter is
+        reachable.
+        """
         if isinstance(self.server.resolver, CachingAclResolver | SecondaryAclResolver):
             self.server.resolver.expire_all()
         self.server.replication.retry_now()
@@ -488,7 +496,10 @@ class ServerDelegate:
             await asyncio.sleep(_LEAVE_POLL_S)
 
     async def drain(self) -> None:
-        """Wait for clients to switch servers and for removal from the Raft peers."""
+        """After leaving, wait for ``leave_drain_time`` and then for removal from Raft.
+
+        The first wait lets client agents switch to other servers.
+        """
         await asyncio.sleep(self._config.performance.leave_drain_time / SECOND)
         if len(self.driver.configuration.servers) < 2:
             return

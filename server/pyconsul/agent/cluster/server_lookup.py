@@ -10,19 +10,20 @@ from pyconsul.serf.consul import ServerInfo, segment_listener, server_info, wan_
 from pyconsul.serf.member import Member, Status
 
 Find = Callable[[Member, ServerInfo], JoinTarget | str]
-"""A function that returns a LAN server's address in another pool.
+"""A function that returns the address at which a LAN server joins another pool.
 
-It returns a string instead if the server cannot be joined: the reason, or ``""`` if the
-server does not belong in that pool.
+If there is no such address, it returns a string. The string is the reason, or ``""`` if
+the server is not supposed to be in that pool.
 """
 
 
 async def join_neighbours(
     members: Sequence[Member], pool: GossipPool, find: Find
 ) -> dict[str, str]:
-    """Join each live server that ``pool`` lacks; return the failures by server name.
+    """Join to ``pool`` each live server in ``members`` that is not in it yet.
 
-    As a result, only one server of a datacenter needs to join another datacenter.
+    Return the join errors by server name. Because of this function, an operator needs
+    to join only one server of a datacenter to another datacenter.
     """
     missing: dict[str, str] = {}
     for member in members:
@@ -55,7 +56,7 @@ def in_wan(member: Member, server: ServerInfo) -> JoinTarget | str:
 
 
 def in_area(without: Container[str]) -> Find:
-    """Return a ``Find`` function for network areas, which use the servers' RPC ports.
+    """Return a function that gives a server's network area address, its RPC port.
 
     The servers named in ``without`` do not support areas and are skipped.
     """
@@ -70,7 +71,7 @@ def in_area(without: Container[str]) -> Find:
 
 
 def in_segment(segment: str) -> Find:
-    """Return a ``Find`` function for the pool of a network segment."""
+    """Return a function that gives a server's gossip address in a network segment."""
 
     def find(member: Member, server: ServerInfo) -> JoinTarget | str:
         listener = segment_listener(member, segment)

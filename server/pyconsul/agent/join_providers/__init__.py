@@ -130,7 +130,11 @@ def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> N
 
 
 def seconds(provider: str, settings: Settings, default: float) -> float:
-    """Return the setting ``timeout`` in seconds; raises ``DiscoverError``."""
+    """Return a provider's ``timeout`` setting in seconds, or ``default`` if it is
+    unset.
+
+    Raises ``DiscoverError`` if the setting is invalid.
+    """
     from pyconsul.types.durations import SECOND, DurationError, parse_duration
 
     text = settings.get("timeout", "")

@@ -23,7 +23,7 @@ from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 
 CALL_S = 15.0
-"""The timeout of one discovery in seconds."""
+"""The timeout in seconds for looking up the EC2 instances."""
 PAGE_SIZE = 1000
 """The maximum page size of DescribeInstances; unpaginated requests can time out."""
 METADATA_S = 2.0
@@ -33,7 +33,10 @@ ADDRESS_TYPES = ("private_v4", "public_v4", "public_v6")
 
 
 async def find(settings: Settings) -> list[str]:
-    """Return the addresses of the instances; raises ``DiscoverError``."""
+    """Return the addresses of the running EC2 instances that have the configured tag.
+
+    Raises ``DiscoverError``.
+    """
     reject_unknown_settings(
         "aws",
         settings,

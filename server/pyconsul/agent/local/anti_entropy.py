@@ -41,7 +41,7 @@ SERVER_UP_S = 3.0
 RESYNC_MIN_S = 3.0
 """The minimum interval between full syncs that re-registrations trigger."""
 SCALE_FROM = 128
-"""The cluster size above which the jitter grows."""
+"""The cluster size above which the random delay between full syncs grows."""
 MAX_STALENESS_NS = 2_000_000_000
 MAX_CALLS = 64
 """The maximum number of concurrent sync calls to the servers."""
@@ -50,7 +50,9 @@ log = logging.getLogger("agent")
 
 
 def scale(members: int) -> int:
-    """Return the jitter multiplier for a cluster of this size."""
+    """Return the factor by which a cluster of this size lengthens random sync
+    delays.
+    """
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
@@ -73,7 +75,7 @@ class AntiEntropy:
         self._wakeup = asyncio.Event()
         self._full_wanted = False
         self._early_sync_at: float | None = None
-        """The time of an early full sync, if one is scheduled."""
+        """The time of a full sync scheduled ahead of the periodic one, or ``None``."""
         self._compared_at = -math.inf
         self.members: Callable[[], int] = lambda: 1
         """Returns the number of members in the LAN pool."""
@@ -82,7 +84,7 @@ class AntiEntropy:
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
 
     def trigger(self) -> None:
-        """Schedule a push of the local changes."""
+        """Schedule a sync of the changed local services and checks to the catalog."""
         self._wakeup.set()
 
     def request_full_sync(self) -> None:
@@ -99,8 +101,9 @@ class AntiEntropy:
             self._wakeup.set()
 
     def schedule_full_sync(self) -> None:
-        """Schedule a full sync because a re-registered entry might not be in the
-        catalog.
+        """Schedule a full sync after an unchanged service was registered again.
+
+        The client might have registered it because it is missing from the catalog.
         """
         if self._early_sync_at is None:
             self._early_sync_at = max(self._clock(), self._compared_at + RESYNC_MIN_S)
@@ -111,13 +114,15 @@ class AntiEntropy:
         self._paused += 1
 
     def resume(self) -> None:
-        """Undo one ``pause``; the last call triggers a push."""
+        """Undo one ``pause`` call; once all are undone, pending changes are synced."""
         self._paused -= 1
         if self._paused == 0:
             self.trigger()
 
     async def run(self) -> None:
-        """Sync until cancelled."""
+        """Sync the local state to the catalog on changes and periodically, until
+        cancelled.
+        """
         try:
             await self._run()
         finally:
@@ -187,7 +192,9 @@ class AntiEntropy:
         )
 
     async def push(self) -> bool:
-        """Push all out-of-sync entries and return whether every call succeeded."""
+        """Sync all changed services and checks to the catalog; return whether all
+        succeeded.
+        """
         return await self._pusher.push()
 
 
@@ -207,19 +214,32 @@ class Pusher:
         self._replies: set[Future[Reply]] = set()
         self._steps: Iterator[Step] = iter(())
         self._skipped = False
-        """Whether this pass skipped a step because a call for its entry was running."""
+        """Whether a sync call was postponed in the current pass over the pending calls.
+
+        A call is postponed while another call for the same service or check is running.
+        """
         self._moved = False
-        """Whether a call has finished since this pass began."""
+        """Whether any sync call has finished during the current pass over the pending
+        calls.
+        """
         self._failed_keys: set[str] = set()
-        """The keys whose calls failed since there were last no waiters."""
+        """The keys (see ``Step.keys``) of the services and checks whose sync call
+        failed.
+
+        They are not retried until all pending ``push`` calls have finished.
+        """
         self._waiting: dict[int, list[_Push]] = {}
-        """The pushes that wait for each entry, keyed by the entry's ``id()``."""
+        """The ``push`` calls that wait for each service or check entry, by its
+        ``id()``.
+        """
         self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
         """Identifies the ``run_exclusive`` call that currently has exclusive access."""
 
     async def push(self) -> bool:
-        """Push the entries that are out of sync now; return whether all succeeded."""
+        """Sync the currently changed entries to the catalog; return whether all
+        succeeded.
+        """
         push = _Push(asyncio.get_running_loop().create_future())
         for entry in self._local.unsynced():
             push.left[id(entry)] = entry
@@ -232,7 +252,9 @@ class Pusher:
         return push.ok
 
     async def run_exclusive(self, work: SlicedWork[None]) -> None:
-        """Run time-sliced ``work`` exclusively, with no sync calls in flight."""
+        """Run ``work`` once no sync calls are in flight, and start none until it
+        finishes.
+        """
         ready: Future[None] = asyncio.get_running_loop().create_future()
         self._exclusive_queue.append(ready)
         self._pump()
@@ -250,7 +272,9 @@ class Pusher:
             self._pump()
 
     def _pump(self) -> None:
-        """Start pending exclusive work, or as many calls as the limits allow."""
+        """Start a waiting ``run_exclusive`` job, or as many sync calls as the limit
+        allows.
+        """
         if self._holder is not None or (self._exclusive_queue and self._calls):
             return
         while self._exclusive_queue:
@@ -298,7 +322,9 @@ class Pusher:
             reply.add_done_callback(partial(self._on_reply, step, keys))
 
     def stop(self) -> None:
-        """Cancel the calls in flight and fail all waiting pushes."""
+        """Cancel the sync calls in flight and make all pending ``push`` calls return
+        ``False``.
+        """
         self._give_up()
         for reply in list(self._replies):
             reply.cancel()
@@ -354,7 +380,9 @@ class Pusher:
         self._waiting.clear()
 
     def _settle(self, step: Step, *, ok: bool) -> None:
-        """Notify the pushes that wait for the entries of a finished step."""
+        """Report the result of a sync call to the ``push`` calls that wait for its
+        entries.
+        """
         for entry in step.entries():
             if ok and self._local.needs_sync(entry):
                 # The entry changed during the call and needs another step.
@@ -363,7 +391,9 @@ class Pusher:
             self._release(id(entry), ok=ok)
 
     def _settle_gone(self) -> None:
-        """Notify the pushes that wait for entries that no longer need syncing."""
+        """Report success to the ``push`` calls that wait for entries now in sync or
+        removed.
+        """
         for push in {push for pushes in self._waiting.values() for push in pushes}:
             for key, entry in list(push.left.items()):
                 if not self._local.needs_sync(entry):
@@ -375,7 +405,11 @@ class Pusher:
 
 
 class _Push:
-    """A pending ``push`` call; it references its entries so their ids stay unique."""
+    """The state of one pending ``Pusher.push`` call.
+
+    It keeps references to the entries that it waits for, so that their ``id()`` values
+    are not reused.
+    """
 
     __slots__ = ("done", "left", "ok")
 
@@ -385,14 +419,14 @@ class _Push:
         self.ok = True
 
     def attempted(self, key: int, *, ok: bool) -> None:
-        """Record the result of pushing one entry."""
+        """Record the sync result of the entry whose ``id()`` is ``key``."""
         self.left.pop(key, None)
         self.ok = self.ok and ok
         if not self.left:
             self.end(ok=self.ok)
 
     def end(self, *, ok: bool) -> None:
-        """Complete the push with this result."""
+        """Make the pending ``push`` call return ``ok``."""
         self.ok = ok
         succeed(self.done, None)
 

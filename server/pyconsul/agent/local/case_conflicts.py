@@ -1,4 +1,7 @@
-"""Keep an agent from confirming two IDs that share one record in the catalog."""
+"""Reject local service and check IDs that differ from another ID only by case.
+
+The catalog ignores case, so two such IDs would share one catalog record.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ def reject_services(
     server: bool,
     replace_checks: bool,
 ) -> None:
-    """Raise ``BadRequestError`` if a new ID differs from another only by case."""
+    """Raise ``BadRequestError`` if a new service or check ID has a case conflict.
+
+    An ID has a case conflict if it differs from another local ID only by case.
+    """
     ids = [plan.service.id for plan in plans]
     new = [one for one in ids if local.service(one) is None]
     _reject("service", new, local.service_ids, CONSUL_SERVICE_ID if server else "", ())
@@ -33,9 +39,10 @@ def reject_services(
 def reject_check_ids(
     local: LocalState, ids: Iterable[str], removed: Collection[str] = ()
 ) -> None:
-    """Raise ``BadRequestError`` if a new check ID differs from another by case.
+    """Raise ``BadRequestError`` if a new check ID differs from another only by case.
 
-    ``removed`` are the checks that the same registration removes.
+    ``removed`` lists the IDs of the checks that the same registration removes; they
+    cause no conflict.
     """
     new = [one for one in ids if local.check(one) is None]
     _reject("check", new, local.check_ids, SERF_HEALTH, removed)
@@ -58,7 +65,10 @@ def _reject(
 
 
 def warn_of_conflicts(local: LocalState) -> None:
-    """Log the conflicts in configuration files and in earlier registrations."""
+    """Log a warning for local service or check IDs that differ only by case.
+
+    Such IDs can come from configuration files or from persisted registrations.
+    """
     for kind, known in (("service", local.service_ids), ("check", local.check_ids)):
         for group in known.conflicts():
             log.warning(

@@ -42,8 +42,9 @@ class CheckEntries(dict[str, CheckEntry]):
         self._of: dict[str, dict[str, CheckEntry]] = {}
 
     def of(self, service_id: str) -> dict[str, CheckEntry]:
-        """Return a service's checks (``""`` for node checks); do not modify the
-        result.
+        """Return a service's check entries by check ID; do not modify the result.
+
+        An empty ``service_id`` selects the node checks.
         """
         return self._of.get(service_id, {})
 
@@ -62,7 +63,10 @@ class CheckEntries(dict[str, CheckEntry]):
 
 
 class Spellings:
-    """The registered IDs by lowercase form, which is their key in the catalog."""
+    """A set of service or check IDs that finds the IDs that differ only by case.
+
+    The catalog treats such IDs as the same ID.
+    """
 
     def __init__(self) -> None:
         self._ids: dict[str, tuple[str, ...]] = {}
@@ -89,7 +93,7 @@ class Spellings:
 
 @dataclass(slots=True, frozen=True)
 class Step:
-    """One call to the servers and the entries it brings in sync."""
+    """One anti-entropy RPC, with the local services and checks that it syncs."""
 
     method: str
     args: RegisterRequest | DeregisterRequest
@@ -100,7 +104,10 @@ class Step:
     node: bool = False
 
     def entries(self) -> list[ServiceEntry | CheckEntry | None]:
-        """Return the entries that this call syncs; ``None`` stands for the node."""
+        """Return the service and check entries that this RPC syncs.
+
+        The list includes ``None`` if the RPC syncs the node itself.
+        """
         found: list[ServiceEntry | CheckEntry | None] = []
         if self.node:
             found.append(None)
@@ -117,9 +124,11 @@ class Step:
         return f"service:write:{name}" if name else f"node:write:{node}"
 
     def keys(self) -> set[str]:
-        """Return the lower-cased keys of the node, services and checks in this call.
+        """Return a key for the node and for each service and check that this RPC
+        affects.
 
-        Calls that share a key must run in order. The catalog ignores case.
+        RPCs that share a key must run in order. The keys are lowercase, because the
+        catalog ignores case.
         """
         found = {"node"} if self.node else set[str]()
         if self.service is not None:

@@ -46,7 +46,9 @@ def validate_definitions(config: AgentConfig) -> None:
 
 
 def with_token(definition: D, token: str) -> D:
-    """Return a definition whose token defaults to ``token``."""
+    """Return a service or check definition with ``token`` set, unless it has a
+    token.
+    """
     if definition.token or not token:
         return definition
     return replace(definition, token=token)

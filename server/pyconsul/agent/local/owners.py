@@ -1,4 +1,6 @@
-"""The owners of an agent's local services and checks, for authorizing writes."""
+"""Look up what existing local services and checks belong to, for ACL checks on
+writes.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +11,25 @@ from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
 
 
 class LocalOwners:
-    """Implements ``Owners`` for the node, services and checks of an agent.
+    """Finds what an existing local record belongs to, for ACL checks; implements
+    ``Owners``.
 
-    The catalog ignores the case of IDs. A new local ID would therefore replace, and
-    later remove, every catalog record whose ID differs from it only by case.
+    A service ID belongs to a service name, and a check belongs to a service ID.
+
+    IDs are also matched case-insensitively, because the catalog ignores case. A new
+    local ID would replace, and later remove, every catalog record whose ID differs from
+    it only by case.
     """
 
     def __init__(self, local: LocalState) -> None:
         self._local = local
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the owners of the local records that a key matches."""
+        """Return the names that the existing local records matching ``key`` belong to.
+
+        These are service names for a service key, service IDs for a check key, and the
+        node name for a node key.
+        """
         if key.kind is RecordKind.SERVICE:
             return self._service_names(key.name)
         if key.kind is RecordKind.CHECK:

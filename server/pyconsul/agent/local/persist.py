@@ -105,7 +105,11 @@ class Persistence:
     async def stage(
         self, records: Sequence[StoredService | StoredCheck]
     ) -> list[StagedFile]:
-        """Write records to temporary files; on ``OSError``, no file is left."""
+        """Write services and checks to temporary files, and return the files for
+        ``commit``.
+
+        If a write raises ``OSError``, all the temporary files are deleted.
+        """
         loop = asyncio.get_running_loop()
         contents = {self._path_of(record): _text(record) for record in records}
         results = await asyncio.gather(
@@ -123,12 +127,14 @@ class Persistence:
         return staged
 
     def commit(self, staged: Sequence[StagedFile]) -> None:
-        """Move staged files into place, which needs no more disk space."""
+        """Rename the temporary files from ``stage`` into place; this needs no disk
+        space.
+        """
         for file in staged:
             self._put(file.path, file)
 
     def discard(self, staged: Sequence[StagedFile]) -> None:
-        """Delete staged files."""
+        """Delete the temporary files from ``stage`` without committing them."""
         for file in staged:
             self._threads.submit(_replace, file.temp_path, None)
 
@@ -163,8 +169,10 @@ class Persistence:
         self._write("checks/state", state.check_id, state)
 
     def state(self, check_id: str, now: float) -> StoredState | None:
-        """Return a TTL check's persisted result; an expired result is deleted
-        instead.
+        """Return a TTL check's persisted result, or ``None`` if it is missing or
+        expired.
+
+        The file of an expired result is deleted.
         """
         if not self._root:
             return None
@@ -184,9 +192,11 @@ class Persistence:
         return os.path.join(self._root, kind, sha256(key.encode()).hexdigest())
 
     def flush(self) -> Future[None] | None:
-        """Return a future for the changes since the last call, or ``None``.
+        """Return a future that resolves once the file changes since the last call are
+        done.
 
-        The future fails with ``OSError`` if one of these changes fails.
+        Return ``None`` if no such change is pending. The future fails with ``OSError``
+        if one of the changes fails.
         """
         left, self._unflushed = self._unflushed, set()
         if not left:
@@ -281,8 +291,9 @@ class Persistence:
 
 
 def _text(value: Record) -> bytes:
-    """Encode a record with a checksum and without nulls, some of which Consul
-    rejects.
+    """Encode a record as JSON with a checksum.
+
+    Null fields are omitted, because Consul rejects some of them.
     """
     return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
 

@@ -188,7 +188,11 @@ def service_record(definition: ServiceDefinition) -> NodeService:
 
 
 def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
-    """Return the tagged addresses, defaulting LAN and WAN to the service's address."""
+    """Return a service's tagged addresses, with defaults filled in.
+
+    If the service's address is an IP address, it is the default for the LAN and WAN
+    tags of its IP version, such as ``lan_ipv4`` and ``wan_ipv4``.
+    """
     found = dict(definition.tagged_addresses or {})
     try:
         version = ipaddress.ip_address(definition.address).version
@@ -249,10 +253,11 @@ def sidecar_definition(
     ports: range,
     kept_port: int,
 ) -> ServiceDefinition | None:
-    """Return the completed definition of a service's sidecar, or ``None``.
+    """Return the definition of a service's sidecar proxy, with defaults filled in.
 
-    Unless it sets a port, the sidecar keeps its previous port (``kept_port``, 0 for
-    none) or gets the lowest of ``ports`` that is not ``in_use``.
+    Return ``None`` if the service has no sidecar. If the sidecar sets no port, it keeps
+    its previous port (``kept_port``, 0 for none) or gets the lowest of ``ports`` that
+    is not in ``in_use``.
     """
     given = parent.connect and parent.connect.sidecar_service
     if not given:
@@ -295,7 +300,10 @@ def sidecar_definition(
 def planned_records(
     definition: ServiceDefinition, node: str
 ) -> Iterator[NodeService | HealthCheck]:
-    """Yield the records that a registration writes; a sidecar's port is arbitrary."""
+    """Yield the services and checks that registering ``definition`` would write.
+
+    No port is allocated for a sidecar, so its record might have a placeholder port.
+    """
     sidecar = sidecar_definition(definition, (), range(0), kept_port=1)
     for one in (definition, sidecar) if sidecar else (definition,):
         plan = plan_service(one, "", node)

@@ -35,7 +35,10 @@ NANOSECONDS = 1_000_000_000
 
 @dataclass(slots=True, kw_only=True)
 class LocalOptions:
-    """The node's identity and sync settings; ``check_update_interval`` is in ns."""
+    """The node's identity and anti-entropy settings.
+
+    ``check_update_interval`` is in nanoseconds.
+    """
 
     node: str
     node_id: str
@@ -142,7 +145,11 @@ class LocalState:
                 entry.token = new
 
     def remove_service(self, service_id: str) -> bool:
-        """Mark a service for removal; the caller must remove its checks."""
+        """Mark a service for removal from the catalog; return whether it was
+        registered.
+
+        The caller must also remove the service's checks.
+        """
         entry = self._services.get(service_id)
         if entry is None or entry.deleted:
             return False
@@ -170,7 +177,9 @@ class LocalState:
         self._changed()
 
     def remove_check(self, check_id: str) -> bool:
-        """Mark a check for removal."""
+        """Mark a check for removal from the catalog; return whether it was
+        registered.
+        """
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted:
             return False
@@ -192,10 +201,11 @@ class LocalState:
         return True
 
     def update_check(self, check_id: str, status: str, output: str, now: float) -> bool:
-        """Record a check result; return whether the sync loop must wake up.
+        """Record a check's status and output; return whether anti-entropy must wake up.
 
-        If only the output changed, the sync is deferred by 0.5 to 1.5 update intervals,
-        so that checks with changing output do not cause constant writes.
+        If only the output changed, the sync is deferred by 0.5 to 1.5 times
+        ``check_update_interval``, so that checks with changing output do not cause
+        constant writes.
         """
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted:
@@ -231,13 +241,17 @@ class LocalState:
             self.node_in_sync = False
 
     def next_deferred(self) -> float | None:
-        """Return the time when the next deferred output change is due, or ``None``."""
+        """Return when the next deferred check output must be synced, or ``None``."""
         return min(
             (e.defer_until or 0.0 for _, e in self._deferred_checks()), default=None
         )
 
     def release_deferred(self, now: float) -> bool:
-        """Mark due deferred outputs as out of sync; return whether there were any."""
+        """Mark as out of sync the checks whose deferred output change is due at
+        ``now``.
+
+        Return whether there were any such checks.
+        """
         found = False
         for key, entry in self._deferred_checks():
             if entry.defer_until is not None and entry.defer_until <= now:
@@ -248,7 +262,7 @@ class LocalState:
         return found
 
     def _deferred_checks(self) -> list[tuple[str, CheckEntry]]:
-        """Return the checks whose output has to be pushed later."""
+        """Return the (ID, entry) of each check whose output sync is deferred."""
         found = [
             (key, entry)
             for key in self._deferred
@@ -279,7 +293,11 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> None:
-        """Mark the entries that differ from the catalog's copy of this node."""
+        """Mark as out of sync the local services and checks that differ from the
+        catalog.
+
+        The arguments are the catalog's records for this node.
+        """
         for _ in self.comparing(node, services, checks):
             pass
 
@@ -289,7 +307,10 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> SlicedWork[None]:
-        """Run ``compare`` in time slices; the local state can change between slices."""
+        """Do the work of ``compare`` in steps that let the event loop run in between.
+
+        The local state can change between the steps.
+        """
         own = self.options
         self.node_in_sync = (
             node is not None
@@ -336,13 +357,18 @@ class LocalState:
         self._marked_checks = dict.fromkeys(self._checks)
 
     def next_step(self) -> Step | None:
-        """Return the next call: node information, services, then checks."""
+        """Return the next RPC that syncs the local state, or ``None`` if all is in
+        sync.
+
+        Deregistrations come first, followed by the node, the services and the checks.
+        """
         return next(self.steps(), None)
 
     def steps(self) -> Iterator[Step]:
-        """Yield the pending sync calls in order, building each when it is requested.
+        """Yield the RPCs that sync the local state to the catalog, in order.
 
-        The node's step must finish before services or checks are registered.
+        Each RPC is built only when it is requested. The node's registration must finish
+        before services or checks are registered.
         """
         services, checks = self._stale()
         for key, service in services:
@@ -366,7 +392,10 @@ class LocalState:
                 yield self._push_check(key, check)
 
     def needs_sync(self, entry: ServiceEntry | CheckEntry | None) -> bool:
-        """Return whether an entry (``None`` for the node) still needs to be synced."""
+        """Return whether a service or check entry is out of sync with the catalog.
+
+        If ``entry`` is ``None``, the question is about the node itself.
+        """
         if entry is None:
             return not self.node_in_sync
         if entry.in_sync:
@@ -376,7 +405,10 @@ class LocalState:
         return self._checks.get(entry.check.check_id) is entry
 
     def unsynced(self) -> Iterator[ServiceEntry | CheckEntry | None]:
-        """Yield the entries that are out of sync; ``None`` stands for the node."""
+        """Yield the service and check entries that are out of sync with the catalog.
+
+        ``None`` is yielded first if the node itself is out of sync.
+        """
         if not self.node_in_sync:
             yield None
         services, checks = self._stale()
@@ -388,8 +420,10 @@ class LocalState:
     def _stale(
         self,
     ) -> tuple[list[tuple[str, ServiceEntry]], list[tuple[str, CheckEntry]]]:
-        """Return the out-of-sync entries, without scanning the entries that are in
-        sync.
+        """Return the out-of-sync services and checks, as two lists of (ID, entry)
+        pairs.
+
+        Only the entries that are marked as changed are examined.
         """
         services = [
             (key, service)
@@ -406,7 +440,10 @@ class LocalState:
         return services, checks
 
     def done(self, step: Step) -> None:
-        """Record a successful step; entries that changed during it stay out of sync."""
+        """Mark the entries of a successful sync RPC as in sync.
+
+        Entries that changed while the RPC was running stay out of sync.
+        """
         if step.node:
             self.node_in_sync = True
         if isinstance(step.args, DeregisterRequest):
@@ -421,8 +458,10 @@ class LocalState:
                 check.defer_until = None
 
     def blocked(self, step: Step) -> None:
-        """Record that ACLs denied a step, which is then skipped until the next full
+        """Record that ACLs denied a sync RPC, so it is not retried until the next full
         sync.
+
+        A denied deregistration is first retried once with the agent token.
         """
         if isinstance(step.args, DeregisterRequest):
             # The registration token might have been deleted. Retry once with the agent
@@ -522,7 +561,7 @@ class LocalState:
 
 
 def replace_entry(entry: ServiceEntry) -> ServiceEntry:
-    """Return a copy of a service entry that is marked for removal."""
+    """Return a copy of a service entry, with the copy marked for removal."""
     return ServiceEntry(entry.service, entry.token, deleted=True)
 
 
@@ -536,7 +575,11 @@ def _same_service(entry: ServiceEntry, other: NodeService) -> bool:
 
 
 def _bare_service(service: NodeService) -> NodeService:
-    """Normalize a service for comparison: drop indexes and unify empty values."""
+    """Normalize a service for comparison with the catalog's copy.
+
+    The Raft indexes and the proxy and Connect settings are cleared, and empty
+    collections become ``None``.
+    """
     return replace(
         service,
         create_index=0,

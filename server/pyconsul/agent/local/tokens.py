@@ -44,7 +44,11 @@ _STORED_AS: Final = {"agent_recovery": "agent_master"}
 
 
 class AgentTokens:
-    """Holds the agent's token secrets; ``known`` has the tokens resolved locally."""
+    """Holds the secrets of the agent's own ACL tokens.
+
+    ``known`` maps the secret of the agent recovery token, which needs no server to
+    resolve, to its authorizer.
+    """
 
     def __init__(self, config: AgentConfig) -> None:
         """Load the tokens; raises ``StartError`` if the token file cannot be read."""
@@ -78,7 +82,9 @@ class AgentTokens:
 
     @property
     def registration(self) -> str:
-        """The token for services and checks in files that specify no token."""
+        """The token for registering configured services and checks that specify no
+        token.
+        """
         return self._secrets.get("config_file_service_registration", "")
 
     @property
@@ -101,7 +107,10 @@ class AgentTokens:
         self._use({**given, **self._set})
 
     def set(self, kind: str, secret: str) -> None:
-        """Set a token by its API name; an empty secret clears it."""
+        """Set the token of type ``kind``, as named in ``/v1/agent/token/<kind>``.
+
+        An empty ``secret`` clears the token.
+        """
         name = _KINDS.get(kind)
         if name is None:
             raise NotFoundError(f'Token "{kind}" is unknown')

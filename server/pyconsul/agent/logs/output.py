@@ -38,7 +38,10 @@ SYSLOG_SEVERITIES = SEVERITIES | {
     logging.INFO: syslog.NOTICE,
     logging.DEBUG: syslog.INFO,
 }
-"""Consul's mapping, which logs INFO and DEBUG one syslog severity higher than usual."""
+"""Maps log levels to syslog severities.
+
+As in Consul, INFO is sent as NOTICE and DEBUG is sent as INFO.
+"""
 FOREIGN = frozenset(
     {"asyncio", "boto3", "botocore", "hpack", "httpcore", "httpx", "urllib3"}
 )
@@ -102,7 +105,9 @@ class LogOutput:
         self._root.addHandler(handler)
 
     def set_level(self, level: str) -> None:
-        """Set the log level of the main handlers; streams keep their own levels."""
+        """Set the level of the stdout, file and syslog logs; monitor streams are
+        unaffected.
+        """
         for handler in self._main:
             handler.setLevel(LEVELS[level])
         self._update_root_level()
@@ -118,7 +123,10 @@ class LogOutput:
         self._root.setLevel(min(handler.level for handler in handlers))
 
     def monitor(self, level: str, as_json: bool) -> Callable[[Sink], None]:
-        """Return a function that streams log lines at ``level`` and above to a sink."""
+        """Return a function that subscribes a streaming response to the log.
+
+        The response receives the lines at ``level`` and above.
+        """
 
         def attach(sink: Sink) -> None:
             handler = _StreamHandler(sink, LEVELS[level], as_json)

@@ -49,8 +49,9 @@ class RootsWatcher:
         raise ConsulError("CA has not finished initializing")
 
     async def wait_for_rotation(self, root: str, wait_s: float) -> bool:
-        """Wait until a root other than ``root`` is active; return ``False`` on
-        timeout.
+        """Wait until the active CA root has an ID other than ``root``.
+
+        Return ``True`` once it does, or ``False`` after ``wait_s`` seconds.
         """
         loop = asyncio.get_running_loop()
         if self._task is None:

@@ -52,11 +52,17 @@ SPREAD_S = 20.0
 """The maximum renewal delay after a CA rotation; the old root is still trusted."""
 _RETRY_S, _RETRY_S_MAX = 1.0, 300.0
 _RENEW_FRACTION = (0.66, 0.9)
-"""The range of the lifetime fraction after which a certificate is renewed."""
+"""A certificate is renewed at a random fraction of its lifetime in this range."""
 CHECK_S = 30.0
-"""Seconds between checks of a certificate's token and of the clock, which can jump."""
+"""Seconds between checks that a cached certificate and its ACL token are still valid.
+
+The certificate is checked repeatedly because the system clock can jump.
+"""
 _SKEW_MAX = 10 * MINUTE
-"""How long the agent waits for a new certificate from a CA whose clock is ahead."""
+"""How long the agent waits for a new certificate to become valid.
+
+A certificate is not valid yet if the CA's clock is ahead of the agent's clock.
+"""
 
 GetAuthorizer = Callable[[str, str], Authorizer | Future[Authorizer]]
 """Resolves a token in a datacenter; raises ``PermissionDeniedError``."""
@@ -72,8 +78,9 @@ def is_valid_now(issued: IssuedCert) -> bool:
 
 
 class LeafKey(NamedTuple):
-    """The cache key of a leaf certificate; it includes the token, as ACLs can
-    differ.
+    """The cache key of a leaf certificate.
+
+    It includes the ACL token, because different tokens can have different permissions.
     """
 
     service: str
@@ -150,7 +157,11 @@ class LeafCertCache:
             raise LeafDeniedError
 
     def _use(self, key: LeafKey) -> _CacheEntry:
-        """Return a key's entry, whose certificate is valid or is being issued."""
+        """Return the cache entry for ``key`` and mark it as recently used.
+
+        If it has no valid certificate, a new certificate is requested in the
+        background.
+        """
         now = asyncio.get_running_loop().time()
         entry = self._entries.get(key)
         if entry is None:
@@ -187,7 +198,9 @@ class LeafCertCache:
             task.cancel()
 
     def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
-        """Remove a cache entry whose task has exited, and fail its waiters."""
+        """Remove a cache entry whose renewal task has exited, and fail its pending
+        requests.
+        """
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):
             _log.error(
@@ -229,7 +242,9 @@ class LeafCertCache:
             await self._until_due(key, issued, root)
 
     async def _check_token(self, key: LeafKey) -> None:
-        """Raise ``PermissionDeniedError`` if the token has lost its permission."""
+        """Raise ``PermissionDeniedError`` if the token is deleted or lacks
+        ``service:write``.
+        """
         try:
             await self._authorize(key)
         except (AclNotFoundError, LeafDeniedError):
@@ -238,8 +253,10 @@ class LeafCertCache:
             _log.debug('cannot resolve a token: service=%s error="%s"', key[0], error)
 
     async def _issue(self, key: LeafKey) -> tuple[IssuedCert, str]:
-        """Issue a certificate; return it with its private key, and the active root's
-        ID.
+        """Request a new leaf certificate from the CA.
+
+        Return the certificate, which includes its private key, and the ID of the active
+        CA root.
         """
         roots = await self._roots[key.datacenter].get()
         name = ServiceName(
@@ -276,7 +293,11 @@ class LeafCertCache:
 
 
 async def _until_valid(issued: IssuedCert) -> None:
-    """Wait out a small clock skew; raise ``ConsulError`` if it is too large."""
+    """Wait until a new certificate becomes valid, if the CA's clock is slightly ahead.
+
+    Raise ``ConsulError`` if the certificate has expired or starts too far in the
+    future.
+    """
     early = issued.valid_after - time.time_ns()
     if 0 < early <= _SKEW_MAX:
         _log.warning("the CA's clock is ahead: wait_s=%d", early // SECOND + 1)

@@ -27,7 +27,7 @@ from pyconsul.types.records import NodeService
 _log = logging.getLogger("agent.proxy-settings")
 _WAIT = 10 * MINUTE
 _FIRST_WAIT_S = 2.0
-"""Seconds that the first request waits for the servers."""
+"""Seconds that the first request for a proxy's central configuration waits for it."""
 _UNUSED_S = 3600.0
 """A watch stops after this many seconds without a request."""
 
@@ -67,21 +67,26 @@ class ProxySettings:
         return then_shielded(found.first, lambda _: self.now(service, token))
 
     def now(self, service: NodeService, token: str) -> NodeService:
-        """Return a service merged with the central configuration cached so far."""
+        """Return a service merged with its cached central configuration, without
+        waiting.
+        """
         found = self._ensure_watch(service, token)
         if found is None or found.config is None:
             return service
         return configured(service, found.config)
 
     def central_config(self, service_id: str) -> ServiceConfig | None:
-        """Return a proxy's cached central configuration, the same object until it
-        changes.
+        """Return a proxy's cached central configuration, or ``None`` if there is none.
+
+        The same object is returned until the configuration changes.
         """
         found = self._watches.get(service_id)
         return found.config if found is not None else None
 
     def is_pending(self, service_id: str) -> bool:
-        """Return whether no server has responded yet for a proxy that is watched."""
+        """Return whether a proxy's central configuration was requested but has not
+        arrived.
+        """
         found = self._watches.get(service_id)
         return found is not None and found.config is None and not found.is_denied
 

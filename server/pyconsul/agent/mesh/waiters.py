@@ -7,7 +7,11 @@ from asyncio import Future
 
 
 async def wait_until(waiters: set[Future[None]], deadline: float) -> bool:
-    """Add a future to ``waiters`` and await it; return ``False`` at the deadline."""
+    """Wait for a notification until the event loop time ``deadline``.
+
+    A future is added to ``waiters``, and the notifier resolves it. Return ``True`` if
+    that happens, or ``False`` on timeout.
+    """
     waiter: Future[None] = asyncio.get_running_loop().create_future()
     waiters.add(waiter)
     try:

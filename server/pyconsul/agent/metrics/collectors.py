@@ -27,7 +27,9 @@ from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.types.messages import Caller
 
 ROUTES_MAX = 512
-"""The maximum number of method and route pairs with their own series."""
+"""The maximum number of HTTP method and route pairs that get their own metric
+series.
+"""
 
 
 class Collectors:
@@ -39,7 +41,7 @@ class Collectors:
         self.metrics = telemetry.metrics
         self._members = MemberCounts(telemetry.metrics)
         self.subscribers: Callable[[], int] = lambda: 0
-        """Returns the number of blocking queries that share an identical query's
+        """Returns how many blocking queries are waiting on an identical query's
         result.
         """
 
@@ -65,7 +67,9 @@ class Collectors:
         collectors.append(member_gauges(tags))
 
     def on_lan(self, event: MemberEvent | UserEvent) -> None:
-        """Count an event of the LAN pool."""
+        """Count a membership event or user event of the LAN pool in the Serf
+        metrics.
+        """
         self._members(event)
 
     def add_http(self, http: HttpServer) -> None:
@@ -123,7 +127,7 @@ class RequestTimes:
         self.tally(request).add((self._clock() - began) * 1000)
 
     def tally(self, request: Request) -> Series:
-        """Return the series for a request's method and route."""
+        """Return the ``api.http`` metric series for a request's method and route."""
         key = (request.method, request.route)
         series = self._series.get(key)
         return self._new(key, request) if series is None else series

@@ -78,7 +78,7 @@ def prometheus_text(
 
 
 def quantile(ordered: list[float], share: float) -> float:
-    """Return the value below which ``share`` of the values lie."""
+    """Return the quantile ``share`` (0 to 1) of the sorted values, or NaN if empty."""
     if not ordered:
         return math.nan
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]

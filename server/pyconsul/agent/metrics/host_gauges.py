@@ -86,7 +86,9 @@ class HostGauges:
 
 
 def cpu_times(lines: Sequence[str]) -> Times:
-    """Return the ticks of each processor by state, from lines of ``/proc/stat``."""
+    """Parse ``/proc/stat`` lines into each CPU's clock ticks per state (user, idle,
+    ...).
+    """
     found: Times = {}
     for line in lines:
         name, _, rest = line.partition(" ")

@@ -56,7 +56,7 @@ def machine_view(folder: str, proc: Path = Path("/proc")) -> dict[str, Any]:
 
 
 def memory_sizes(proc: Path = Path("/proc")) -> dict[str, int]:
-    """Return the rows of ``/proc/meminfo``, in bytes where they are sizes."""
+    """Return the values in ``/proc/meminfo`` by name, with sizes converted to bytes."""
     found: dict[str, int] = {}
     for line in _lines(proc / "meminfo"):
         name, _, rest = line.partition(":")
@@ -67,7 +67,9 @@ def memory_sizes(proc: Path = Path("/proc")) -> dict[str, int]:
 
 
 def host_identity() -> str:
-    """Return the UUID that the hardware or the system gave this host, or ``""``."""
+    """Return this host's DMI product UUID or machine ID, or ``""`` if it has
+    neither.
+    """
     for path in _HOST_IDS:
         with (
             contextlib.suppress(OSError, UnicodeDecodeError, ValueError),

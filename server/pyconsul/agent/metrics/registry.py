@@ -17,7 +17,10 @@ INTERVAL_S = 10
 NAMES_MAX = Limit(4096, "metrics_series")
 """Metric series. Additional series are not recorded."""
 KEPT = 64
-"""The number of values that a sample retains per interval, for quantiles and statsd."""
+"""The number of individual values that a series keeps per interval.
+
+They are used to compute quantiles and are sent to statsd.
+"""
 
 Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
@@ -46,7 +49,9 @@ class Series:
         self.all_count = 0
         self.all_total = 0.0
         self.updated = 0
-        """Number of the last interval in which something was added."""
+        """The number of the last ten-second interval in which this series got a
+        value.
+        """
         self.clear()
 
     def clear(self) -> None:
@@ -106,7 +111,10 @@ class Interval:
 
 
 class Filter:
-    """Filters metric names by the longest matching prefix rule, or else ``default``."""
+    """Decides which metrics are reported, by the longest prefix that matches the name.
+
+    ``default`` applies to names that match no prefix.
+    """
 
     def __init__(
         self,
@@ -128,8 +136,10 @@ class Filter:
 
 
 class Metrics:
-    """The metrics registry; gauge names include ``host`` after the prefix if it is
-    set.
+    """The registry of an agent's counters, gauges and samples.
+
+    All names start with ``prefix``. If ``host`` is set, gauge names have the form
+    ``prefix.host.name``.
     """
 
     def __init__(
@@ -166,9 +176,10 @@ class Metrics:
     def without_host(
         self, gauges: Iterable[tuple[Key, float]]
     ) -> Iterator[tuple[Key, float]]:
-        """Yield copies of the gauges without the host name, if their names include it.
+        """Yield a copy of each gauge with the host name removed from its name.
 
-        Consul also exposes these names to Prometheus, and dashboards use them.
+        Nothing is yielded if gauge names have no host name. Consul also exposes these
+        shorter names to Prometheus, and dashboards use them.
         """
         if self._gauge_prefix != self._prefix:
             for (name, labels), value in gauges:
@@ -206,7 +217,9 @@ class Metrics:
         )
 
     def rotate(self, number: int) -> Interval:
-        """End the interval and return it."""
+        """End the current interval: return its metrics and reset them for the next
+        interval.
+        """
         ended = self.snapshot(number)
         self._gauges.clear()
         for table in (self._counters, self._samples):
@@ -221,8 +234,11 @@ class Metrics:
     def totals(
         self, since: int
     ) -> tuple[list[tuple[Key, float]], list[tuple[Key, int, float]]]:
-        """Return the cumulative counters and samples updated since interval
+        """Return the cumulative totals of the series updated since interval number
         ``since``.
+
+        The result is a list of (key, total) for the counters and a list of (key, count,
+        sum) for the samples.
         """
 
         def recent(table: dict[Key, Series]) -> list[Series]:

@@ -24,12 +24,17 @@ class TelemetrySettings:
     dogstatsd_tags: tuple[str, ...] = ()
     host_metrics: bool = False
     retention_intervals: int = 0
-    """The number of intervals that Prometheus sees an idle series; 0 disables it."""
+    """How many intervals a series without updates stays in the Prometheus output.
+
+    With 0, the Prometheus output is disabled.
+    """
 
     @property
     def names_host(self) -> bool:
-        """Whether gauge names include the host name, as they do with an external
-        sink.
+        """Whether gauge names include the host name.
+
+        They do if a metrics sink or Prometheus is configured, unless
+        ``disable_hostname`` is set.
         """
         return not self.disable_hostname and bool(
             self.statsd_address
@@ -39,8 +44,8 @@ class TelemetrySettings:
         )
 
     def name_filter(self) -> tuple[Filter, list[str]]:
-        """Return the metric name filter and the errors in its ``prefix_filter``
-        rules.
+        """Return the metric name filter, and an error for each invalid
+        ``prefix_filter`` rule.
         """
         allowed: list[str] = []
         blocked: list[str] = []
@@ -60,7 +65,10 @@ class TelemetrySettings:
 
 
 def telemetry_settings(raw: Mapping[str, Any], retention: int) -> TelemetrySettings:
-    """Build the settings from the merged configuration; ``retention`` is in ns."""
+    """Build the telemetry settings from the agent's merged configuration.
+
+    ``retention`` is the Prometheus retention time in nanoseconds.
+    """
     given = cast("Mapping[str, Any]", raw.get("telemetry") or {})
 
     def texts(name: str) -> tuple[str, ...]:

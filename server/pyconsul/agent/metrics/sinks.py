@@ -17,7 +17,7 @@ from pyconsul_client.tool import statsd
 from pyconsul_client.tool.prometheus import number
 
 BACKLOG_BYTES = 1 << 20
-"""The maximum unsent bytes for statsite; further intervals are dropped."""
+"""The maximum bytes buffered for statsite; new metrics are dropped above this size."""
 CONNECT_S = 5.0
 
 log = logging.getLogger("agent")
@@ -31,7 +31,10 @@ def statsd_line(name: str, labels: Labels, value: str) -> str:
 
 
 def dogstatsd_line(tags: Sequence[str]) -> Line:
-    """Return a DogStatsD line formatter that sends labels and ``tags`` as tags."""
+    """Return a function that formats a metric as a DogStatsD line.
+
+    Each line is tagged with the metric's labels and with the fixed ``tags``.
+    """
 
     def line(name: str, labels: Labels, value: str) -> str:
         shown = [*tags, *(f"{_tag(key)}:{_tag(label)}" for key, label in labels)]
@@ -83,7 +86,9 @@ class UdpSink:
         self._line = line
 
     async def send(self, interval: Interval) -> None:
-        """Send an interval; raises ``OSError`` when the name does not resolve."""
+        """Send the metrics of an interval; raises ``OSError`` if the host does not
+        resolve.
+        """
         await statsd.send(self.address, lines(interval, self._line))
 
     def close(self) -> None:

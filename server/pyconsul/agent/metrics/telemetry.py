@@ -142,8 +142,9 @@ class Telemetry:
     # -- output
 
     def view(self) -> dict[str, Any]:
-        """Return the last complete interval as JSON, or the current one if none has
-        ended.
+        """Return the ``/v1/agent/metrics`` response for the last complete interval.
+
+        Until the first interval has ended, the current interval is used.
         """
         shown = self._last
         if shown is None:
@@ -166,7 +167,9 @@ class Telemetry:
         return prometheus_text(gauges, counters, samples, recent)
 
     def stream(self) -> Callable[[Stream], None]:
-        """Return a function that subscribes a stream to all future intervals."""
+        """Return a function that subscribes a streaming response to each interval's
+        metrics.
+        """
 
         def attach(sink: Stream) -> None:
             if STREAMS_MAX.is_full(len(self._streams)):
@@ -179,7 +182,11 @@ class Telemetry:
 
 
 def limit(metrics: Metrics, name: str, used: float, most: float) -> None:
-    """Set the usage and maximum gauges of a limit; ``most`` is 0 if it is unlimited."""
+    """Set the gauges ``limits.used`` and ``limits.max`` for the resource limit
+    ``name``.
+
+    ``most`` is the maximum, or 0 if the resource is unlimited.
+    """
     labels = (("limit", name),)
     metrics.gauge("limits.used", used, labels)
     # unary plus turns a Limit into a plain number for JSON

@@ -12,10 +12,11 @@ from pyconsul_client.http import responses
 
 
 class LocalTransport:
-    """A client transport that calls the HTTP app directly, without a socket.
+    """A client transport that calls the agent's HTTP handlers directly, without a
+    socket.
 
-    Connection limits do not apply, and requests do not wait for each other, so it also
-    serves blocking queries.
+    Connection limits do not apply. Requests do not wait for each other, so one
+    transport can serve concurrent blocking queries.
     """
 
     surplus = False

@@ -50,12 +50,14 @@ class WatchLogger:
         log.error(text, self._type, error, delay)
 
     def wrong(self, text: str) -> None:
-        """Log any other watch error."""
+        """Log a watch error that is neither a handler failure nor a failed query."""
         log.error("watch: type=%s %s", self._type, text)
 
 
 class ConfiguredWatches:
-    """Runs the watches of a configuration; ``configure`` may be called again."""
+    """Runs the watches in the agent configuration; call ``configure`` on each
+    reload.
+    """
 
     def __init__(self, app: HttpApp, default_token: Callable[[], str]) -> None:
         self._app = app

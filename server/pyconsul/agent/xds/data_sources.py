@@ -1,8 +1,9 @@
-"""Watches the inputs of Envoy configurations on the agent's event loop.
+"""Watch the data that Envoy configurations are built from, on the agent's event loop.
 
-Each input has one watch that all proxies share. The xDS thread reads ``known``, so
-values are always replaced whole and never mutated. An error never replaces a value,
-so proxies keep their configuration while the servers are unreachable.
+Each such *input*, for example the CA roots or a service's instances, has one watch that
+all proxies share. The xDS thread reads the values in ``DataSources.known``, so they are
+always replaced whole and never mutated. An error never replaces a value, so proxies
+keep their configuration while the servers are unreachable.
 """
 
 from __future__ import annotations
@@ -36,10 +37,13 @@ _log = logging.getLogger("agent.envoy")
 _REFRESH_S = 1200.0
 """The maximum seconds between refreshes of a proxy's unchanged settings."""
 _WARNING_INTERVAL_S = 30.0
-"""The minimum seconds between warnings, because an outage fails every input."""
+"""The minimum seconds between warnings about failed watches.
+
+During a server outage, all watches fail at the same time.
+"""
 
 _ANY = ("", "0.0.0.0", "::")
-"""Unspecified bind addresses, which do not locate a proxy."""
+"""The wildcard bind addresses, which cannot be used to connect to a proxy."""
 
 
 class ExposedChecks(Protocol):
@@ -80,8 +84,10 @@ class ProxyAgent(Protocol):
         ...
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Subscribe to local and central config changes; return the unsubscribe
-        function.
+        """Register a callback for changes to local services or their central
+        configuration.
+
+        Return a function that unregisters the callback.
         """
         ...
 
@@ -91,7 +97,11 @@ class ProxyAgent(Protocol):
 
 
 class DataSources:
-    """Watches inputs while they are in use and passes changed keys to ``changed``."""
+    """Watches the inputs of Envoy configurations, such as CA roots and intentions.
+
+    An input is watched for as long as a proxy uses it. The callback ``changed``
+    receives the keys of the inputs whose values have changed.
+    """
 
     def __init__(
         self,
@@ -114,14 +124,20 @@ class DataSources:
         self._proxies: dict[
             str, tuple[NodeService | None, ServiceConfig | None, float]
         ] = {}
-        """For each watched proxy: its last service, central config and refresh time."""
+        """The last service record, central configuration and next refresh time, by
+        proxy ID.
+        """
         self._refresh_timer: TimerHandle | None = None
         self._exposing: dict[str, str] = {}
         """The service whose checks each proxy exposes, by proxy ID."""
         self._unsubscribe = agent.on_service_change(self._schedule_refresh)
 
     def use(self, added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
-        """Add and release references to inputs, starting and stopping their watches."""
+        """Update the reference counts of the ``added`` and ``dropped`` configuration
+        inputs.
+
+        An input's watch starts with its first reference and stops with its last.
+        """
         for input_key in added:
             users = self._users[input_key] = self._users.get(input_key, 0) + 1
             if users == 1:
@@ -159,14 +175,22 @@ class DataSources:
         self._tasks[key] = asyncio.get_running_loop().create_task(watch)
 
     def _withdraw_invalid_leaves(self) -> None:
-        """Keep a new stream from getting certificates that a clock jump invalidated."""
+        """Mark the leaf certificates that are no longer valid as unavailable, and renew
+        them.
+
+        This keeps a new xDS stream from getting a certificate that a clock jump has
+        invalidated.
+        """
         for key in [key for key, one in self._leaves.items() if not is_valid_now(one)]:
             self.publish(key, InputUnavailableError("the certificate is being renewed"))
             self._tasks[key].cancel()
             self._start_watch(key)
 
     def report_failure(self, key: InputKey, error: ConsulError) -> None:
-        """Keep an input's last value, or mark it as unavailable if it has none."""
+        """Handle a failed query for an Envoy configuration input.
+
+        The input keeps its last value, or is marked as unavailable if it has none.
+        """
         now = asyncio.get_running_loop().time()
         if key not in self.known:
             self.publish(key, InputUnavailableError(str(error)))
@@ -179,7 +203,9 @@ class DataSources:
             )
 
     def publish(self, key: InputKey, value: Any) -> None:
-        """Replace an input's value and notify the xDS thread if it has changed."""
+        """Store a configuration input's value and notify the xDS thread if it has
+        changed.
+        """
         old = self.known.get(key)
         if key not in self._users or (old is not None and old[0] == value):
             return
@@ -199,7 +225,10 @@ class DataSources:
     # -- proxies of this agent
 
     async def _watch_proxy(self, service_id: str) -> None:
-        """Refresh a local proxy periodically, in addition to refreshes on changes."""
+        """Refresh a local proxy's registration and central configuration periodically.
+
+        Changes also trigger a refresh immediately.
+        """
         self._proxies[service_id] = (None, None, 0.0)
         while True:
             self._refresh_proxy(service_id)
@@ -221,9 +250,10 @@ class DataSources:
             self._refresh_proxy(service_id)
 
     def _refresh_proxy(self, service_id: str) -> None:
-        """Publish a proxy's settings if they have changed.
+        """Pass a proxy's registration, merged with its central configuration, to xDS.
 
-        A deregistered proxy keeps its last settings until it is registered again.
+        This happens only if they have changed. A deregistered proxy keeps its last
+        settings until it is registered again.
         """
         agent, now = self._agent, asyncio.get_running_loop().time()
         service = agent.service(service_id)
@@ -252,7 +282,7 @@ class DataSources:
         self.publish(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
-        """Expose or unexpose a proxy's checks as configured; return the exposed
+        """Apply a proxy's ``Expose.Checks`` setting and return the exposed check
         paths.
         """
         settings = proxy.proxy or {}

@@ -45,7 +45,10 @@ class Node(NamedTuple):
 
 
 _CONTENT = re.compile(r"goo\.gle/debug.*?(?=\n *: |\Z)", re.DOTALL)
-"""Matches the dump of a rejected resource in an Envoy error, up to the reason."""
+"""Matches the copy of a rejected resource that Envoy includes in its error message.
+
+The match ends before the reason for the rejection.
+"""
 _KEY = re.compile(r"-+BEGIN [A-Z ]*PRIVATE KEY.*?(-+END [A-Z ]*KEY-+|\Z)", re.DOTALL)
 
 
@@ -90,7 +93,10 @@ def _reason(refusal: str) -> str:
 
 
 def resource(name: str, version: str, content: Plain) -> bytes:
-    """Encode a resource as a fragment of a delta response; raises ``ValueError``."""
+    """Encode one xDS resource as a part of a ``DeltaDiscoveryResponse``.
+
+    ``response`` concatenates such parts. Raises ``ValueError``.
+    """
     try:
         item: Plain = {"name": name, "version": version, "resource": content}
         message = _messages.DeltaDiscoveryResponse()

@@ -1,4 +1,4 @@
-"""The RPC query that supplies each type of Envoy configuration input."""
+"""The RPC queries that fetch the data from which Envoy configurations are built."""
 
 from __future__ import annotations
 
@@ -31,22 +31,30 @@ from pyconsul.types.messages import (
 from pyconsul.types.prepared_queries import PreparedQueryExecuteRequest, QueryResult
 
 _DATACENTER_GRACE_S = 72 * 3600.0
-"""How long a mesh gateway keeps its route to a datacenter that is no longer listed."""
+"""Seconds that a mesh gateway keeps routing to a datacenter missing from the
+catalog.
+"""
 
 
 class InputQuery(NamedTuple):
-    """An RPC call and the function that converts its result to an input value."""
+    """An RPC that fetches data for Envoy configurations, and how to convert its
+    result.
+    """
 
     method: str
     args: QueryOptions
     read: Callable[[Any], Any]
-    """Converts the result to the input value, or to ``None`` if it is not ready."""
+    """Converts the RPC result to the stored value, or to ``None`` if it is not
+    ready.
+    """
     blocks: bool = True
     """Whether the method supports blocking queries; otherwise it is polled."""
 
 
 def input_query(key: InputKey, datacenter: str) -> InputQuery:
-    """Return the RPC query that fetches an input."""
+    """Return the RPC query that fetches the Envoy configuration input named by
+    ``key``.
+    """
     return _QUERIES[key.what](key, key.datacenter or datacenter)
 
 

@@ -34,10 +34,10 @@ _PATH = (
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 )
 ENVOYS = ("1.40.2", "1.39.3", "1.38.3", "1.37.0", "1.36.4")
-"""The tested Envoy versions, preferred first.
+"""The tested Envoy versions, with the preferred version first.
 
-Nomad pulls the image of one of these versions, and starts no sidecar if the agent lists
-none.
+Nomad pulls the Docker image for one of these versions. It starts no sidecar if the
+agent lists no version.
 """
 _BACKLOG = 1024
 _END_S = 5.0
@@ -129,7 +129,9 @@ class XdsServer:
         asyncio.get_running_loop().add_reader(one, self._begin)
 
     def _begin(self) -> None:
-        """Start the xDS thread on the first connection and give it the listeners."""
+        """Start the xDS thread when the first Envoy connects, and hand it the
+        sockets.
+        """
         loop = asyncio.get_running_loop()
         for one, _ in self._waiting:
             loop.remove_reader(one)
@@ -205,7 +207,10 @@ class _Thread:
             self._thread.join(_END_S)
 
     def changed(self, keys: list[InputKey]) -> None:
-        """Pass changed input keys from the agent's loop to the xDS thread."""
+        """Tell the xDS thread which Envoy configuration inputs have changed.
+
+        This is called from the agent's event loop.
+        """
 
         def notify() -> None:
             if self._proxies is not None:

@@ -1,7 +1,8 @@
 """The xDS streams that send each Envoy its configuration, in the xDS thread.
 
-When an input changes, the affected proxies are queued. They are updated one per loop
-iteration, so a large number of proxies does not block the streams.
+When an input of the configurations changes, such as the CA roots or a service's
+instances, the affected proxies are queued. They are updated one per loop iteration, so
+a large number of proxies does not block the streams.
 """
 
 from __future__ import annotations
@@ -30,30 +31,44 @@ IDLE_MAX = Limit(1000, "envoy_idle_proxies")
 disconnected; the configuration of additional proxies is dropped immediately.
 """
 IDLE_S = 300.0
-"""An Envoy that restarts within this time gets its configuration without a server."""
+"""Seconds that a proxy's configuration is kept after its Envoy has disconnected.
+
+An Envoy that restarts within this time is configured even if no server is reachable.
+"""
 _RETRY_S, _RETRY_MAX_S = 1.0, 30.0
 _LOGGED_MAX = 100
-"""Distinct rejection reasons per stream that are remembered to log each only once."""
+"""How many distinct Envoy rejection messages a stream remembers, to log each once."""
 _OLDEST = (1, 15, 0)
 _TOKEN = b"x-consul-token"
 
 Use = Callable[[Iterable[InputKey], Iterable[InputKey]], None]
-"""A function that starts watching some inputs and releases others."""
+"""A function that starts watching the configuration inputs in its first argument.
+
+It also releases the inputs in its second argument.
+"""
 
 
 class _ProxyState:
-    """A proxy's configuration and streams; it has several streams only briefly."""
+    """A proxy's Envoy configuration and its xDS streams.
+
+    A proxy normally has one stream, but can briefly have several.
+    """
 
     __slots__ = ("configuration", "configuration_keys", "id", "keys", "streams")
 
     def __init__(self, proxy_id: str) -> None:
         self.id = proxy_id
         self.keys: set[InputKey] = set()
-        """All inputs that are watched for this proxy."""
+        """The keys of all inputs watched for this proxy, including its streams' ACL
+        checks.
+        """
         self.streams: set[Stream] = set()
         self.configuration: Configuration | None = None
         self.configuration_keys: set[InputKey] = set()
-        """The inputs of the configuration, without those that authorize streams."""
+        """The keys of the inputs that the Envoy configuration is built from.
+
+        The ACL checks of the streams are not included.
+        """
 
 
 class Proxies:
@@ -75,7 +90,9 @@ class Proxies:
         self.stream_ids = itertools.count()
 
     def changed(self, keys: Iterable[InputKey]) -> None:
-        """Queue an update for every proxy that depends on the changed inputs."""
+        """Queue an update for every proxy whose configuration uses one of the changed
+        inputs.
+        """
         for changed_key in keys:
             self._builder.changed(changed_key)
             for one in self._dependents.get(changed_key, ()):
@@ -144,7 +161,12 @@ class Proxies:
     def _authorize(
         self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
     ) -> list[Stream]:
-        """End the denied streams and return the allowed ones; add to ``keys``."""
+        """Return the proxy's xDS streams whose ACL token is allowed, and end denied
+        streams.
+
+        The key of each stream's ACL check is added to ``keys``, so that the check is
+        watched.
+        """
         allowed: list[Stream] = []
         for stream in list(one.streams):
             keys.add(key := stream.permission_key(proxy))
@@ -254,9 +276,9 @@ class Stream:
         self._proxies.add(self, node.id)
 
     def permission_key(self, proxy: Proxy) -> InputKey:
-        """Return the key of the input that authorizes this stream for a proxy.
+        """Return the input key of the ACL check for this stream's token and a proxy.
 
-        Streams do not share it, so a new stream never relies on an earlier check.
+        Each stream has its own key, so a new stream never relies on an earlier check.
         """
         settings = proxy.service.proxy or {}
         service = settings.get("DestinationServiceName") or proxy.service.service
@@ -275,7 +297,9 @@ class Stream:
         self._send(self._delta.update(resources, is_complete=is_complete))
 
     def close(self) -> None:
-        """Unsubscribe the stream after its call has closed."""
+        """Unsubscribe this stream from its proxy's configuration after the gRPC call
+        ends.
+        """
         if self._is_over:
             return
         self._is_over = True

@@ -59,7 +59,9 @@ class TlsDetector(asyncio.Protocol):
     __slots__ = ("_make", "_mode", "_remote", "_timer", "_transport")
 
     def __init__(self, mode: TlsMode, make: Callable[[], asyncio.Protocol]) -> None:
-        """``make`` creates the application protocol for the connection."""
+        """Create the detector; ``make`` creates the connection's application
+        protocol.
+        """
         self._mode = mode
         self._make = make
         self._remote = ""

@@ -1,4 +1,7 @@
-"""The loops that each keep one input of the Envoy configurations up to date."""
+"""The watch loops that keep the data for Envoy configurations up to date.
+
+Each loop watches one *input*, such as the CA roots or a leaf certificate.
+"""
 
 from __future__ import annotations
 
@@ -26,31 +29,39 @@ PAUSE_S = 0.05
 """Changes within this many seconds are batched."""
 _WAIT = 10 * MINUTE
 _POLL_S = 10.0
-"""The polling interval for inputs that do not support blocking queries."""
+"""The maximum seconds between polls of RPCs that do not support blocking queries."""
 _PERMISSION_POLL_S = 1.0
 """Seconds between checks that a token is still authorized for its proxy."""
 _RETRY_S, _RETRY_MAX_S = 1.0, 20.0
-"""The cap is low, because it delays new intentions and endpoints after an outage."""
+"""The first and the maximum delay in seconds before a failed query is retried.
+
+The maximum is low, because it delays new intentions and endpoints after an outage.
+"""
 
 ALLOWED, DENIED, NOT_FOUND = "", "permission denied", "ACL not found"
 
 
 class InputSink(Protocol):
-    """Receives the results of the watches."""
+    """Receives the values and errors from the watches on Envoy configuration inputs."""
 
     def publish(self, key: InputKey, value: Any) -> None:
-        """Replace an input's value."""
+        """Store the new value of the Envoy configuration input named by ``key``."""
         ...
 
     def report_failure(self, key: InputKey, error: ConsulError) -> None:
-        """Record that an input could not be refreshed; its last value stays valid."""
+        """Record that a configuration input's query failed; its last value stays
+        valid.
+        """
         ...
 
 
 async def watch_query(
     sink: InputSink, key: InputKey, query: InputQuery, caller: Caller, random: Random
 ) -> None:
-    """Keep an input up to date with a blocking or polling RPC query."""
+    """Run an RPC query repeatedly and publish each result to ``sink`` under ``key``.
+
+    Blocking queries are used if the method supports them. Otherwise it is polled.
+    """
     watch = Watch(
         caller,
         query.method,
@@ -71,7 +82,9 @@ async def watch_query(
 async def watch_leaf(
     sink: InputSink, key: InputKey, leaves: LeafCertCache, datacenter: str
 ) -> None:
-    """Keep a leaf certificate input up to date from the agent's cache."""
+    """Publish a service's leaf certificate to ``sink``, and again after each
+    renewal.
+    """
     leaf_key = LeafKey(key.name, datacenter, key.token, key.detail)
     index, backoff = 0, Backoff(_RETRY_S, _RETRY_MAX_S)
     while True:
