@@ -96,8 +96,7 @@ class _RuleIndex:
 
 
 class _CaseInsensitiveIndex(_RuleIndex):
-    """The ACL rules of a resource type whose names are case-insensitive in the state
-    store.
+    """The ACL rules of a resource type whose stored names are case-insensitive.
 
     A rule grants access only to the name as the rule spells it, as in Consul. But a
     rule restricts access to every case variant, so that ``PAYMENTS`` does not evade a
@@ -336,8 +335,8 @@ class Authorizer:
         return self._check(INTENTION, _READ, service)
 
     def intention_read_either(self, source: str, destination: str) -> bool:
-        """Return whether the token may read the intentions of the source or the
-        destination.
+        """Return whether the token may read the source's or destination's
+        intentions.
         """
         denied_before = self.read_denied
         allowed = self.intention_read(source) or self.intention_read(destination)

@@ -44,9 +44,7 @@ def deciding_sources(
     resource: str,
     name: str,
 ) -> list[str]:
-    """Return the descriptions of the policies and identities that produce
-    ``decision``.
-    """
+    """Return descriptions of the policies and identities that produce ``decision``."""
     found: list[str] = []
     for what, holder in sources:
         own = holder.build_authorizer(default_allow=False).decide(resource, name)

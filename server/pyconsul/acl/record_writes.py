@@ -205,8 +205,7 @@ class RecordWrites:
         return allowed
 
     def _reserved_check_id(self, node: str, check_id: str) -> bool:
-        """Return whether the token may use a check ID that is reserved for another
-        purpose.
+        """Return whether the token may use a check ID that has a special meaning.
 
         Some IDs affect the whole node or put another service in maintenance mode. For
         example, the leader deletes a node that has a ``serfHealth`` check and is not a
@@ -221,9 +220,7 @@ class RecordWrites:
     # -- other records
 
     def config_entry(self, kind: str, name: str) -> bool:
-        """Return whether the token may change a config entry or one of its
-        intentions.
-        """
+        """Return whether the token may change a config entry or an intention in it."""
         names = [name, *self._owners(RecordKind.CONFIG_ENTRY, name, kind)]
         self._claim(name, RecordKind.CONFIG_ENTRY, name, kind)
         if kind == INTENTIONS_KIND:
@@ -233,8 +230,10 @@ class RecordWrites:
         return self._authz.mesh_write()
 
     def prepared_query(self, query: PreparedQuery) -> bool:
-        """Return whether the token may write a prepared query and the query it
-        replaces.
+        """Return whether the token may write a prepared query.
+
+        If a stored query has the same ID, the token also needs permission for that
+        query.
         """
         for name in query_owners(query):
             self._claim(name, RecordKind.QUERY, query.id)

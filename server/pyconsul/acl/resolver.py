@@ -53,7 +53,5 @@ class AllowAllResolver:
         return ALLOW_ALL
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return no watch cells, because permissions never change while ACLs are
-        disabled.
-        """
+        """Return no watch cells, because permissions never change without ACLs."""
         return ()

@@ -17,9 +17,7 @@ from pyconsul_client.formats import hcl
 
 
 class Level(IntEnum):
-    """An ACL access level; every level above ``DENY`` includes the lower
-    permissions.
-    """
+    """An ACL access level; each level above ``DENY`` includes lower permissions."""
 
     DENY = 0
     READ = 1

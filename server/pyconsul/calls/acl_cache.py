@@ -161,8 +161,9 @@ class CachingAclResolver:
         clock: Callable[[], float] = time.monotonic,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
-        """Create the resolver; ``home`` is the datacenter to query, by default this
-        one.
+        """Create the resolver.
+
+        ``home`` is the datacenter to query. It defaults to the local datacenter.
         """
         self.settings = settings
         self._local_tokens: Mapping[str, Authorizer] = {}
@@ -213,8 +214,7 @@ class CachingAclResolver:
         return asyncio.shield(self._start_lookup(token))
 
     def expire_all(self) -> None:
-        """Mark all cached tokens as stale, so that they are looked up again on next
-        use.
+        """Mark all cached tokens as stale, so that the next use looks them up again.
 
         This is called when a new server becomes available.
         """
@@ -222,9 +222,7 @@ class CachingAclResolver:
             entry.lookup.at = -math.inf
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Start a token lookup and return its future, or ``None`` if the token is
-        cached.
-        """
+        """Start a token lookup and return its future, or ``None`` on a cache hit."""
         found = self.get_authorizer(token)
         return None if isinstance(found, Authorizer) else found
 
@@ -293,9 +291,7 @@ class CachingAclResolver:
         return self._authorizer(lookup)
 
     def _store(self, token: str, lookup: _Lookup) -> None:
-        """Cache a token's lookup result, and fire its watch cell if the result
-        changed.
-        """
+        """Cache a token's lookup result, and notify its watchers if it changed."""
         old, now = self._cache.get(token), self._clock()
         if old is None and len(self._cache) >= self._evict_at:
             self._evict()
@@ -312,9 +308,7 @@ class CachingAclResolver:
             old.cell.fire()
 
     def _evict(self) -> None:
-        """Evict the oldest cached tokens that no query or cached response is
-        watching.
-        """
+        """Evict the oldest tokens that no query or cached response is watching."""
         is_full = len(self._cache) >= _CACHE_MAX
         stale_before = self._clock() - self._ttl_s
         unwatched = [item for item in self._cache.items() if not item[1].cell.waiters]

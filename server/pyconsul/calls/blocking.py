@@ -42,9 +42,7 @@ class LeaderGate(Protocol):
         ...
 
     def forward(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Forward the query to the leader, where it blocks for at most ``left_s``
-        seconds.
-        """
+        """Forward the query to the leader, to block for at most ``left_s`` seconds."""
         ...
 
 
@@ -126,9 +124,7 @@ class _Group:
             cell.subscribe(self)
 
     def run(self) -> None:
-        """Evaluate the query again and reply to the blocked requests whose result
-        changed.
-        """
+        """Re-run the query and reply to the blocked requests whose result changed."""
         self.is_outdated = False
         if not self.waiters:
             return
@@ -164,9 +160,7 @@ class _Group:
             link_futures(role.forward(waiter.min_index, left_s), waiter.future)
 
     def release(self) -> None:
-        """Evaluate the query again and reply to all of its blocked requests
-        immediately.
-        """
+        """Re-run the query and reply to all of its blocked requests immediately."""
         self.run()
         for waiter in list(self.waiters):
             waiter.answer()
@@ -251,9 +245,7 @@ class BlockingQueries:
         return future
 
     def remove_group(self, group: _Group) -> None:
-        """Unregister a group of identical queries, so that new queries do not join
-        it.
-        """
+        """Unregister a group of identical queries, so that no new query joins it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 

@@ -80,9 +80,7 @@ class Version(Signal):
         self.watch(cells)
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Subscribe to more watch cells, so that this version fires when any of them
-        does.
-        """
+        """Also mark the result as outdated when any of these watch cells fires."""
         for cell in cells:
             if self.fired:
                 return
@@ -95,8 +93,7 @@ class Version(Signal):
         self.fire()
 
     def fire(self) -> None:
-        """Mark the result as outdated, notify the subscribers and call ``on_fire``
-        once.
+        """Mark the result as outdated, notify subscribers and call ``on_fire`` once.
 
         This also unsubscribes from all watched cells.
         """
@@ -165,9 +162,7 @@ class CacheEntry:
         """Release the entry's resources after it was removed from the cache."""
 
     def report_hits(self) -> None:
-        """Add the hits that have not been reported yet to the metrics sink
-        ``counter``.
-        """
+        """Add the hits since the last report to the metrics sink ``counter``."""
         count = self.hits - self._reported_hits
         if count and self.counter is not None:
             self._reported_hits = self.hits
@@ -178,9 +173,7 @@ E = TypeVar("E", bound=CacheEntry)
 
 
 class Cache(Generic[E]):
-    """A cache with limits on entry count and total size that evicts the oldest
-    first.
-    """
+    """A cache that evicts its oldest entries to limit their number and total size."""
 
     def __init__(
         self, *, max_entries: float = math.inf, max_bytes: float = math.inf
@@ -228,9 +221,7 @@ class Cache(Generic[E]):
         entry.on_drop()
 
     def clear(self) -> None:
-        """Remove all entries, after a change that fires no watch cell, such as a
-        reload.
-        """
+        """Remove all entries, after an unwatched change such as a config reload."""
         for entry in list(self.entries.values()):
             self.drop(entry)
 

@@ -248,8 +248,9 @@ class ReadCoalescer:
         return len(self._trips) + len(self._groups)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
-        """Send a read, or share an identical read's request; return a future of the
-        reply.
+        """Send a read and return a future of its reply.
+
+        Identical concurrent reads share their requests.
         """
         if args.min_query_index:
             return self._wait(method, args)
@@ -267,9 +268,7 @@ class ReadCoalescer:
         self._trips.pop(key, None)
 
     def remove_group(self, group: _Group) -> None:
-        """Unregister a group of identical blocking reads, so that new reads do not join
-        it.
-        """
+        """Unregister a group of identical blocking reads, so no new read joins it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 

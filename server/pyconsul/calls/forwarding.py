@@ -200,8 +200,9 @@ class ForwardedCall:
         fail(self.future, error)
 
     def wake(self) -> None:
-        """Retry a call that is waiting between attempts, or fail it after the hold
-        timeout.
+        """End the delay between attempts and retry the call.
+
+        The call fails instead if its hold timeout has passed.
         """
         self._owner.parked.pop(self, None)
         if self._timer is not None:
@@ -345,9 +346,7 @@ class ForwardedCalls:
         return call.future
 
     def wake(self) -> None:
-        """Retry all calls that are waiting between attempts, because a server is
-        available.
-        """
+        """Retry all delayed calls immediately, because a server became available."""
         parked, self.parked = list(self.parked), {}
         for call in parked:
             call.wake()

@@ -81,9 +81,7 @@ class CacheResult(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether the reply is up to date and has a watch cell that fires when it
-        changes.
-        """
+        """Whether the reply is up to date and can be watched for changes."""
         cells = self.reply.cells
         return bool(cells) and isinstance(cells[0], Version) and not cells[0].fired
 
@@ -148,9 +146,7 @@ class CachedQuery(CacheEntry):
             self.version.fire()
 
     def on_drop(self) -> None:
-        """Stop the background refresh and invalidate the responses built from the
-        reply.
-        """
+        """Stop the background refresh and invalidate responses built from the reply."""
         if self.task is not None:
             self.task.cancel()
         self.version.fire()
@@ -205,9 +201,7 @@ class QueryCache(Cache[CachedQuery]):
     async def read(
         self, method: str, args: QueryOptions, max_age_s: float | None = None
     ) -> Reply:
-        """Await a cached or fetched reply and return it; the coroutine form of
-        ``get``.
-        """
+        """Return a cached or fetched reply; this is the coroutine form of ``get``."""
         found = self.get(method, args, max_age_s=max_age_s)
         return (found if isinstance(found, CacheResult) else await found).reply
 
@@ -254,11 +248,10 @@ class QueryCache(Cache[CachedQuery]):
         return then(found, lambda result: result, fall_back)
 
     def _miss(self, method: str, args: QueryOptions) -> Lookup:
-        """Handle a cache miss: resolve the ACL token, create an entry and fetch the
-        reply.
+        """Handle a cache miss: resolve the token, add an entry and fetch the reply.
 
-        The token is resolved first, so that a token change during the fetch invalidates
-        the entry.
+        The ACL token is resolved first, so that a token change during the fetch
+        invalidates the entry.
         """
 
         def add(_: object) -> Lookup:
@@ -286,9 +279,7 @@ class QueryCache(Cache[CachedQuery]):
         return add(None) if lookup is None else then(lookup, add, rejected)
 
     def _add(self, key: object, cells: Sequence[Cell]) -> CachedQuery:
-        """Create and return a cache entry; it is not added to the cache if that is
-        full.
-        """
+        """Return a new cache entry, and add it to the cache unless that is full."""
         now = self._clock()
         while (oldest := next(iter(self.entries.values()), None)) is not None:
             if now - oldest.used_at < IDLE_S:
@@ -307,11 +298,10 @@ class QueryCache(Cache[CachedQuery]):
     def _bypass(
         self, method: str, args: QueryOptions, denied: BaseException
     ) -> Future[CacheResult]:
-        """Send a query to a server, uncached, because this agent cannot resolve its
-        token.
+        """Send a query to a server, because this agent cannot resolve its ACL token.
 
-        The token could be very new, or local to the datacenter that is queried. If the
-        call fails, ``denied`` is raised.
+        The token could be very new, or local to the datacenter that is queried. The
+        reply is not cached. If the call fails, ``denied`` is raised.
         """
 
         async def call() -> CacheResult:
@@ -381,9 +371,7 @@ class QueryCache(Cache[CachedQuery]):
     async def _refresh(
         self, entry: CachedQuery, method: str, args: QueryOptions, index: int
     ) -> None:
-        """Keep a cache entry up to date in the background, and drop it when it is
-        idle.
-        """
+        """Refresh a cache entry in the background, and drop it when it is idle."""
 
         def drop_if_idle() -> None:
             if self._clock() - entry.used_at >= IDLE_S:
@@ -424,8 +412,7 @@ class QueryCache(Cache[CachedQuery]):
     def _block(
         self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
     ) -> Lookup:
-        """Return ``first`` if it satisfies a blocking query, or a future of a later
-        result.
+        """Return the result of a blocking query, or a future of it if it must wait.
 
         ``first`` is the result of the same query without its blocking options.
         """
@@ -475,9 +462,7 @@ def _key(method: str, args: Any) -> tuple[str, bytes]:
 
 
 def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -> float:
-    """Return the maximum age in seconds at which a stale reply is served without a
-    fetch.
-    """
+    """Return how old, in seconds, a stale reply can be before it is fetched again."""
     if entry.task is None:
         return -1.0  # Reading the local state again is cheap.
     if method in _CANNOT_BLOCK:

@@ -110,9 +110,7 @@ class RequestLimiter:
         raise TooManyRequestsError(RETRY_ELSEWHERE_ERROR)
 
     def _log_excess(self, bucket: _Bucket, method: str, now: float, kind: str) -> None:
-        """Log rate limit violations at most once a second, so that logs cannot fill the
-        disk.
-        """
+        """Log rate limit violations at most once a second, to limit the log volume."""
         bucket.exceeded += 1
         if now - bucket.logged_at < LOG_INTERVAL_S:
             return

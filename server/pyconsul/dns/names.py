@@ -1,6 +1,4 @@
-"""Parse DNS names under the Consul domain into a lookup type, name, tag and
-datacenter.
-"""
+"""Parse names under the Consul domain into a lookup type, name, tag and datacenter."""
 
 from __future__ import annotations
 
@@ -28,8 +26,9 @@ NOTHING = Lookup("none")
 
 
 def strip_domain(name: str, domain: str) -> str | None:
-    """Return the labels of ``name`` before ``domain``, or ``None`` if it is not under
-    it.
+    """Return the labels of ``name`` before ``domain``.
+
+    Returns ``None`` if the name is not under that domain.
     """
     if name == domain:
         return ""
@@ -103,7 +102,5 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 def hex_name(address: IPv4Address | IPv6Address) -> str:
-    """Return an IP address in hexadecimal, as used in ``<hex>.addr.DC.consul``
-    names.
-    """
+    """Return an IP address in hexadecimal, as in ``<hex>.addr.DC.consul`` names."""
     return address.packed.hex()

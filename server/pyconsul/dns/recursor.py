@@ -36,8 +36,7 @@ class Recursor:
         return bool(self._servers)
 
     async def forward(self, data: bytes, *, tcp: bool) -> bytes | None:
-        """Forward the encoded query ``data`` and return the first usable reply, or
-        ``None``.
+        """Forward an encoded query and return the first usable reply, or ``None``.
 
         NOERROR, NXDOMAIN and truncated replies are usable.
         """

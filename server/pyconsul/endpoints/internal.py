@@ -38,7 +38,10 @@ def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Re
 
 
 def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
-    """``Internal.NodeInfo``: return one node's details, as a list of at most one."""
+    """``Internal.NodeInfo``: return one node with its services and checks.
+
+    The result is a list, which is empty if the node is unknown or unreadable.
+    """
     return _visible(server.state.node_dump(args.node), args.filter, authz)
 
 

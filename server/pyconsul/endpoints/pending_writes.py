@@ -75,8 +75,7 @@ class PendingWrites:
                 return query_owners(query) if query else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
-        """Include a proposal's records in later ACL checks until the proposal
-        completes.
+        """Include a proposal's records in later ACL checks until it completes.
 
         ``claims`` maps each written record to the names that ACL rules will protect it
         under. Returns ``proposal``, which the caller must not cancel. If it fails with

@@ -174,7 +174,10 @@ def list_queries(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
 
 
 def get(server: Context, args: PreparedQuerySpecificRequest, authz: Authorizer) -> Read:
-    """``PreparedQuery.Get``: return a query by ID, as a list of at most one."""
+    """``PreparedQuery.Get``: return the prepared query with an ID, in a list.
+
+    The list is empty if the query is unknown.
+    """
     read = server.state.prepared_query(args.query_id)
     read.value = [_readable(query, authz) for query in read.value]
     if not read.value:

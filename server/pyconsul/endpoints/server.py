@@ -487,9 +487,7 @@ class Server:
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
-        """Set the reply's consistency mode and, for stale reads, its last contact
-        time.
-        """
+        """Set the reply's consistency mode, and last contact time for stale reads."""
         if args.allow_stale:
             reply.consistency = "stale"
             reply.last_contact_ms = self.log.last_contact_ms()
@@ -630,7 +628,5 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return false, because a call cannot go to another server if the leader is
-        down.
-        """
+        """Return false, because only the leader can handle the call."""
         return False

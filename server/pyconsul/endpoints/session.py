@@ -36,7 +36,10 @@ def _readable(read: Read, authz: Authorizer) -> Read:
 
 
 def get(server: Context, args: SessionSpecificRequest, authz: Authorizer) -> Read:
-    """``Session.Get``: return a session by ID, as a list of at most one."""
+    """``Session.Get``: return the session with an ID, in a list.
+
+    The list is empty if the session is unknown or unreadable.
+    """
     return _readable(server.state.session_get(args.session_id), authz)
 
 

@@ -261,8 +261,7 @@ class _Compiler:
         return found
 
     def _nested_splitter(self, service: str, split: Fields) -> str:
-        """Return the service that a split leads to, if that service's splitter also
-        applies.
+        """Return the service that a split leads to, if its splitter also applies.
 
         Returns ``""`` if the split leads directly to a resolver.
         """

@@ -36,9 +36,7 @@ def _settings(mesh: Plain | None) -> Plain:
 
 
 def check_normalization(mesh: Plain) -> None:
-    """Raise ``ConsulError`` if a ``mesh`` entry has an invalid request normalization
-    action.
-    """
+    """Raise ``ConsulError`` for an unknown action in ``RequestNormalization``."""
     settings = _settings(mesh)
     for name, actions in _ACTIONS.items():
         if settings.get(name) and settings[name] not in actions:

@@ -89,8 +89,7 @@ class Protocols:
         return found
 
     def _splitter(self, service: str, depth: int = 0) -> tuple[str, int]:
-        """Return the protocol that all splits of a service use, and the number of
-        splits.
+        """Return the protocol that a service's splits share, and the number of splits.
 
         The protocol is ``""`` if it cannot be determined without compiling the chain.
         """
@@ -135,8 +134,7 @@ class Protocols:
         return found
 
     def _follow(self, key: _Target, depth: int = 0) -> tuple[str, _Target]:
-        """Follow resolver redirects and return their shared protocol and the final
-        target.
+        """Follow resolver redirects; return their shared protocol and final target.
 
         The protocol is ``""`` if it cannot be determined without compiling the chain.
         """

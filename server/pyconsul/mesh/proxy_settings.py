@@ -96,8 +96,7 @@ def _with_settings(upstream: Plain, central: Plain) -> Plain:
 
 
 def _implied(upstreams: list[Plain], settings: dict[str, Plain]) -> list[Plain]:
-    """Return the upstreams that have central config but are not in the proxy's
-    registration.
+    """Return the centrally configured upstreams that a proxy's registration lacks.
 
     Only transparent proxies get these additional upstreams.
     """

@@ -201,9 +201,7 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
 
 
 class _Loader:
-    """Loads snapshot records into tables, and derives any missing table Raft
-    indexes.
-    """
+    """Loads snapshot records into tables, and derives missing table Raft indexes."""
 
     def __init__(self, tables: Tables, last_index: int) -> None:
         self._tables = tables

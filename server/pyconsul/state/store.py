@@ -235,8 +235,7 @@ class StateStore:
         return self._tables.rules
 
     def start_with(self, rules: Rules | None) -> None:
-        """Set the version of the rules for applying Raft commands at the start of the
-        log.
+        """Set the initial version of the rules for applying Raft commands.
 
         Call this before any command is applied. ``None`` means that the version is not
         known yet.
@@ -448,9 +447,7 @@ class StateStore:
         return self._reads.downstream_proxies(service)
 
     def mesh_services(self) -> Read:
-        """Read the sorted names of the services that have a proxy or are
-        Connect-native.
-        """
+        """Read the sorted names of all proxied and Connect-native services."""
         return self._reads.mesh_services()
 
     def ingress_gateways(self, service: str) -> Read:
@@ -485,8 +482,7 @@ class StateStore:
         return self._config.chain(compile_request)
 
     def config_read(self, value: object, names: Iterable[str]) -> Read:
-        """Return a ``Read`` of ``value`` that watches the config entries with these
-        names.
+        """Return a ``Read`` of ``value`` that watches the named config entries.
 
         Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
         """
@@ -616,9 +612,7 @@ class StateStore:
         return self._kv.newest_tombstone()
 
     def table_index(self, *tables: str) -> int:
-        """Return the Raft index of the latest write to any of these tables, at least
-        1.
-        """
+        """Return the Raft index of the latest write to these tables, at least 1."""
         return self._journal.index(*tables)
 
 

@@ -9,9 +9,7 @@ from pyconsul.types.records import Record
 
 
 class Area(Record, frozen=True, kw_only=True):
-    """A network area as one datacenter stores it; the peer datacenter has its own
-    copy.
-    """
+    """A network area as one datacenter stores it; the peer stores its own copy."""
 
     id: str = msgspec.field(name="ID", default="")
     peer_datacenter: str = ""

@@ -100,9 +100,7 @@ def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
 def same_block(
     fields: tuple[Field, ...], one: Plain | None, other: Plain | None
 ) -> bool:
-    """Return whether two ``Proxy`` or ``Connect`` blocks are equal, ignoring zero
-    values.
-    """
+    """Return whether two proxy or connect blocks are equal, ignoring zero values."""
     if one == other:
         return True
     try:

@@ -23,9 +23,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal
 
 
 class ServiceAddress(Record, frozen=True, kw_only=True):
-    """A service's tagged address and port, stored under a tag such as ``lan`` or
-    ``wan``.
-    """
+    """A service's address and port under a tag such as ``lan`` or ``wan``."""
 
     address: str = ""
     port: int = 0

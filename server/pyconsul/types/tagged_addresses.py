@@ -24,8 +24,7 @@ _LAN, _WAN = "lan", "wan"
 
 
 def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
-    """Return the node with its address replaced by its tagged WAN address, if it has
-    one.
+    """Return the node with its address replaced by its tagged WAN address, if any.
 
     ``versions`` lists the acceptable IP versions in order of preference.
     """
@@ -33,8 +32,7 @@ def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
 
 
 def lan_node(node: Node, versions: tuple[int, ...]) -> Node:
-    """Return the node with its address replaced by its tagged LAN address, if it has
-    one.
+    """Return the node with its address replaced by its tagged LAN address, if any.
 
     ``versions`` lists the acceptable IP versions in order of preference.
     """
@@ -87,9 +85,7 @@ def _address(
 
 
 def wan_instance(found: ServiceInstance) -> ServiceInstance:
-    """Return a service instance whose node and service use their tagged WAN
-    addresses.
-    """
+    """Return a service instance whose node and service use tagged WAN addresses."""
     return replace(found, node=wan_node(found.node), service=wan_service(found.service))
 
 

@@ -73,8 +73,7 @@ class TokenReaper:
             await asyncio.sleep(next_scan - self._server.now())
 
     def _scan(self) -> SlicedWork[list[tuple[float, Plain]]]:
-        """Return the tokens that expire before the next scan, with their expiration
-        times.
+        """Return the tokens that expire before the next scan, with expiration times.
 
         The list is sorted by descending expiration time.
         """

@@ -228,8 +228,9 @@ def _roles(server: Context, ids: Iterable[str]) -> Read:
 
 
 def list_roles(server: Context, args: ACLRoleListRequest, authz: Authorizer) -> Read:
-    """``ACL.RoleList``: return the roles sorted by ID, optionally filtered by
-    policy.
+    """``ACL.RoleList``: return the roles, sorted by ID.
+
+    The request can select only the roles that have a given policy.
     """
     check_read(server, authz)
     if args.policy:

@@ -163,9 +163,7 @@ class TokenReplicator:
     async def changes(
         self, state: StateStore, remote: list[ACLTokenListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the Raft commands that sync the global tokens with the primary's
-        list.
-        """
+        """Return the Raft commands that sync global tokens with the primary's list."""
         # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
         old = {one.secret_id for one in remote if not one.accessor_id}
         listed: dict[str, _ListEntry] = {

@@ -38,9 +38,7 @@ def accessor_of(state: StateStore, secret: str) -> str:
 
 
 class _ResolvedToken(CacheEntry):
-    """A token's authorizer, cached until the token's permissions change or it
-    expires.
-    """
+    """A token's authorizer, cached until the token changes or expires."""
 
     __slots__ = ("authorizer", "cell")
 
@@ -89,9 +87,7 @@ class TokenResolver:
         default_allow: bool,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Create the resolver; ``default_allow`` is true if the default policy is
-        allow.
-        """
+        """Create the resolver; ``default_allow`` selects the default ACL policy."""
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
         self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
@@ -146,10 +142,10 @@ class TokenResolver:
         return self._entry(token).authorizer
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the watch cell that fires when a token or its roles or policies
-        change.
+        """Return the watch cell that fires when a token or its permissions change.
 
-        Writes to other ACL records, such as logins, do not fire the cell.
+        It watches the token's own roles and policies. Writes to other ACL records, such
+        as logins, do not fire it.
         """
         return (self._entry(token).cell,)
 

@@ -46,9 +46,7 @@ class SecondaryAclResolver:
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:
-        """The authorizers of the tokens that exist only in this server's
-        configuration.
-        """
+        """The authorizers of tokens that exist only in this server's configuration."""
         return self._local.local_tokens
 
     @local_tokens.setter

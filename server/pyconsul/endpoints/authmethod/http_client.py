@@ -104,9 +104,7 @@ async def fetch_json(
 
 
 def _reason(data: bytearray) -> str:
-    """Return ``": MESSAGE"`` for a Kubernetes error response, or else an empty
-    string.
-    """
+    """Return ``": MESSAGE"`` for a Kubernetes error response, or else ``""``."""
     try:
         status = msgspec.json.decode(data, type=_ErrorStatus)
     except msgspec.DecodeError:

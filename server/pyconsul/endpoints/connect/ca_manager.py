@@ -139,8 +139,7 @@ class CAManager:
         return next((root for root in self.roots() if root.active), None)
 
     def _state_of(self, active: CARoot) -> CAProviderState | None:
-        """Return the stored provider state that holds a root's signing key, or
-        ``None``.
+        """Return the provider state that holds a root's signing key, or ``None``.
 
         After a migration from Consul, the key may exist only in Vault.
         """

@@ -23,9 +23,7 @@ _INTERVAL_MAX_S = 3600.0
 
 
 class TokenRenewal:
-    """Renews the Vault token at half of its TTL and when the CA configuration
-    changes.
-    """
+    """Renews the Vault token at half of its TTL and when the CA config changes."""
 
     def __init__(
         self, state: StateStore, get_provider: Callable[[], Provider | None]
@@ -36,9 +34,7 @@ class TokenRenewal:
         self._backoff = Backoff(RETRY_S, _RETRY_MAX_S)
 
     def fire(self) -> None:
-        """Wake the renewal loop after a CA configuration change or a snapshot
-        restore.
-        """
+        """Wake the renewal loop after a CA config change or a snapshot restore."""
         self._changed.set()
 
     async def run(self) -> None:

@@ -174,8 +174,7 @@ class Vault:
         return signed
 
     def _issuer(self, root: str) -> str:
-        """Return the Vault API path of the PKI issuer that has the certificate
-        ``root``.
+        """Return the Vault API path of the PKI issuer whose certificate is ``root``.
 
         That issuer might no longer be the engine's default issuer.
         """

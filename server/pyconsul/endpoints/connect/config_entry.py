@@ -247,8 +247,7 @@ class ConfigEntryReplicator:
     async def changes(
         self, state: StateStore, remote: list[Row], ask: PrimaryCall
     ) -> list[bytes]:
-        """Return the Raft commands that make the local config entries match the
-        primary's.
+        """Return the Raft commands that sync config entries with the primary's list.
 
         The commands are ordered so that every intermediate state is valid. The
         primary's listing omits entries that the token may not read. So an entry is

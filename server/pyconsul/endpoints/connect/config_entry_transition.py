@@ -106,8 +106,10 @@ class _Trial:
             keys = rejected
 
     def with_remaining(self, target: Entries) -> list[bytes]:
-        """Return the commands that succeeded, then the others needed to reach
-        ``target``.
+        """Return all commands that lead to ``target``.
+
+        The commands that the scratch store accepted come first, and then the writes
+        that are still outstanding.
         """
         keys = _differences(self.entries, target)
         return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]

@@ -193,9 +193,7 @@ class Replication:
                 behind.cancel()
 
     def _record_behind(self, name: str) -> None:
-        """Mark a replicator as not up to date while its current round is slow or
-        stuck.
-        """
+        """Mark a replicator as not up to date because its round is slow or stuck."""
         before = self.progress.get(name)
         if before is not None and before.up_to_date:
             self.progress[name] = replace(
@@ -246,8 +244,7 @@ class Replication:
             raise filtered
 
     def _for_primary(self, args: _Args) -> _Args:
-        """Return a copy of a request with the primary datacenter and replication token
-        set.
+        """Return a copy of a request for the primary, with the replication token.
 
         The request does not allow stale reads. With stale reads, a server that is
         partitioned from its leader would serve old data indefinitely, and replication

@@ -84,8 +84,7 @@ class AreaPools(Protocol):
         ...
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Join an area's gossip pool through each address and return a result per
-        address.
+        """Join an area's gossip pool and return one result per address.
 
         Raises ``ConsulError`` if the pool is unavailable.
         """

@@ -136,8 +136,7 @@ class MemberReconciler:
         )
 
     def _retire(self, node: Node) -> None:
-        """Mark a node's Serf check critical, so that a new member can take the node's
-        name.
+        """Mark a node's Serf check critical, so that a new member can take its name.
 
         The catalog reserves a name for its node ID until that check is critical.
         Without this step, the check would never become critical for a member that was

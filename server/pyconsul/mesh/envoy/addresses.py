@@ -53,9 +53,7 @@ def instance_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int
 
 
 def prefix(host: str, length: int = 0) -> Plain:
-    """Return an Envoy CIDR range; without ``length``, it covers only the address
-    ``host``.
-    """
+    """Return an Envoy CIDR range; without ``length``, it covers only ``host``."""
     return {
         "address_prefix": host,
         "prefix_len": length or (128 if ":" in host else 32),

@@ -63,9 +63,7 @@ Encode = Callable[[str, str, Plain], bytes]
 
 
 class BuiltFragment:
-    """The encoded xDS resources of one config fragment, and the data they were built
-    from.
-    """
+    """The encoded xDS resources of one config fragment, and the data that it read."""
 
     __slots__ = (
         "__weakref__",
@@ -136,9 +134,7 @@ class ConfigBuilder:
         self._readers: dict[InputKey, WeakSet[BuiltFragment]] = {}
 
     def changed(self, input_key: InputKey) -> None:
-        """Mark the cached config fragments that read the data ``input_key`` as
-        stale.
-        """
+        """Mark the cached config fragments that depend on ``input_key`` as stale."""
         for built in self._readers.pop(input_key, ()):
             built.is_stale = True
 
@@ -258,8 +254,7 @@ def _cluster_names(content: Plain) -> Iterator[str]:
 def _patched(
     before: Configuration, built: list[tuple[Fragment, BuiltFragment]]
 ) -> Configuration | None:
-    """Return ``before`` with the rebuilt resources swapped in, if only contents
-    changed.
+    """Return ``before`` with rebuilt resources swapped in, if only contents changed.
 
     This fast path covers health changes, which affect many proxies. Unchanged resource
     types keep their dict objects. Returns ``None`` if a full rebuild is needed.

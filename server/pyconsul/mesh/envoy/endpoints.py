@@ -55,9 +55,7 @@ fetched.
 
 
 def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
-    """Return the EDS load assignments for the clusters of an upstream's discovery
-    chain.
-    """
+    """Return the EDS load assignments for an upstream's discovery chain clusters."""
     chain = upstream_chain(inputs, upstream)
     found: list[Plain] = []
     for node in resolvers(chain):
@@ -74,9 +72,7 @@ def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
 
 
 def of_query(inputs: Inputs, upstream: Upstream) -> list[Plain]:
-    """Return the EDS load assignment for a prepared query upstream, in a one-item
-    list.
-    """
+    """Return the EDS load assignment for a prepared query upstream, in a list."""
     name = query_name(inputs, upstream)
     try:
         found = inputs.query(upstream.name, upstream.datacenter)

@@ -80,9 +80,7 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 def _ingress(
     inputs: Inputs, gateway: str, host: str, port: int, behind: Behind
 ) -> list[Plain]:
-    """Return an ingress gateway's listener for one port, with its routes if it is
-    HTTP.
-    """
+    """Return an ingress gateway's listener for one port, and any HTTP routes."""
     first = behind[0][0]
     entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
@@ -213,9 +211,7 @@ def _groups(inputs: Inputs, service: str) -> list[_Group]:
 def _external_clusters(
     inputs: Inputs, served: _HashableService, timeout: int
 ) -> list[Plain]:
-    """Return a terminating gateway's clusters and endpoints for one external
-    service.
-    """
+    """Return a terminating gateway's clusters and endpoints for one linked service."""
     one = served.one
     socket = tls.external_socket(one)
     more: Plain = {"transport_socket": socket} if socket else {}
@@ -349,9 +345,7 @@ def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
 
 
 def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
-    """Return the cluster and endpoints that lead to another datacenter's mesh
-    gateways.
-    """
+    """Return the cluster and endpoints for another datacenter's mesh gateways."""
     cluster = f"{name}.internal.{inputs.trust().domain}"
     read = partial(inputs.gateways, name)
     return _cluster(inputs, cluster, timeout or _TIMEOUT, read, wan=True)

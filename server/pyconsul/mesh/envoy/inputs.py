@@ -24,8 +24,7 @@ T = TypeVar("T")
 
 
 class InputKey(NamedTuple):
-    """Identifies a piece of data that xDS resources are built from, such as a
-    certificate.
+    """Identifies data that xDS resources are built from, such as a certificate.
 
     The key consists of the data's type, its parameters and the ACL token that reads it.
     """
@@ -42,18 +41,15 @@ class MissingError(Exception):
 
 
 class InputUnavailableError(Exception):
-    """Data that an xDS resource needs could not be fetched; the message gives the
-    reason.
+    """Data that an xDS resource needs could not be fetched.
 
-    This must not be treated as an empty value, because Envoy might still have the real
-    data from an earlier update.
+    The message gives the reason. This error must not be treated as an empty value,
+    because Envoy might still have the real data from an earlier update.
     """
 
 
 class InputDeniedError(InputUnavailableError):
-    """The proxy's ACL token is valid, but may not read data that an xDS resource
-    needs.
-    """
+    """The proxy's token is valid, but may not read data that an xDS resource needs."""
 
 
 class Completeness(Enum):
@@ -71,9 +67,7 @@ COMPLETENESS = "@completeness"
 
 
 def unless_unavailable(read: Callable[[], T]) -> T | None:
-    """Call ``read`` and return its result, or ``None`` if its data could not be
-    fetched.
-    """
+    """Return the result of ``read()``, or ``None`` if its data cannot be fetched."""
     try:
         return read()
     except InputUnavailableError:
@@ -140,9 +134,7 @@ class Inputs:
         """
 
     def report(self, problem: str) -> None:
-        """Record why some xDS configuration was omitted, so that the agent can log
-        it.
-        """
+        """Record why some xDS configuration was omitted, for the agent's log."""
         self.problems[problem] = None
 
     def trust(self) -> Trust:

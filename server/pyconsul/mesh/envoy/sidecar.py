@@ -86,8 +86,7 @@ def _mode(settings: Plain) -> str:
 
 
 class _ProxyRef:
-    """A hashable wrapper that lets a ``Proxy`` be an argument of a cached config
-    fragment.
+    """A hashable wrapper that lets a ``Proxy`` be part of an xDS builder cache key.
 
     It compares by identity, which is enough because a changed proxy is a new object.
     """
@@ -252,9 +251,7 @@ def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
 
 
 def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return the xDS config fragments for an upstream that has its own local
-    listener.
-    """
+    """Return the xDS config fragments for an upstream with its own local listener."""
     if to.is_query:
         return [
             Fragment(clusters.of_query, (caller, to)),

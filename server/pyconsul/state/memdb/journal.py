@@ -25,9 +25,7 @@ The node name is set only for service instances, and is otherwise empty.
 
 
 class Journal:
-    """Tracks each table's last Raft index and watch cell, and the writes to roll
-    back.
-    """
+    """Tracks each table's last Raft index and watch cell, and the undo log."""
 
     __slots__ = (
         "cells",
@@ -51,9 +49,7 @@ class Journal:
         """Bulk-deleted rows, which are freed later because freeing them is slow."""
 
     def index(self, *tables: str) -> int:
-        """Return the Raft index of the latest write to any of these tables, at least
-        1.
-        """
+        """Return the Raft index of the latest write to these tables, at least 1."""
         indexes = self.indexes
         return max(1, *[indexes.get(table, 0) for table in tables])
 
@@ -76,16 +72,12 @@ class Journal:
         self.watch.touch(self.watch.tables, table)
 
     def raise_index(self, name: str, index: int) -> None:
-        """Raise the Raft index stored under ``name`` to at least ``index``, in a
-        restore.
-        """
+        """Raise the Raft index of ``name`` to at least ``index`` during a restore."""
         if index > self.indexes.get(name, 0):
             self.indexes[name] = index
 
     def set_index(self, name: str, index: int) -> None:
-        """Store a Raft index under ``name`` in the index table, with rollback
-        support.
-        """
+        """Store a Raft index under ``name`` in the index table; this can be undone."""
         if self.undo is not None:
             self.undo.append(_undo_step(self.indexes, name))
         self.indexes[name] = index
@@ -102,9 +94,7 @@ class Journal:
         self.undo = []
 
     def commit(self) -> None:
-        """Finish the current command: discard its undo steps and notify blocking
-        queries.
-        """
+        """End the current command: discard its undo log and wake blocking queries."""
         self.undo = None
         self.watch.commit()
 

@@ -98,9 +98,7 @@ class OrderedTable(Generic[V]):
         self._first_keys.append(key)
 
     def remove(self, key: str) -> V:
-        """Remove a key and return its value; raises ``KeyError`` if the key is
-        missing.
-        """
+        """Remove a key and return its value; raises ``KeyError`` if it is missing."""
         at = bisect_right(self._first_keys, key) - 1
         chunk = self._chunks[at]
         offset = bisect_left(chunk.keys, key)
@@ -117,8 +115,7 @@ class OrderedTable(Generic[V]):
         return value
 
     def _replaced(self, chunk: Chunk[V], old: V, index: int) -> None:
-        """Update a chunk's cached ``max_index`` after the value ``old`` was
-        overwritten.
+        """Update a chunk's cached ``max_index`` after the value ``old`` was replaced.
 
         ``index`` is the Raft index of the new value, or 0 if ``old`` was removed.
         """

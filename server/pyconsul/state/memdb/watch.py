@@ -49,9 +49,7 @@ class Read:
 
 
 class CellIndex:
-    """Maps watch cell names to their subscribers, for one type of data such as KV
-    keys.
-    """
+    """Maps watch cell names to subscribers, for one type of data such as KV keys."""
 
     __slots__ = ("waiting",)
 
@@ -75,9 +73,7 @@ class CellIndex:
         return self.waiting.pop(name, ())
 
     def matches(self, name: str, key: str) -> bool:
-        """Return whether a change to the KV key ``key`` affects the watch cell
-        ``name``.
-        """
+        """Return whether a change to a KV key affects the watch cell ``name``."""
         return name == key
 
 
@@ -156,9 +152,7 @@ class WatchSet:
         self.touched: list[tuple[CellIndex, str]] = []
 
     def touch_key(self, key: str) -> None:
-        """Mark a KV key as changed, so that watches on it and its prefixes fire at
-        commit.
-        """
+        """Mark a KV key as changed, so its key and prefix watches fire at commit."""
         if key in self.keys.waiting:
             self.touched.append((self.keys, key))
         prefixes = self.prefixes
@@ -207,15 +201,11 @@ class WatchSet:
             waiter.fire()
 
     def rollback(self) -> None:
-        """Forget which watch cells were marked as changed, without notifying
-        subscribers.
-        """
+        """Forget which watch cells changed, without notifying their subscribers."""
         self.touched.clear()
 
     def fire_all(self) -> None:
-        """Wake all blocking queries and invalidate all cached reads, as after a
-        restore.
-        """
+        """Wake all blocking queries and invalidate cached reads, as after a restore."""
         spaces = (
             self.keys,
             self.prefixes,

@@ -103,8 +103,7 @@ def affected_names(
     old: ConfigEntry | None,
     new: ConfigEntry | None,
 ) -> Iterable[str]:
-    """Return the names of the services and gateways to revalidate after an entry
-    change.
+    """Return the service and gateway names to revalidate after a config entry change.
 
     Thousands of services can route to one service, so they are included only if the
     change can affect them.

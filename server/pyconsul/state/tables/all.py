@@ -90,10 +90,9 @@ class Tables:
         )
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the pairs of records whose IDs would collide under the log rules
-        ``rules``.
+        """Return the pairs of records whose IDs would collide under ``rules``.
 
-        These IDs differ only by case.
+        These IDs differ only by case, which that version of the log rules ignores.
         """
         if rules.fold is self.rules.fold:
             return []

@@ -118,18 +118,16 @@ class Catalog:
     # -- log rules -------------------------------------------------------
 
     def case_conflicts(self) -> Iterator[CaseConflict]:
-        """Yield the pairs of services or checks on one node whose IDs differ only by
-        case.
-        """
+        """Yield each node's pairs of service or check IDs that differ only by case."""
         for entry in self.nodes.values():
             yield from find_conflicts("service", entry.node.node, entry.instances)
             yield from find_conflicts("check", entry.node.node, entry.checks)
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch to another version of the log rules, and re-key the services and
-        checks.
+        """Switch to another version of the rules for applying Raft commands.
 
-        Their IDs must remain unique under the new version's case sensitivity.
+        Services and checks are re-keyed. Their IDs must remain unique under the new
+        version's case sensitivity.
         """
         self.rules = rules
         for entry in self.nodes.values():
@@ -360,8 +358,7 @@ class Catalog:
     def _unlink_instance(
         self, index: int, old: Instance, new: NodeService | None
     ) -> None:
-        """Remove a service instance from the lookup indexes by service name and
-        upstream.
+        """Remove a service instance from the indexes by service name and upstream.
 
         ``new`` is the registration that replaces the instance, or ``None`` for a
         deletion.
@@ -378,9 +375,7 @@ class Catalog:
                 watch.touch(watch.connect, dest)
 
     def _on_instance_removed(self, index: int, name: str) -> None:
-        """Update a service's Raft index and wake its watchers after it lost an
-        instance.
-        """
+        """Update the Raft index and watches of a service that lost an instance."""
         journal = self.journal
         if name in self.groups:
             journal.set_index(f"service.{name}", index)
@@ -560,8 +555,9 @@ class Catalog:
         return entry
 
     def load_service(self, entry: NodeEntry, service: NodeService) -> None:
-        """Insert a service instance from a snapshot; if its ID is taken, keep the
-        newer.
+        """Insert a service instance from a snapshot.
+
+        If two instances have the same ID, the newer instance is kept.
         """
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])

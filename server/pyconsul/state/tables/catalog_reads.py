@@ -94,8 +94,7 @@ class CatalogReads:
         return self._service_read(rows, name, connect)
 
     def downstream_proxies(self, service: str) -> Read:
-        """Return the proxies that have this service as an upstream, sorted by node and
-        ID.
+        """Return the proxies with this service as an upstream, sorted by node and ID.
 
         An empty name selects the transparent proxies, which have no fixed upstreams.
         """
@@ -198,9 +197,7 @@ class CatalogReads:
         return self._read(rows, "checks")
 
     def checks_in_state(self, state: str, meta: Meta) -> Read:
-        """Return the health checks with the status ``state``; ``any`` selects all
-        checks.
-        """
+        """Return the checks with the status ``state``; ``any`` selects all checks."""
         rows: list[Row] = []
         for entry in self._entries():
             if _matches(entry.node, meta):
@@ -210,9 +207,7 @@ class CatalogReads:
         return self._read(rows, "checks")
 
     def node_dump(self, name: str | None) -> Read:
-        """Return all nodes, or only the node ``name``, with their services and
-        checks.
-        """
+        """Return all nodes, or the node ``name``, with their services and checks."""
         entries = self._entries()
         if name is not None:
             entries = [entry for entry in entries if entry.key == name.lower()]

@@ -89,9 +89,7 @@ class NodeEntry:
             self._checks_of.setdefault(service_id, {})[check_id] = row
 
     def rekey_checks(self) -> None:
-        """Rebuild the check lookup tables after the case sensitivity of IDs has
-        changed.
-        """
+        """Rebuild the check lookup tables after the case sensitivity of IDs changed."""
         rows = [*self.checks.values()]
         self.checks.clear()
         self._checks_of.clear()
@@ -216,9 +214,7 @@ class InstanceGroup:
 
 
 def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
-    """Return a map from each case-sensitive service name to its instances' distinct
-    tags.
-    """
+    """Return the instances' distinct tags, keyed by case-sensitive service name."""
     found: dict[str, dict[str, None]] = {}
     for instance in instances:
         tags = found.setdefault(instance.svc.service, {})

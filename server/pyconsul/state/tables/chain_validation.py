@@ -32,8 +32,7 @@ _WILDCARD = "*"
 def check_change(
     table: Table[ConfigEntry], entry: ConfigEntry, datacenter: str, *, gone: bool
 ) -> None:
-    """Raise ``CommandError`` if a config entry write would make the mesh config
-    invalid.
+    """Raise ``CommandError`` if a config entry write would invalidate any entry.
 
     Discovery chains, ingress gateway listeners and L7 intentions are checked. With
     ``gone``, the entry's deletion is checked instead.

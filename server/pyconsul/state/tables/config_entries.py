@@ -122,9 +122,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
             yield from find_conflicts(kind, "", names[kind])
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch to another version of the log rules, and re-key the config entries.
+        """Switch to another version of the rules for applying Raft commands.
 
-        Their names must remain unique under the new version's case sensitivity.
+        The config entries are re-keyed. Their names must remain unique under the new
+        version's case sensitivity.
         """
         self.rules, self.schema = rules, _schema(rules)
         for key, row in [*self.rows.items()]:
@@ -211,8 +212,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return self.routing_read(chain, {name for _, name in chain.seen})
 
     def routing_read(self, value: Any, names: Iterable[str]) -> Read:
-        """Return a ``Read`` of ``value`` that watches the config entries with these
-        names.
+        """Return a ``Read`` of ``value`` that watches the named config entries.
 
         Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
         As in Consul, the result has the Raft index of the whole table.

@@ -22,9 +22,7 @@ class CoordinateTable(Table[Coordinate]):
         self._has_node = has_node
 
     def update(self, index: int, body: Any) -> None:
-        """Apply a batch of coordinate updates, ignoring nodes that are not in the
-        catalog.
-        """
+        """Apply a batch of coordinate updates, ignoring unregistered nodes."""
         for found in decode_coordinates(body):
             if self._has_node(found.node) and found.coord is not None:
                 self.put(index, found)

@@ -131,16 +131,16 @@ class KVTable:
         return keys if self._all_ascii else (yield from from_byte_keys(keys))
 
     def hidden_below(self, prefix: str) -> Sequence[DirEntry]:
-        """Return the internal entries under ``.pyconsul/`` that a listing of ``prefix``
-        omits.
+        """Return the internal KV entries that a listing of ``prefix`` omits.
+
+        These are the entries under ``.pyconsul/``.
         """
         if prefix == HIDDEN_PREFIX or not HIDDEN_PREFIX.startswith(prefix):
             return ()
         return [row.record for row in self.rows.values(HIDDEN_PREFIX)]
 
     def _remove_hidden(self, keys: list[str]) -> None:
-        """Remove the internal keys under ``.pyconsul/`` from a sorted key listing, in
-        place.
+        """Remove the internal ``.pyconsul/`` keys from a sorted key listing, in place.
 
         Names that were truncated at a separator are also removed if they match only
         internal keys.
@@ -167,8 +167,7 @@ class KVTable:
         ]
 
     def newest_tombstone(self, prefix: str = "") -> int:
-        """Return the Raft index of the last deletion under a prefix, or 0 if there is
-        none.
+        """Return the Raft index of the last deletion under a prefix, or 0 if none.
 
         ``prefix`` must already be converted with ``to_byte_key``.
         """
@@ -279,10 +278,10 @@ class KVTable:
         self._bump_index(index)
 
     def _delete_by_characters(self, index: int, prefix: str) -> None:
-        """Delete the keys under a non-empty prefix, comparing characters instead of
-        bytes.
+        """Delete the keys under a non-empty prefix, comparing characters, not bytes.
 
-        Version 1 of the log rules uses this for non-ASCII prefixes.
+        Version 1 of the rules for applying Raft commands uses this for non-ASCII
+        prefixes.
         """
         found = (row.record.key for row in self.rows.values(to_byte_key(prefix)))
         keys = [key for key in found if key.startswith(prefix)]
@@ -351,8 +350,7 @@ class KVTable:
         session: str,
         lock_index: int | None = None,
     ) -> DirEntry:
-        """Store a KV entry, mark its watch cells as changed and return the stored
-        entry.
+        """Store a KV entry, mark its watches as changed and return the stored entry.
 
         Nothing is written if the entry is unchanged. ``row`` is the key's current row.
         """
