@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CommandError(click.ClickException):
-    """A command failed. The optional ``advice`` is shown only on a terminal."""
+    """A command failed. ``advice`` is an optional hint, shown only on a terminal."""
 
     exit_code = 1
 
@@ -36,7 +36,10 @@ class CommandError(click.ClickException):
 
 
 class NothingFoundError(CommandError):
-    """The result is empty. Exits with status 2 and prints only the terminal hint."""
+    """A command found nothing, and exits with status 2.
+
+    No error message is printed. ``advice`` is a hint that is shown only on a terminal.
+    """
 
     exit_code = 2
 

@@ -162,7 +162,10 @@ def synopsis(name: str) -> str:
 
 
 def overview(group: str, names: Sequence[str]) -> str:
-    """Return the help text of a command group, or the top-level help for ``""``."""
+    """Return the help text that lists the commands ``names`` of a command group.
+
+    An empty ``group`` selects the top-level help.
+    """
     if group:
         head = (
             f"Usage: pyconsul {group} <subcommand> [options] [args]\n\n"

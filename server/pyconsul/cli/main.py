@@ -141,7 +141,9 @@ COMMANDS = {
     "version": "pyconsul.cli.commands.version:VERSION",
     "watch": "pyconsul_watch.cli:WATCH",
 }
-"""The ``module:NAME`` location of each command, keyed by its command line."""
+"""Maps each command name, such as ``kv get``, to the ``module:NAME`` that defines
+it.
+"""
 
 
 class Commands(Group):
@@ -242,7 +244,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def program() -> NoReturn:
-    """Run the process's command line and exit; this is the console entry point."""
+    """Run the command in ``sys.argv`` and exit. This is the console entry point."""
     exit_process(main())
 
 

@@ -46,8 +46,8 @@ def go_json(value: object, indent: int | str) -> str:
 def align_columns(text: str) -> str:
     """Align tab-separated cells in columns six spaces apart, like Go's ``tabwriter``.
 
-    A column's width is computed over adjacent lines. The last cell of a line is not
-    part of any column.
+    A column's width is computed separately for each run of consecutive lines that have
+    that column. The last cell of a line does not affect any width.
     """
     import re
 
@@ -85,7 +85,9 @@ STATES = {
 
 
 def use_colour() -> bool:
-    """Return whether to use colour: on a capable terminal without ``NO_COLOR``."""
+    """Return whether stdout is a terminal with colour support and ``NO_COLOR`` is
+    unset.
+    """
     return (
         sys.stdout.isatty()
         and not os.environ.get("NO_COLOR")

@@ -42,7 +42,7 @@ class AddressResolver:
         self.warnings: list[str] = []
 
     def fields(self) -> dict[str, Any]:
-        """Return the address fields of ``AgentConfig``."""
+        """Return the resolved address settings, keyed by ``AgentConfig`` field name."""
         raw = self._raw
         bind = self._bind()
         advertise = self._advertise(bind)
@@ -145,7 +145,10 @@ class AddressResolver:
         return bind
 
     def single_address(self, name: str) -> str:
-        """Return the single address of key ``name``, or "" if the key is not set."""
+        """Return the IP address in the configuration key ``name``, or ``""`` if unset.
+
+        Raise ``ConfigError`` if the key has more than one address.
+        """
         return self._single(name, str(self._raw.get(name, "")))
 
     def _single(self, name: str, text: str) -> str:
@@ -169,10 +172,12 @@ class AddressResolver:
         return words
 
     def list_entries(self, name: str) -> tuple[str, ...]:
-        """Return the entries of the list key ``name``, with templates expanded.
+        """Return the entries of a list setting such as ``retry_join``, expanding
+        templates.
 
-        A template can expand to several entries. Host names and ports are not validated
-        here, and ``provider=`` entries are never treated as templates.
+        A go-sockaddr template can expand to several entries. Host names and ports are
+        not validated here. Cloud auto-join entries (``provider=...``) are never treated
+        as templates.
         """
         found: list[str] = []
         for text in self._raw.get(name, ()):

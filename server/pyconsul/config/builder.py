@@ -162,7 +162,10 @@ class _Builder:
         return result_fields
 
     def _derived(self) -> dict[str, Any]:
-        """Return the fields that do not map directly to a key of the same name."""
+        """Return the ``AgentConfig`` fields that are computed from configuration keys.
+
+        Other fields are copied unchanged from the key of the same name.
+        """
         raw = self._raw
         server = bool(raw.get("server", False))
         datacenter = str(raw.get("datacenter", "dc1")).lower()
@@ -217,7 +220,12 @@ class _Builder:
         }
 
     def _acl_ttl(self) -> int:
-        """Return the shortest ACL cache TTL, since one cache entry covers all three."""
+        """Return the shortest of ``acl.token_ttl``, ``acl.policy_ttl`` and
+        ``acl.role_ttl``.
+
+        One ACL cache entry covers a token with its policies and roles, so only one TTL
+        can apply.
+        """
         acl = self._raw.get("acl", {})
         ttls = {
             "token_ttl": acl.get("token_ttl") or self._raw.get("acl_ttl") or "30s",
@@ -236,7 +244,9 @@ class _Builder:
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
 
     def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values of unimplemented keys that need no warning."""
+        """Return the values that cause no "not implemented" warning, keyed by config
+        key.
+        """
         return {
             "acl.default_policy": "allow",
             "peering": {"enabled": True},
@@ -260,7 +270,12 @@ class _Builder:
         }
 
     def _section(self, record: type[Any], name: str) -> dict[str, Any]:
-        """Return the keys of a section that are fields of ``record``."""
+        """Return the settings of section ``name`` that are fields of the dataclass
+        ``record``.
+
+        Duration strings are converted to nanoseconds, and lists to tuples. An empty
+        ``name`` selects the top level.
+        """
         given: Mapping[str, Any] = self._raw.get(name, {}) if name else self._raw
         result: dict[str, Any] = {}
         for one in fields(record):
@@ -290,7 +305,7 @@ class _Builder:
             return 0
 
     def _drop_zeroes(self, result_fields: dict[str, Any]) -> None:
-        """Drop zero values that Consul treats as "use the default"."""
+        """Remove the settings that are 0 where Consul treats 0 as "use the default"."""
         for name in ("reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min"):
             if result_fields.get(name) == 0:
                 del result_fields[name]

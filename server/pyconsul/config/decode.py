@@ -89,7 +89,9 @@ class _Decoder:
         return result
 
     def _block(self, raw: Any, path: str) -> dict[str, Any]:
-        """Return an object with any keys; repeated blocks are merged."""
+        """Return a free-form configuration object, merging repeated HCL blocks into
+        one.
+        """
         merged: dict[str, Any] = {}
         for part in cast("list[Any]", raw) if isinstance(raw, list) else [raw]:
             merged |= self._mapping(part, path)
@@ -150,7 +152,7 @@ class _Decoder:
 
 
 def _go_format(raw: Any) -> str:
-    """Return a value as Go prints it."""
+    """Format a parsed value as Go's ``%v`` does, for error messages."""
     if isinstance(raw, bool):
         return "true" if raw else "false"
     if isinstance(raw, float):

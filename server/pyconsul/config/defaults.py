@@ -1,4 +1,8 @@
-"""Default values for flag help, read from the model so that they stay correct."""
+"""The default values shown in the help of agent flags.
+
+They are read from the configuration dataclasses in ``model.py``, so that they stay
+correct.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Service and check definitions from configuration files and the agent API.
 
-The same records serve both sources: the wire names are the API's (``Name``, ``HTTP``)
-and the field names are the configuration keys. Durations are integer nanoseconds.
+The same record types serve both sources. Their JSON names are the API's field names
+(``Name``, ``HTTP``), and their attribute names are the configuration keys. Durations
+are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ MIN_INTERVAL = SECOND
 
 
 class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """A health check definition; checks in a service use ``CheckID`` as ``ID``."""
+    """A health check definition.
+
+    A standalone check has its ID in ``ID``. A check within a service definition has it
+    in ``CheckID``.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     check_id: str = msgspec.field(name="CheckID", default="")
@@ -72,7 +77,11 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def kind(self) -> str:
-        """The check type (such as ``http``), derived from the fields set, or ""."""
+        """The check type, such as ``http`` or ``ttl``, inferred from the fields that
+        are set.
+
+        It is ``""`` if no field determines a type.
+        """
         for name, given in (
             ("ttl", self.ttl > 0),
             ("http", self.http),
@@ -152,7 +161,9 @@ class ServiceDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def all_checks(self) -> list[CheckDefinition]:
-        """The ``Check`` definition, unless it is empty, followed by ``Checks``."""
+        """All of the service's checks: ``Check``, if it is not empty, and then
+        ``Checks``.
+        """
         found = list(self.checks or [])
         if self.check is not None and self.check != CheckDefinition():
             found.insert(0, self.check)
@@ -212,7 +223,10 @@ def check_from_config(raw: Mapping[str, Any], problems: list[str]) -> CheckDefin
 def service_from_config(
     raw: Mapping[str, Any], problems: list[str]
 ) -> ServiceDefinition:
-    """Build a service from decoded keys; append errors to ``problems``."""
+    """Build a service definition from its configuration keys.
+
+    Error messages are appended to ``problems``.
+    """
     fields = dict(raw)
     name = fields.get("name", "")
     if "checks" in fields:
@@ -332,7 +346,11 @@ _PROXY_ORDER = (
 
 
 def complete_proxy(raw: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy block in wire order, with defaults and without empty values."""
+    """Return a service's ``Proxy`` settings with defaults filled in.
+
+    The fields are in the API's order. Empty fields are dropped, except for
+    ``MeshGateway`` and ``Expose``.
+    """
     given = dict(raw or {})
     given.setdefault("MeshGateway", {})
     given.setdefault("Expose", {})

@@ -44,7 +44,9 @@ _RECORDS: dict[str, Any] = {
     "ports": Ports(),
 }
 _WHOLE = frozenset({"service", "check"})
-"""Definitions that get a single row instead of one row per field."""
+"""The keys whose nested fields are not listed in the reference. Each gets one table
+row.
+"""
 _TYPES = {"string": "string", "bool": "boolean", "int": "integer", "float64": "number"}
 
 _TOPICS = {
@@ -95,7 +97,9 @@ _TOPICS = {
     "Telemetry and metrics": "telemetry",
     "Other keys": "*",
 }
-"""Glob patterns for the top-level keys under each heading. The first match wins."""
+"""Maps each heading of the reference to glob patterns for the top-level keys under it.
+A key goes under the first heading that matches.
+"""
 
 _HEAD = """\
 # Configuration keys

@@ -1,8 +1,8 @@
-"""Types and documentation of configuration keys, as data.
+"""The types from which the configuration schema is built.
 
-A schema entry is a type called with a description: ``port=I("Port to listen on.")``. A
-second argument, such as ``MESH`` or ``no_effect("reason")``, marks a key that has no
-effect.
+Calling a type with a description creates a schema entry. For example, ``port=I("Port to
+listen on.")`` declares an integer key. A second argument, such as ``MESH`` or
+``no_effect("reason")``, marks a key that has no effect.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PEERING = KeySupport(NOT_IMPLEMENTED, "cluster peering")
 WAN_GATEWAYS = KeySupport(NOT_IMPLEMENTED, "WAN federation through mesh gateways")
 UI = KeySupport(NOT_IMPLEMENTED, "metrics in the web UI")
 ENTERPRISE = KeySupport("Enterprise", "ignored with a warning")
-"""Marks a key that has no effect in Consul's community edition either."""
+"""Marks a Consul Enterprise key, which is ignored as in Consul's community edition."""
 
 
 def no_effect(reason: str) -> KeySupport:
@@ -56,7 +56,10 @@ class _Row:
 
 @dataclass(frozen=True, slots=True)
 class Scalar(_Row):
-    """A single value; ``name`` is the Go type shown in errors."""
+    """The schema type of a string, number or boolean setting.
+
+    ``name`` is the Go type name that is shown in errors.
+    """
 
     name: str
     unit: str = ""
@@ -64,21 +67,27 @@ class Scalar(_Row):
 
 @dataclass(frozen=True, slots=True)
 class ListOf(_Row):
-    """A list of ``item`` values; a bare value is rejected."""
+    """The schema type of a list whose elements have the type ``item``.
+
+    A single value that is not in a list is rejected.
+    """
 
     item: Spec
 
 
 @dataclass(frozen=True, slots=True)
 class MapOf(_Row):
-    """A map with arbitrary keys and ``item`` values."""
+    """The schema type of a map with arbitrary keys and values of the type ``item``."""
 
     item: Spec
 
 
 @dataclass(frozen=True, slots=True)
 class Obj(_Row):
-    """An object with a fixed set of keys; ``aliases`` maps alternative key names."""
+    """The schema type of an object with a fixed set of keys.
+
+    ``aliases`` maps alternative spellings of keys to their canonical names.
+    """
 
     fields: Mapping[str, Spec]
     aliases: Mapping[str, str]
@@ -86,7 +95,10 @@ class Obj(_Row):
 
 @dataclass(frozen=True, slots=True)
 class Opaque(_Row):
-    """An object with any keys. HCL blocks (one-item lists) are unwrapped to objects."""
+    """The schema type of a free-form object, whose keys are not validated.
+
+    HCL blocks, which parse as one-item lists, are unwrapped to objects.
+    """
 
 
 Spec = Scalar | ListOf | MapOf | Obj | Opaque
@@ -110,5 +122,5 @@ def obj(
     support: KeySupport = SUPPORTED,
     **fields: Spec,
 ) -> Obj:
-    """Return an object type whose keys are ``fields``."""
+    """Return the schema type of an object, with one keyword argument for each key."""
     return Obj(fields, aliases or {}, support=support)

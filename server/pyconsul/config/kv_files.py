@@ -45,8 +45,11 @@ def _unmarshal_error(why: str) -> ValueError:
 
 
 def _parse(text: str) -> object:
-    """Parse JSON or YAML, keeping the source text of scalars in ``SourceScalar``
-    values."""
+    """Parse a JSON or YAML document.
+
+    Scalars such as numbers become ``SourceScalar`` objects, which preserve their
+    original spelling.
+    """
     try:
         return loads(text, number=lambda word: SourceScalar(word, json.loads(word)))
     except JsonTextError:

@@ -56,7 +56,10 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DnsConfig:
-    """The ``dns_config`` section; ``service_ttl`` maps names or prefixes to TTLs."""
+    """The ``dns_config`` section.
+
+    ``service_ttl`` maps service names, or prefixes that end in ``*``, to TTLs.
+    """
 
     allow_stale: bool = True
     a_record_limit: int = 0
@@ -102,14 +105,19 @@ class Performance:
     """The ``performance`` section; ``raft_multiplier`` scales all Raft timers."""
 
     raft_multiplier: float = 5
-    """An integer from 1 to 10 in configuration files; tests use smaller values."""
+    """The factor that scales Raft timers. Configuration files allow an integer from 1
+    to 10, but tests use smaller values.
+    """
     leave_drain_time: int = 5 * SECOND
     rpc_hold_timeout: int = 7 * SECOND
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gossip:
-    """The ``gossip_lan`` or ``gossip_wan`` section; 0 selects the pool's default."""
+    """The ``gossip_lan`` or ``gossip_wan`` section.
+
+    A field that is 0 uses the default for that gossip pool.
+    """
 
     gossip_nodes: int = 0
     gossip_interval: int = 0
@@ -186,7 +194,9 @@ class AgentConfig:
     max_query_time: int = 600 * SECOND
     session_ttl_min: int = 10 * SECOND
     server_rejoin_age_max: int = 168 * HOUR
-    """A server that has been offline for longer than this refuses to start."""
+    """Maximum time that a server can be offline. After a longer time, it refuses to
+    start.
+    """
     leave_on_terminate: bool = False
     skip_leave_on_interrupt: bool = False
     rejoin_after_leave: bool = False
@@ -214,7 +224,9 @@ class AgentConfig:
     disable_keyring_file: bool = False
     encrypt: str = ""
     segment: str = ""
-    """A client agent's network segment. Servers join all ``segments``."""
+    """The network segment that a client agent joins. Servers instead join every segment
+    in ``segments``.
+    """
     segments: tuple[Segment, ...] = ()
     enable_debug: bool = False
     ui: bool = False
@@ -249,4 +261,6 @@ class AgentConfig:
     """The paths given by ``-config-file`` and ``-config-dir``."""
     warnings: tuple[str, ...] = ()
     raw: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The merged configuration keys, for settings that have no field here."""
+    """The merged configuration as a dict, for settings that have no field in this
+    class.
+    """

@@ -21,7 +21,10 @@ _TLS_LISTENERS = {"defaults", "https", "internal_rpc", "grpc"}
 def read_sources(
     paths: Sequence[str], config_format: str, warn: Callable[[str], None]
 ) -> list[dict[str, Any]]:
-    """Return the decoded keys of each file in ``paths``, expanding directories."""
+    """Read and validate configuration files, and return one dict of settings per file.
+
+    A directory in ``paths`` is expanded to its files, in alphabetical order.
+    """
     found: list[dict[str, Any]] = []
     for path in paths:
         if os.path.isdir(path):
@@ -97,8 +100,8 @@ def _is_world_readable(path: str) -> bool:
 def _resolve_tls_paths(path: str, found: dict[str, Any]) -> list[str]:
     """Resolve TLS file paths relative to the configuration file at ``path``.
 
-    A path is changed only if it does not exist in the working directory. Return the
-    paths of the private keys.
+    The settings in ``found`` are updated in place. A path is changed only if it does
+    not exist relative to the working directory. Return the paths of the private keys.
     """
     keys: list[str] = []
     tls: dict[str, Any] = found.get("tls", {})

@@ -37,8 +37,8 @@ LISTENERS = {
 }
 """Maps each listener to the top-level keys that make it require client certificates.
 
-As in Consul, the top-level keys do not apply to gRPC, and ``tls.defaults`` applies only
-if ``ports.grpc_tls`` is open.
+As in Consul, these keys do not apply to gRPC. ``tls.defaults.verify_incoming`` applies
+to gRPC only if ``ports.grpc_tls`` is enabled.
 """
 
 
@@ -58,7 +58,10 @@ class TlsSettings:
 
 
 def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
-    """Return the TLS settings of ``listener``, or the shared ones if it is ""."""
+    """Return the TLS settings of a listener: ``https``, ``internal_rpc`` or ``grpc``.
+
+    An empty ``listener`` selects the settings that all listeners share.
+    """
     section: Mapping[str, Any] = raw.get("tls") or {}
     own: Mapping[str, Any] = section.get(listener) or {}
     defaults: Mapping[str, Any] = section.get("defaults") or {}

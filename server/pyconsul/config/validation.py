@@ -30,7 +30,10 @@ SPARE_FILES = 20
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DOMAIN = re.compile(r"(?=.{1,230}$)[!-\-/-~]{1,63}(\.[!-\-/-~]{1,63})*")
-"""Any labels of RFC 2181 section 11, without spaces, short enough to take a prefix."""
+"""Matches a valid DNS domain. Labels can contain any printable ASCII character except a
+space (see RFC 2181, section 11). The length limit leaves room for prefixes such as
+``web.service``.
+"""
 _SEGMENT = re.compile(r"(?!_all$)[!-~]{1,64}")
 _SEGMENT_NAME_RULE = (
     "must be 1 to 64 letters, digits or punctuation marks, and not _all"

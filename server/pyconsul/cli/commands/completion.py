@@ -1,7 +1,7 @@
-"""``pyconsul completion``: shell completion for all four programs.
+"""``pyconsul completion``: shell completion for pyconsul and its companion tools.
 
-click generates the scripts. They call the program for each completion, so they stay
-current after an upgrade.
+The click library generates the scripts. They call the program for each completion, so
+they stay current after an upgrade.
 """
 
 from __future__ import annotations

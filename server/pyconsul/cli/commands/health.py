@@ -25,7 +25,9 @@ _COLOURS = {
     "critical": RED,
     "maintenance": YELLOW,
 }
-"""The colour of each health status, ordered from best to worst."""
+"""Maps each health status to its terminal colour. The keys are ordered from best to
+worst.
+"""
 _REASON_MAX = 80
 _FLAGS = (
     Flag("filter", "Print only the instances that match this filter expression."),

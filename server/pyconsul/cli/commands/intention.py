@@ -27,7 +27,10 @@ _REPLACE = "Use -replace to add the intention to that config entry."
 
 
 class _NoResultError(CommandError):
-    """The query has no result. Exits with 2, because ``check`` uses 1 for "denied"."""
+    """An intention query failed or found nothing.
+
+    The exit status is 2, because ``intention check`` uses 1 to mean "denied".
+    """
 
     exit_code = 2
 
@@ -240,7 +243,10 @@ def _get(flags: Flags) -> int:
 
 
 def _format_time(text: str) -> str:
-    """Format a creation time for display; only intentions with an ID have one."""
+    """Format an intention's creation time for display, or return ``-`` if it has none.
+
+    Only intentions with an ID have a creation time.
+    """
     from datetime import datetime
 
     if not text:
@@ -290,7 +296,7 @@ CREATE = Command(
 
 class _QueryCommand(Command):
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
-        """Reject invalid flags with exit status 2, which cannot be read as "denied"."""
+        """Reject invalid flags with exit status 2, because status 1 means "denied"."""
         raise _QueryFlagError(text, ctx, hint)
 
 

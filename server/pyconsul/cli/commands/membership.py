@@ -89,7 +89,11 @@ def _members(flags: Flags) -> int:
 
 
 def _selection(expression: str) -> Callable[[Record], bool]:
-    """Compile ``-filter`` to a local predicate; Consul 1.10 agents would ignore it."""
+    """Compile the ``-filter`` expression to a predicate on members.
+
+    The CLI filters the members itself, because Consul 1.10 agents ignore ``?filter`` on
+    this endpoint.
+    """
     if not expression:
         return lambda _: True
     from pyconsul.filter import MEMBER, FilterError, compile_filter
@@ -101,7 +105,11 @@ def _selection(expression: str) -> Callable[[Record], bool]:
 
 
 def _tags(member: Record) -> dict[str, str]:
-    """Return a member's tags, with ``<all>`` or ``<default>`` for an empty segment."""
+    """Return a member's Serf tags for display.
+
+    An empty ``segment`` tag becomes ``<all>`` for a server and ``<default>`` for a
+    client agent.
+    """
     tags = dict(cast("dict[str, str] | None", member.get("Tags")) or {})
     if tags.get("segment") == "":
         tags["segment"] = "<all>" if tags.get("role") == "consul" else "<default>"

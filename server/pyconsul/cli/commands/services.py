@@ -125,7 +125,10 @@ def _from_files(files: list[str]) -> list[ServiceDefinition]:
 
 
 def _for_api(service: ServiceDefinition) -> ServiceDefinition:
-    """Return a copy of the service with check IDs moved to the API's ``CheckID``."""
+    """Return a copy of a service definition in the form that the HTTP API expects.
+
+    Each check's ID is moved from ``ID`` to ``CheckID``.
+    """
     from msgspec.structs import replace
 
     checks, connect = service.checks, service.connect

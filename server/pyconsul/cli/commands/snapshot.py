@@ -81,7 +81,10 @@ def _save(flags: Flags) -> int:
 
 
 def _target(path: str) -> str:
-    """Resolve a symlinked output path; reject anything but a regular file."""
+    """Return the path to save the snapshot to, with symlinks resolved.
+
+    Raise ``CommandError`` if the path exists and is not a regular file.
+    """
     if os.path.islink(path):
         path = os.path.realpath(path)
     if os.path.exists(path) and not os.path.isfile(path):
@@ -90,7 +93,10 @@ def _target(path: str) -> str:
 
 
 def _with_suffixes(client: AgentClient, path: str, wanted: str) -> str:
-    """Add the agent details listed in ``-append-filename`` to the file name."""
+    """Return ``path`` with the ``-append-filename`` values added before its extension.
+
+    ``wanted`` lists the agent details to add, such as ``version,dc``.
+    """
     words = [word for word in wanted.split(",") if word]
     if not words:
         return path
@@ -138,7 +144,7 @@ def _restore(flags: Flags) -> int:
 
 
 def _current_tokens(client: AgentClient) -> list[Record]:
-    """Return the cluster's ACL tokens, or none if they cannot be listed."""
+    """Return the cluster's ACL tokens, or an empty list if they cannot be listed."""
     try:
         return client.get("/v1/acl/tokens", failing="Error listing tokens").records()
     except CommandError:
@@ -146,7 +152,7 @@ def _current_tokens(client: AgentClient) -> list[Record]:
 
 
 def _missing_from(file: BinaryIO, tokens: list[Record]) -> list[Record]:
-    """Return the tokens that are not in a snapshot archive."""
+    """Return the ACL tokens in ``tokens`` that the snapshot archive ``file`` lacks."""
     import tempfile
 
     from pyconsul.state.snapshot_archive import read_archive_file

@@ -28,7 +28,7 @@ def _call(request: Request, method: str) -> HandlerResult:
 
 
 def leader(request: Request) -> HandlerResult:
-    """Return the leader's RPC address, empty when there is none."""
+    """Return the leader's RPC address, or an empty string if there is no leader."""
     return _call(request, "Status.Leader")
 
 

@@ -84,7 +84,10 @@ def _with_service(entry: Record, service: str, flags: Flags) -> list[Record]:
 
 
 def _allow(client: AgentClient, gateway: str, service: str) -> None:
-    """Create an intention from the gateway to the service, unless one allows it."""
+    """Allow connections from the gateway to the service by writing an intention.
+
+    An existing intention between them is left unchanged unless its action is ``deny``.
+    """
     names = {"source": gateway, "destination": service}
     failing = "Error querying for intention"
     response = client.get(_INTENTION, names, failing=failing, absent_ok=True)

@@ -30,9 +30,9 @@ _KINDS = {
 _GATEWAY_PORT = 8443
 _DRAIN = "--drain-time-s"
 _DRAIN_S = 15
-"""Seconds that Envoy drains existing connections after an intention denies them.
+"""Seconds for which Envoy drains existing connections after an intention denies them.
 
-This equals the default request timeout. Envoy's own default is ten minutes.
+This equals the default request timeout. Envoy's own default drain time is ten minutes.
 """
 _READ_S = 30
 """Seconds to wait for Envoy to read its bootstrap configuration from the pipe."""
@@ -96,7 +96,10 @@ def _ports(client: AgentClient) -> Record:
 
 
 def _proxy_id(client: AgentClient, flags: Flags) -> str:
-    """Return the ID of the selected proxy; with ``-register``, register it first."""
+    """Return the service ID of the proxy or gateway that the flags select.
+
+    With ``-register``, register the gateway with the agent first.
+    """
     gateway = flags.text("gateway")
     if flags.switch("mesh-gateway"):
         gateway = "mesh"
@@ -193,7 +196,10 @@ def _run(binary: str, bootstrap_json: str, operands: list[str]) -> NoReturn:
 
 
 def _write_later(path: str, directory: str, bootstrap_json: str) -> None:
-    """Fork a detached process that writes to the named pipe once Envoy opens it."""
+    """Fork a detached process that sends the bootstrap configuration to Envoy.
+
+    The process writes to the named pipe ``path`` once Envoy opens it.
+    """
     import signal
 
     child = os.fork()

@@ -43,8 +43,8 @@ _KEEPALIVE: Record = {
     "keepalive_time": 10,
     "keepalive_interval": 5,
 }
-"""TCP keepalive settings; Envoy only reads from xDS and would miss a dead
-connection.
+"""TCP keepalive settings for the xDS connection. Envoy mostly only reads from that
+connection, so without keepalives it would not detect that it is dead.
 """
 
 
@@ -57,7 +57,9 @@ _RUNTIME: Record = {
         {"name": "admin", "admin_layer": {}},
     ]
 }
-"""Enables path normalization, so intentions and routes see ``/x/../a`` as ``/a``."""
+"""Envoy runtime settings that enable path normalization, so that intentions and routes
+see ``/x/../a`` as ``/a``.
+"""
 
 
 SocketAddress = tuple[str, int] | str
@@ -97,7 +99,9 @@ class BootstrapInputs:
         self.deprecated_tags = True
         self.scrape_path = "/metrics"
         self.backend_port = 0
-        """A local port that serves Prometheus scrapes instead of Envoy, or 0."""
+        """The local port to which Prometheus scrapes are forwarded. With 0, Envoy
+        serves its own metrics.
+        """
 
 
 def bootstrap(start: BootstrapInputs) -> Record:
@@ -166,7 +170,11 @@ def bootstrap(start: BootstrapInputs) -> Record:
 
 
 def host_port(text: str, what: str) -> tuple[str, int]:
-    """Parse ``HOST:PORT``; raise CommandError, prefixed with ``what``, if invalid."""
+    """Parse ``HOST:PORT`` into a ``(host, port)`` pair.
+
+    Invalid input raises ``CommandError``. Its message starts with ``what``, the name of
+    the flag or setting.
+    """
     host, _, port = text.removeprefix("http://").rpartition(":")
     if not port.isdecimal():
         raise CommandError(f'{what}: "{text}" is not an address such as 127.0.0.1:9102')

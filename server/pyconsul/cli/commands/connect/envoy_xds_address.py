@@ -38,7 +38,10 @@ class XdsEndpoint:
 
     @property
     def _name(self) -> str:
-        """The name that the agent's certificate must have; empty for a local agent."""
+        """The name to verify in the agent's TLS certificate.
+
+        It is empty if the agent is local and no TLS server name is configured.
+        """
         at = self.address
         host = "" if isinstance(at, str) else at[0]
         is_local = not host or host.startswith("127.") or host == "::1"
@@ -126,7 +129,11 @@ def _connection(at: SocketAddress) -> socket.socket:
 
 
 def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEndpoint:
-    """Return the xDS address from the flags, the environment or the agent's ports."""
+    """Return the address and TLS settings of the agent's xDS server.
+
+    The address comes from ``-grpc-addr``, from ``CONSUL_GRPC_ADDR``, or else from the
+    port configuration that ``fetch_ports`` reads from the agent.
+    """
     options = from_flags(flags, os.environ)
     given = flags.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR", "")
     scheme, separator, rest = given.rpartition("://")

@@ -63,7 +63,11 @@ def _proxy(flags: Flags) -> int:
 
 
 def _plan(flags: Flags) -> Plan | str:
-    """Return the proxy configuration from the flags, or a registered proxy's ID."""
+    """Return the proxy's configuration, or the ID under which to fetch it.
+
+    With ``-service``, the configuration is built from the flags. Otherwise the result
+    is the service ID of a proxy that is registered with the agent.
+    """
     sidecar_for = flags.text("sidecar-for") or os.environ.get("CONNECT_SIDECAR_FOR", "")
     proxy_id = flags.text("proxy-id") or os.environ.get("CONNECT_PROXY_ID", "")
     if flags.text("service"):

@@ -29,7 +29,10 @@ def services(client: AgentClient) -> dict[str, Record]:
 
 
 def sidecar_of(client: AgentClient, service: str) -> str:
-    """Return the ID of the only sidecar proxy of the given service instance."""
+    """Return the service ID of a service instance's sidecar proxy.
+
+    Raise ``CommandError`` unless the instance has exactly one sidecar.
+    """
     found = [
         name
         for name, one in services(client).items()
@@ -49,7 +52,10 @@ def sidecar_of(client: AgentClient, service: str) -> str:
 
 
 def gateway_of(client: AgentClient, kind: str) -> str:
-    """Return the ID of the agent's only gateway of the given kind."""
+    """Return the service ID of the agent's gateway of the given ``kind``.
+
+    Raise ``CommandError`` unless exactly one such gateway is registered.
+    """
     found = [name for name, one in services(client).items() if one.get("Kind") == kind]
     if not found:
         raise CommandError(f"No {kind} services registered with this agent")

@@ -25,7 +25,7 @@ _IN, _IN_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 _OUT, _OUT_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
 _OUTBOUND_PORT = 15001
 _OPPOSITE = {"-N": "-X", "-A": "-D", "-I": "-D"}
-"""The iptables option that undoes each option that adds a chain or rule."""
+"""Maps each iptables option that adds a chain or rule to the option that undoes it."""
 _FAILING = "Failed to create configuration to apply traffic redirection rules"
 
 
@@ -38,7 +38,9 @@ class Redirection:
         self.inbound = inbound
         self.outbound = outbound
         self.inbound_ports: list[str] = []
-        """Excluded from redirection, like the three lists that follow."""
+        """Inbound ports that are excluded from redirection. ``outbound_ports``,
+        ``networks`` and ``users`` are the exclusions for outbound traffic.
+        """
         self.outbound_ports: list[str] = []
         self.networks: list[str] = []
         self.users: list[str] = []
@@ -107,7 +109,10 @@ def _from_flags(flags: Flags) -> Redirection:
 
 
 def _from_registration(user: str, found: Record) -> Redirection:
-    """Build a registered proxy's redirection, excluding metrics and exposed ports."""
+    """Build the redirection settings from a proxy's service registration.
+
+    The proxy's metrics ports and exposed path ports are excluded from redirection.
+    """
     if found.get("Kind") != "connect-proxy":
         raise CommandError(
             f"{_FAILING}: service {text(found, 'Service')} is not a proxy service"
@@ -153,7 +158,10 @@ def _check(redirection: Redirection) -> None:
 
 
 def _apply(rules: list[list[str]], namespace: str) -> None:
-    """Install all rules or roll back, because a partial set would block traffic."""
+    """Install the iptables rules, and roll all of them back if one fails.
+
+    A partial set of rules would block traffic.
+    """
     before = ["nsenter", f"--net={namespace}", "--"] if namespace else []
     table = [*before, "iptables", "-t", "nat"]
     for at, rule in enumerate(rules):

@@ -1,4 +1,7 @@
-"""``pyconsul kv get``. Keep the imports light: its startup time is benchmarked."""
+"""``pyconsul kv get``: print a key's value, or the keys under a prefix.
+
+Avoid slow imports here, because this command's startup time is benchmarked.
+"""
 
 from __future__ import annotations
 

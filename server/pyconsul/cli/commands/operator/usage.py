@@ -72,7 +72,10 @@ def _mesh(found: dict[str, Record]) -> list[tuple[str, ...]]:
 
 
 def _print(all_datacenters: bool, rows: list[tuple[str, ...]]) -> None:
-    """Print a table; for a single datacenter, omit the name column and the total."""
+    """Print a table of usage counts.
+
+    Unless ``all_datacenters`` is set, omit the datacenter column and the row of totals.
+    """
     table(rows if all_datacenters else [row[1:] for row in rows[:-1]])
 
 

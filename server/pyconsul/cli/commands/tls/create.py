@@ -169,7 +169,9 @@ def _read(path: str, failing: str) -> bytes:
 
 
 def _free_names(stem: str) -> tuple[str, str]:
-    """Return the first numbered certificate and key file names that are both unused."""
+    """Return unused file names ``STEM-N.pem`` and ``STEM-N-key.pem``, with the lowest
+    N.
+    """
     number = 0
     while True:
         names = (f"{stem}-{number}.pem", f"{stem}-{number}-key.pem")

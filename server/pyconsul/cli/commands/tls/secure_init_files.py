@@ -17,7 +17,9 @@ from .certificates import CertificateAuthority, issue_certificate
 
 SETTINGS = "cluster.json"
 CA = "tls/ca.pem"
-"""In a subdirectory, because agents read every file in the config directory."""
+"""Relative path of the CA certificate. It is in a subdirectory, because agents try to
+load every file in the configuration directory itself.
+"""
 _CERT, _KEY = "tls/cert.pem", "tls/key.pem"
 HTTPS_PORT = 8501
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
@@ -117,7 +119,10 @@ def certificate(
     days: int,
     host: str = "",
 ) -> Files:
-    """Issue a certificate and key; ``host`` adds a server's name or IP address."""
+    """Issue a certificate and private key, and return the contents of both files.
+
+    ``host`` is a server's DNS name or IP address to add to the certificate's SANs.
+    """
     by_address = is_address(host)
     pair = issue_certificate(
         authority,
@@ -169,7 +174,10 @@ def client_config(cluster: Cluster) -> bytes:
 
 
 def client_tokens(cluster: Cluster) -> bytes:
-    """Return ``tokens.hcl``, a separate file so that each machine can replace it."""
+    """Return the contents of ``tokens.hcl``, which holds a client agent's ACL tokens.
+
+    It is a separate file so that each machine can be given different tokens.
+    """
     head = "# Agent tokens. To restrict a machine, give it a separate token here."
     return _joined([head, "acl {", "  tokens {", *_agent_tokens(cluster), "  }", "}"])
 
@@ -234,7 +242,11 @@ def _acl(cluster: Cluster, tokens: Iterable[str], *, bootstraps: bool) -> Iterat
 
 
 def environment(cluster: Cluster, directory: str) -> bytes:
-    """Return ``env.sh``, which points the CLI at the first server as an admin."""
+    """Return the contents of ``env.sh``, which gives the CLI admin access.
+
+    The script exports the first server's address, the TLS files and the path of the
+    management token.
+    """
     host = cluster.servers[0]
     host = f"[{host}]" if ":" in host else host
     values = {

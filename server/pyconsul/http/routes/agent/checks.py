@@ -104,7 +104,10 @@ class _Checks:
         )
 
     def report(self, status: str) -> AuthorizedHandler:
-        """Return a handler that sets a TTL check to ``status`` (pass, warn or fail)."""
+        """Return a handler that sets a TTL check's status to ``status``.
+
+        It serves the ``pass``, ``warn`` and ``fail`` endpoints.
+        """
 
         def handler(request: Request, authz: Authorizer) -> HandlerResult:
             check_edition(request)
