@@ -164,7 +164,7 @@ class _Builder:
     def _derived(self) -> dict[str, Any]:
         """Return the ``AgentConfig`` fields that are computed from configuration keys.
 
-        Other fields are copied unchanged from the key of the same name.
+        These fields do not map directly to a key of the same name.
         """
         raw = self._raw
         server = bool(raw.get("server", False))
@@ -220,8 +220,7 @@ class _Builder:
         }
 
     def _acl_ttl(self) -> int:
-        """Return the shortest of ``acl.token_ttl``, ``acl.policy_ttl`` and
-        ``acl.role_ttl``.
+        """Return the shortest of the ACL token, policy and role cache TTLs.
 
         One ACL cache entry covers a token with its policies and roles, so only one TTL
         can apply.
@@ -270,11 +269,10 @@ class _Builder:
         }
 
     def _section(self, record: type[Any], name: str) -> dict[str, Any]:
-        """Return the settings of section ``name`` that are fields of the dataclass
-        ``record``.
+        """Return the settings in section ``name`` that are fields of ``record``.
 
-        Duration strings are converted to nanoseconds, and lists to tuples. An empty
-        ``name`` selects the top level.
+        ``record`` is a dataclass. Duration strings are converted to nanoseconds, and
+        lists to tuples. An empty ``name`` selects the top level.
         """
         given: Mapping[str, Any] = self._raw.get(name, {}) if name else self._raw
         result: dict[str, Any] = {}

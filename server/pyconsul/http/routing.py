@@ -368,8 +368,10 @@ class Routes:
         return sorted((*self._exact.items(), *prefixed), key=lambda entry: entry[0])
 
     def find(self, path: str) -> tuple[Route, str] | None:
-        """Return ``(route, rest of the path after its prefix)``, or ``None`` if no
-        match.
+        """Return the route that matches ``path``, and the rest of the path.
+
+        The rest is what follows a prefix route's pattern. Return ``None`` if no route
+        matches.
         """
         route = self._exact.get(path)
         if route is not None:

@@ -96,11 +96,11 @@ class CoalescedBlockingRead:
         )
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Subscribe a request to the active query's response; return whether that
-        worked.
+        """Subscribe a request to the active query's response, and return ``True``.
 
-        It fails if there is no active query, or if that query has already read the
-        state store, because its response could then miss a recent write.
+        Return ``False`` if there is no active query. Also return ``False`` if that
+        query has already read the state store, because its response could then miss a
+        recent write.
         """
         request = self._request
         if request is None or not request.coalesce_s:

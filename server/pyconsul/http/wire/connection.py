@@ -100,8 +100,9 @@ class ServerContext(Protocol):
     write_backlog: WriteBacklog
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Register a connection, or return ``False`` if ``remote`` has too many
-        open.
+        """Register a connection and return whether it is accepted.
+
+        It is rejected if the address ``remote`` has reached its connection limit.
         """
         ...
 

@@ -169,8 +169,9 @@ class HttpServer:
         self._sweeper = self.loop.call_later(_SWEEP_SECONDS, self._sweep)
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Register a connection, or return ``False`` if ``remote`` has too many
-        open.
+        """Register a connection and return whether it is accepted.
+
+        It is rejected if the address ``remote`` has reached its connection limit.
         """
         if remote:
             count = self._clients.get(remote, 0)
