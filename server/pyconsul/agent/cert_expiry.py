@@ -24,9 +24,7 @@ _ENDED = "a certificate has expired"
 
 
 class CertExpiryMonitor:
-    """Sets the ``agent.tls.cert.expiry`` gauge and warns daily of expiring
-    certificates.
-    """
+    """Reports certificate expiry in metrics and in a daily log warning."""
 
     def __init__(
         self,

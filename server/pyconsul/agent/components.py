@@ -289,9 +289,7 @@ class Components:
     # -- control
 
     async def leave(self) -> None:
-        """Leave the cluster gracefully, let requests drain, and then shut the agent
-        down.
-        """
+        """Leave the cluster gracefully, let requests drain, and shut down."""
         log.info("Requesting agent leave")
         self._systemd.stopping()
         has_peers = self._pools.alive() > 1

@@ -62,9 +62,7 @@ def _inside(
 
 
 def host_node_id() -> str:
-    """Return a stable node ID derived from the machine's UUID, or ``""`` if it has
-    none.
-    """
+    """Return a node ID derived from the machine's UUID, or ``""`` if it has none."""
     identity = host_identity()
     digest = hashlib.sha512(identity.encode()).digest()
     return str(uuid.UUID(bytes=digest[:16])) if identity else ""

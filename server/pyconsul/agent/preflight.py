@@ -26,9 +26,7 @@ def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]
 
 
 def _validate_policies(config: AgentConfig) -> None:
-    """Raise ``StartError`` if ``acl.default_policy`` or ``acl.down_policy`` is
-    invalid.
-    """
+    """Raise ``StartError`` for an invalid ACL default policy or down policy."""
     acl: Mapping[str, Any] = config.raw.get("acl") or {}
     kind = "server" if config.server else "client"
     down = ("allow", "deny", "extend-cache", "async-cache")

@@ -154,9 +154,7 @@ class Memberlist:
         return self._timers.next_deadline()
 
     def take_outputs(self) -> list[Output]:
-        """Remove and return the pending actions for the I/O layer, in execution
-        order.
-        """
+        """Remove and return the pending actions for the I/O layer, in order."""
         outputs = self._outbox.outputs
         if not outputs:
             return []
@@ -366,9 +364,7 @@ class Memberlist:
 
     @property
     def queue_length(self) -> int:
-        """The number of queued membership broadcasts; Serf's broadcasts are not
-        counted.
-        """
+        """The number of queued membership broadcasts, excluding Serf's broadcasts."""
         return len(self._outbox.queue)
 
 

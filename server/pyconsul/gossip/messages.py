@@ -239,9 +239,7 @@ class Delegate(Protocol):
         ...
 
     def check_alive(self, node: Node) -> None:
-        """Check a node from an alive message; raise ``MergeRefusedError`` to ignore
-        it.
-        """
+        """Check an alive message's node; raise ``MergeRefusedError`` to ignore it."""
         ...
 
     def check_merge(self, nodes: list[Node]) -> None:

@@ -96,9 +96,7 @@ def _unwrap(data: bytes, messages: list[bytes], depth: int) -> None:
 
 
 def split_compound(data: bytes) -> list[bytes]:
-    """Return the messages inside a compound message, omitting any truncated
-    messages.
-    """
+    """Return the messages inside a compound message, except truncated messages."""
     if len(data) < COMPOUND_HEADER_BYTES:
         raise DecodeError("missing compound length byte")
     start = COMPOUND_HEADER_BYTES + data[1] * COMPOUND_PART_BYTES
@@ -126,9 +124,7 @@ def make_compound(messages: Sequence[bytes]) -> bytes:
 
 
 def compressed(message: bytes) -> bytes:
-    """Return the message compressed, or unchanged if compression does not shorten
-    it.
-    """
+    """Return the message compressed, or unchanged if that would not shorten it."""
     wrapped = encode_compress(lzw.compress(message))
     return wrapped if len(wrapped) < len(message) else message
 

@@ -192,8 +192,7 @@ class Prober:
     # Responses to this node's pings.
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Handle an ack: complete this node's probe, or forward the ack of an indirect
-        ping.
+        """Complete this node's probe with an ack, or forward an indirect ping's ack.
 
         Duplicate acks are ignored.
         """
@@ -213,16 +212,15 @@ class Prober:
             self._outbox.direct(relay.requester, encode_ack(Ack(relay.seq)))
 
     def on_nack(self, nack: Nack) -> None:
-        """Count a nack, by which an indirect prober reports that it got no ack
-        either.
-        """
+        """Count a nack, by which an indirect prober reports that it also got no ack."""
         probe = self._pending.probes.get(nack.seq)
         if probe is not None:
             probe.nacks += 1
 
     def on_stream(self, stream_id: int, ack: Ack | None) -> bool:
-        """Record the result of a TCP ping; return ``False`` if ``stream_id`` is not
-        one.
+        """Record the result of a TCP ping.
+
+        Return ``False`` if ``stream_id`` does not belong to a TCP ping.
         """
         probe = self._tcp_pings.pop(stream_id, None)
         if probe is None:

@@ -84,8 +84,7 @@ class BroadcastQueue:
         self._count += 1
 
     def take(self, overhead: int, limit: int, node_count: int) -> list[bytes]:
-        """Return the next messages to send, with a total size of at most ``limit``
-        bytes.
+        """Return the next messages to send, at most ``limit`` bytes in total.
 
         Each message counts as its length plus ``overhead`` bytes. The transmit count of
         each returned message is incremented.

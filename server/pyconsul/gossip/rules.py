@@ -57,9 +57,7 @@ class StateRules:
         self._awareness = awareness
         self._countdowns: dict[str, _Countdown] = {}
         self.leaving = False
-        """Whether this node is leaving; it then no longer refutes reports of its
-        death.
-        """
+        """Whether this node is leaving, and so no longer refutes its reported death."""
 
     def announce(self, now: float) -> None:
         """Broadcast the local node as alive, with a new incarnation number."""

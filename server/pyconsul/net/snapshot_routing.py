@@ -73,9 +73,7 @@ class ServerSnapshots:
         self._restoring = asyncio.Lock()
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """Create a snapshot archive, or fetch it from the leader or another
-        datacenter.
-        """
+        """Create a snapshot archive, or fetch it from the leader or a remote server."""
         stale = request.allow_stale and self._driver.has_leader_contact
         address = self._datacenter(request)
         if not address and not stale:
@@ -105,8 +103,10 @@ class ServerSnapshots:
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Validate and restore an archive, or forward it to the leader or another
-        datacenter.
+        """Validate and restore a snapshot archive.
+
+        The request is forwarded if it is for another datacenter or this server is not
+        the leader.
         """
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
@@ -164,8 +164,7 @@ class ServerSnapshots:
         return address
 
     async def _leader(self) -> str:
-        """Wait for a leader and return its address, or ``""`` if this server is the
-        leader.
+        """Wait for a leader and return its address, or ``""`` if it is this server.
 
         Raise ``NoLeaderError`` if no leader is known within ``hold_s`` seconds.
         """

@@ -179,8 +179,7 @@ class TlsFiles:
         return context
 
     def _reason(self, error: OSError) -> str:
-        """Return a message that says which certificate or key file is missing or
-        invalid.
+        """Return a message that names the missing or invalid certificate or key file.
 
         OpenSSL's own error does not name the file.
         """

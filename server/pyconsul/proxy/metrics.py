@@ -18,9 +18,7 @@ class Counts:
         self.open: Counter[tuple[str, str]] = Counter()
         self.denied: Counter[tuple[str, str]] = Counter()
         self.cut: Counter[tuple[str, str]] = Counter()
-        """The number of established connections that were closed after an intention
-        change.
-        """
+        """The number of connections that were closed after an intention change."""
         self.failed: Counter[tuple[str, str]] = Counter()
         self.sent: Counter[tuple[str, str]] = Counter()
         self.received: Counter[tuple[str, str]] = Counter()

@@ -88,9 +88,7 @@ class Proxy:
         )
 
     async def _apply_with_retry(self, plan: Plan) -> None:
-        """Apply a proxy configuration, retrying until it succeeds or a newer one
-        arrives.
-        """
+        """Apply a proxy configuration, retrying until it succeeds or is replaced."""
         _log.debug("got new config")
         is_first = self._plan is None
         while self._plans.empty():
@@ -107,8 +105,9 @@ class Proxy:
             await asyncio.wait([asyncio.ensure_future(asyncio.sleep(_RETRY_S))])
 
     async def _apply(self, plan: Plan) -> bool:
-        """Open and close listeners to match a configuration; return whether all are
-        open.
+        """Open and close listeners to match a configuration.
+
+        Return whether all its listeners are open.
         """
         identity, authorizer = await self._load_identity(plan.service)
         is_done = await self._listen(plan.public, identity, authorizer)
@@ -210,8 +209,7 @@ class Proxy:
         )
 
     async def _own_address(self) -> str:
-        """Return the agent's advertise address, for a proxy that has no address of its
-        own.
+        """Return the agent's advertise address, for a proxy without its own address.
 
         The address is first looked up through ``/v1/agent/checks`` and
         ``/v1/agent/members``, because a service token might not be allowed to read

@@ -89,9 +89,7 @@ class Raft(Node):
         return 0 if self.installing else self.log.applied
 
     def wants_snapshot(self, message: SnapshotRequest) -> bool:
-        """Return whether the core accepted this snapshot request and will install it
-        next.
-        """
+        """Return whether this snapshot request was accepted and is next to install."""
         return self.install is message
 
     def applied_meta(self) -> SnapshotMeta | None:
@@ -301,9 +299,7 @@ class Raft(Node):
     # --- outputs --------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the work for the driver since the last call, or ``None`` if there is
-        none.
-        """
+        """Return the driver's new work since the last call, or ``None`` if none."""
         if self._is_idle():
             return None
         ready = Ready()
@@ -414,8 +410,7 @@ class Raft(Node):
             held.pop(0)
 
     def advance(self, ready: Ready) -> None:
-        """Record that ``ready`` is persisted and that its committed entries are
-        applied.
+        """Record that ``ready`` is persisted and its committed entries are applied.
 
         A driver that does both synchronously can call this instead of ``persisted`` and
         ``applied_to``.

@@ -161,8 +161,7 @@ class RaftLog:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Evict old entries from memory until at most ``keep`` and ``max_bytes``
-        remain.
+        """Evict old entries from memory, down to ``keep`` entries and ``max_bytes``.
 
         Eviction starts when either limit is exceeded twofold. Only entries that are
         applied and durable are evicted.

@@ -81,9 +81,7 @@ class HardState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot's metadata: its last log index and term, and the Raft
-    configuration.
-    """
+    """A snapshot's metadata: its last log index and term, and its configuration."""
 
     index: int
     term: int
@@ -131,17 +129,16 @@ class AppendResponse(Message, frozen=True, kw_only=True):
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True):
-    """A leader's heartbeat. ``round`` is a sequence number that the response
-    repeats.
+    """A leader's heartbeat.
+
+    ``round`` is a sequence number that the response repeats.
     """
 
     round: int = 0
 
 
 class HeartbeatResponse(Message, frozen=True, kw_only=True):
-    """A follower's confirmation that it accepted the leader's heartbeat number
-    ``round``.
-    """
+    """A follower's acknowledgement of the leader's heartbeat number ``round``."""
 
     round: int = 0
 
@@ -268,9 +265,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotLeaderError(Exception):
-    """This server is not the leader, or is a leader that cannot accept the operation
-    now.
-    """
+    """This server is not the leader, or cannot accept the operation as leader now."""
 
 
 class ConfigurationError(Exception):

@@ -83,9 +83,7 @@ class Node:
         # The output for the next ``Ready``.
         self.install: SnapshotRequest | None = None
         self.installing = False
-        """Whether the log was reset to a leader's snapshot that the FSM has not loaded
-        yet.
-        """
+        """Whether the log was reset to a snapshot that the FSM has not loaded yet."""
         self.messages: list[Message] = []
         self.after_persist: list[Message] = []
         self.reads: list[ReadState] = []

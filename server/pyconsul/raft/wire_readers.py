@@ -31,8 +31,9 @@ class RequestReader:
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[int, object] | None:
-        """Return the next request's type byte and msgpack map, or ``None`` if
-        incomplete.
+        """Return the type byte and msgpack map of the next request.
+
+        Return ``None`` if no request is complete.
         """
         if self._kind is None:
             head: bytes = self._unpacker.read_bytes(1)
@@ -67,8 +68,9 @@ class ResponseReader:
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[str, object] | None:
-        """Return the next response's error string and msgpack map, or ``None`` if
-        incomplete.
+        """Return the error string and msgpack map of the next response.
+
+        Return ``None`` if no response is complete.
         """
         if self._error is None:
             error = _next(self._unpacker)

@@ -37,8 +37,7 @@ class BroadcastQueue:
         self._count += 1
 
     def take(self, overhead: int, limit: int, transmits_max: int) -> list[bytes]:
-        """Return the next messages to send, with a total size of at most ``limit``
-        bytes.
+        """Return the next messages to send, at most ``limit`` bytes in total.
 
         Each message counts as its length plus ``overhead`` bytes. A message is removed
         from the queue after ``transmits_max`` transmissions.
@@ -70,9 +69,7 @@ class BroadcastQueue:
         return [entry[2] for _, entry in taken]
 
     def prune(self, depth: int) -> None:
-        """Shrink the queue to ``depth`` messages, dropping the most-transmitted
-        first.
-        """
+        """Shrink the queue to ``depth`` messages, dropping the most-sent first."""
         finished: list[Done] = []
         while self._count > depth:
             transmits = max(self._tiers)

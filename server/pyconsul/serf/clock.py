@@ -17,8 +17,9 @@ class LamportClock:
     __slots__ = ("time",)
 
     def __init__(self, time: int = 1) -> None:
-        """Create the clock. It starts at 1 by default, as 0 means "never" on the
-        wire.
+        """Create the clock.
+
+        It starts at 1 by default, because 0 means "never" on the wire.
         """
         self.time = time
 

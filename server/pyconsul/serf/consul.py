@@ -74,8 +74,7 @@ class ServerTags(AgentTags, frozen=True, kw_only=True):
     rpc_host: str = ""
     """The RPC host, if it differs from the server's address in the gossip pool."""
     segments: Mapping[str, str] = {}
-    """The ``ip:port`` of the server's gossip listener for each network segment, by
-    name.
+    """The ``ip:port`` of the server's gossip listener in each network segment.
 
     The server's own segment is not included. The IP is omitted if it equals the
     server's member address, because tags are limited to 512 bytes in total.

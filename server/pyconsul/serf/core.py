@@ -161,9 +161,7 @@ class Serf:
         return min(self.memberlist.next_deadline(), self._timers[0][0])
 
     def take_outputs(self) -> list[Output]:
-        """Remove and return the pending actions for the I/O layer, in execution
-        order.
-        """
+        """Remove and return the pending actions for the I/O layer, in order."""
         outputs = self._outputs
         self._outputs = []
         return outputs
@@ -197,9 +195,7 @@ class Serf:
         self._collect_outputs()
 
     def force_leave(self, name: str, prune: bool, now: float) -> None:
-        """Mark a failed member as left; with ``prune``, remove it from the member
-        list.
-        """
+        """Mark a failed member as left; ``prune`` removes it from the member list."""
         self.now = now
         ltime = self._table.clock.increment()
         intent = LeaveIntent(ltime=ltime, node=name, prune=prune)

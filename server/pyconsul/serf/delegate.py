@@ -222,9 +222,7 @@ class PoolDelegate:
         self._table.joined(node)
 
     def on_leave(self, node: gossip.Node) -> None:
-        """Mark a member as failed or left after memberlist reports that its node is
-        gone.
-        """
+        """Mark a member as failed or left after memberlist reports its node as gone."""
         self._table.departed(node, self._host.now)
 
     def on_update(self, node: gossip.Node) -> None:
@@ -256,9 +254,7 @@ class PoolDelegate:
             self._merge([_remote_member(node) for node in nodes])
 
     def ack_payload(self) -> bytes:
-        """Return this node's encoded coordinate, or ``b""`` if coordinates are
-        disabled.
-        """
+        """Return this node's encoded coordinate, or ``b""`` if coordinates are off."""
         if not self._ack and self._host.settings.coordinates:
             self._ack = coordinate.encode_ack(self.coordinates.coordinate)
         return self._ack

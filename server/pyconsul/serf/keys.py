@@ -163,8 +163,9 @@ class KeyTally:
             self._primary_keys[found.primary_key] = count + 1
 
     def response(self) -> KeyResponse:
-        """Return the aggregated result; ``error`` is set if a node failed or did not
-        respond.
+        """Return the aggregated result.
+
+        Its ``error`` is set if a node failed or did not respond.
         """
         error = ""
         if self._num_errors:

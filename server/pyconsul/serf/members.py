@@ -68,9 +68,7 @@ class MemberTable:
         self.failed: dict[str, None] = {}
         self.left: dict[str, None] = {}
         self.is_staying = True
-        """Whether this node has not begun to leave, and so refutes leave intents about
-        it.
-        """
+        """Whether this node is not leaving, and so refutes leave intents about it."""
         self._names: list[str] = []  # for random choice
         self._local_name = local_name
         self._settings = settings
@@ -199,9 +197,7 @@ class MemberTable:
     # Time.
 
     def reap(self, now: float) -> None:
-        """Remove the failed members, left members and buffered intents that have timed
-        out.
-        """
+        """Remove timed-out failed members, left members and buffered intents."""
         for name in list(self.failed):
             member = self.states[name].member
             if now - member.left_at > self._reconnect_timeout_s(member):

@@ -97,8 +97,7 @@ class QueryManager:
         return self._send_query(params, keys=KeyTally(self._alive_count()))
 
     def resolve_conflict(self) -> None:
-        """Ask the pool's members which address they have on record for this node's
-        name.
+        """Ask the members which address they have on record for this node's name.
 
         This does nothing if such a query is already in progress.
         """
@@ -296,8 +295,7 @@ class QueryManager:
             self._host.send(address, relay)
 
     def _relays(self, wanted: int) -> list[tuple[str, int]]:
-        """Return the addresses of up to ``wanted`` random live members to relay a
-        response.
+        """Return the addresses of up to ``wanted`` random live members, as relays.
 
         The number of random draws is bounded, so fewer members might be found.
         """

@@ -10,13 +10,12 @@ from pyconsul.serf.snapshot import SnapshotState, alive_line
 
 
 class Rejoiner:
-    """Maintains the Serf snapshot, rejoins from it, and reconnects to failed
-    members.
-    """
+    """Writes the Serf snapshot, rejoins from it, and reconnects to failed members."""
 
     def __init__(self, host: Host, table: MemberTable, *, writes: bool) -> None:
-        """Create the rejoiner; it outputs Serf snapshot lines only if ``writes`` is
-        true.
+        """Create the rejoiner.
+
+        It outputs Serf snapshot lines only if ``writes`` is true.
         """
         self._host = host
         self._table = table
@@ -84,9 +83,7 @@ class Rejoiner:
             self._line(f"query-clock: {ltime}")
 
     def note_clock(self) -> None:
-        """Schedule writing the membership Lamport clock to the snapshot if it has
-        advanced.
-        """
+        """Schedule a snapshot line for the membership Lamport clock if it advanced."""
         if (
             self._writes
             and not self._clock_line_due

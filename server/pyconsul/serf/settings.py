@@ -53,9 +53,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot.
     """
     rejoin_after_leave: bool = False
-    """Whether to rejoin the members in the Serf snapshot even after a graceful
-    leave.
-    """
+    """Whether to rejoin the Serf snapshot's members even after a graceful leave."""
     coordinates: bool = True
     round_trips: bool = False
     """Whether to record the recent RTTs to each member."""

@@ -36,8 +36,9 @@ class SnapshotLog:
     """Tracks the state that a snapshot file's lines describe, and the file's size."""
 
     def __init__(self, *, rejoin_after_leave: bool = False) -> None:
-        """Create an empty state; with ``rejoin_after_leave``, ``leave`` lines are
-        ignored.
+        """Create an empty snapshot state.
+
+        With ``rejoin_after_leave``, ``leave`` lines are ignored.
         """
         self.size_bytes = 0
         self._rejoin_after_leave = rejoin_after_leave
@@ -48,8 +49,9 @@ class SnapshotLog:
         self._left = False
 
     def add(self, line: str) -> bytes:
-        """Update the state with one snapshot line; return the bytes to append to the
-        file.
+        """Update the state with one snapshot line.
+
+        Return the bytes to append to the file.
         """
         data = line.encode("utf-8", "surrogateescape") + b"\n"
         self.size_bytes += len(data)

@@ -125,8 +125,7 @@ class Agent:
     def wait_for(
         self, path: str, right: Callable[[Any], Any] = bool, seconds: float = 10.0
     ) -> Any:
-        """Poll ``GET path`` until ``right(body)`` is true, and return that response
-        body.
+        """Poll ``GET path`` until ``right(body)`` is true, and return that body.
 
         Raises ``TimeoutError`` after ``seconds``; its message includes the last
         response.

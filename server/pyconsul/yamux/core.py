@@ -197,9 +197,7 @@ class Session:
             self._out.append(frame(WINDOW_UPDATE, RST, ident, 0))
 
     def consumed(self, ident: int, size: int) -> None:
-        """Report that ``size`` received bytes were processed, so the peer can send
-        more.
-        """
+        """Let the peer send more data, because ``size`` bytes were processed."""
         stream = self._streams.get(ident)
         if stream is None:
             return
@@ -359,9 +357,7 @@ class Session:
             self._on_fin(ident, stream, events)
 
     def _on_syn(self, ident: int, events: list[Event]) -> bool:
-        """Handle a stream opened by the peer; return ``False`` if the session has
-        failed.
-        """
+        """Handle a stream opened by the peer; return ``False`` if the session fails."""
         ours = ident % 2 == (1 if self._client else 0)
         if ours or ident == 0 or ident in self._streams:
             self._fail("duplicate stream initiated", events)
@@ -414,8 +410,9 @@ class Session:
             self._out.append(data)
 
     def _push(self, ident: int, stream: _Stream) -> bool:
-        """Send as much buffered data as the send window allows; return whether none is
-        left.
+        """Send as much buffered data as the send window allows.
+
+        Return whether all of it was sent.
         """
         pending = stream.pending
         while pending and stream.send_window:

@@ -62,9 +62,7 @@ class StreamReset(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamDrained(msgspec.Struct, frozen=True, gc=False):
-    """All data that was waiting for a stream's flow control window has now been
-    sent.
-    """
+    """All data that was waiting for a stream's flow control window has been sent."""
 
     stream: int
 

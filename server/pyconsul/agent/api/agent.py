@@ -64,8 +64,7 @@ class Agent(Registrations):
     # -- files --------------------------------------------------------------
 
     def load(self, config: AgentConfig) -> None:
-        """Register the services and checks from the configuration and from
-        ``data_dir``.
+        """Register the services and checks in the configuration and in ``data_dir``.
 
         Raises ``StartError`` with the failed step and the reason.
         """
@@ -103,8 +102,7 @@ class Agent(Registrations):
             self._file_services[service_id] = service, plans
 
     def _is_in_effect(self, plan: PlannedService) -> bool:
-        """Return whether a service from a configuration file is still registered as
-        defined.
+        """Return whether a service is still registered as its file defines it.
 
         This is false if an API request has replaced or removed the service or one of
         its checks.
@@ -125,9 +123,7 @@ class Agent(Registrations):
                 self._store.drop_check(check_id)
 
     def _load_checks(self, config: AgentConfig) -> None:
-        """Register the checks in the configuration; a redefined check keeps its
-        status.
-        """
+        """Register the configured checks; a redefined check keeps its status."""
         fresh = {
             one.key or one.name: with_token(one, self._registration_token)
             for one in config.checks
@@ -277,8 +273,9 @@ class Agent(Registrations):
             self.event_log.add(event)
 
     def events(self, name: str) -> list[UserEvent]:
-        """Return the received user events, oldest first; a non-empty ``name`` filters
-        them.
+        """Return the received user events, oldest first.
+
+        If ``name`` is not empty, only events with that name are returned.
         """
         return self.event_log.listed(name)
 

@@ -36,9 +36,7 @@ _WAN_GOSSIP = Gossip(
 
 
 def debug_config(config: AgentConfig) -> dict[str, Any]:
-    """Return the ``DebugConfig`` section of ``/v1/agent/self``, sorted by setting
-    name.
-    """
+    """Return the ``DebugConfig`` section of ``/v1/agent/self``, sorted by key."""
     view = {
         **_node(config),
         **_network(config),

@@ -49,9 +49,7 @@ class ExposedChecks:
         last: int,
         synchronise: Callable[[], None],
     ) -> None:
-        """Create the allocator for the proxy ports from ``first`` to ``last``,
-        inclusive.
-        """
+        """Create the allocator for proxy ports ``first`` to ``last``, inclusive."""
         self.addresses: dict[str, tuple[str, int]] = {}
         """The proxy host and port of each exposed check, by check ID."""
         self._local = local
@@ -59,9 +57,7 @@ class ExposedChecks:
         self._all = range(first, last + 1)
         self._synchronise = synchronise
         self._ports: dict[str, dict[_Path, int]] = {}
-        """The allocated proxy ports, by service ID and then by (path, port,
-        protocol).
-        """
+        """The allocated proxy ports, by service ID and (path, port, protocol)."""
 
     def expose(self, service_id: str, host: str) -> tuple[Exposed, ...]:
         """Route a service's checks through its proxy and return the exposed paths.

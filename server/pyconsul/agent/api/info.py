@@ -55,9 +55,7 @@ class Process:
 
 
 class FullAgent(Agent):
-    """The complete ``AgentApi``: adds status, metrics, mesh and control to
-    ``Agent``.
-    """
+    """The full ``AgentApi``: adds status, metrics, mesh and control to ``Agent``."""
 
     def __init__(self, config: AgentConfig, caller: Caller, process: Process) -> None:
         super().__init__(config, caller)
@@ -273,9 +271,7 @@ class FullAgent(Agent):
         return self.telemetry.view()
 
     def metrics_stream(self) -> Callable[[Sink], None]:
-        """Return a function that subscribes a streaming response to each interval's
-        metrics.
-        """
+        """Return a function that subscribes a streaming response to the metrics."""
         return self.telemetry.stream()
 
     def prometheus(self) -> str | None:
@@ -302,9 +298,7 @@ class FullAgent(Agent):
     # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Set the agent's ACL token of type ``kind``, such as ``default``, to
-        ``secret``.
-        """
+        """Set the agent's ACL token ``kind``, such as ``default``, to ``secret``."""
         self.tokens.set(kind, secret)
 
     def join(self, address: str, wan: bool, token: str) -> Done:

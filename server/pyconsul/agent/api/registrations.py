@@ -224,8 +224,9 @@ class Registrations:
         return self.local.checks()
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return a service's local checks, or the node checks if ``service_id`` is
-        empty.
+        """Return a service's local checks.
+
+        An empty ``service_id`` selects the node checks.
         """
         return self.local.checks_of(service_id)
 
@@ -242,9 +243,7 @@ class Registrations:
         return subscribe(self.local.on_change, callback)
 
     def counts(self) -> dict[str, int]:
-        """Return the numbers of local services, checks, script checks and TTL
-        checks.
-        """
+        """Count the local services, checks, script checks and TTL checks."""
         ttls = sum(isinstance(one, TtlRunner) for one in self._runners.values())
         scripts = sum(one.kind == "script" for one in self._definitions.values())
         return {
@@ -303,9 +302,7 @@ class Registrations:
     def _plan_services(
         self, definition: ServiceDefinition, token: str
     ) -> list[PlannedService]:
-        """Return the catalog records for a service and its sidecar without registering
-        them.
-        """
+        """Build, but do not register, the records of a service and its sidecar."""
         validate_service(definition)
         node = self.config.node_name
         plans = [plan_service(definition, token, node)]
@@ -401,8 +398,7 @@ class Registrations:
         return PlannedCheck(check, definition, token)
 
     def _owner(self, service_id: str) -> NodeService | None:
-        """Return the local service that a check belongs to, or ``None`` for a node
-        check.
+        """Return the service that a check belongs to, or ``None`` for a node check.
 
         Raise ``ConsulError`` if the service does not exist.
         """
@@ -578,8 +574,7 @@ class Registrations:
     def _persist_and_apply(
         self, records: Sequence[StoredService | StoredCheck], apply: Callable[[], None]
     ) -> Done:
-        """Write a registration to disk, then call ``apply``, then sync it to the
-        catalog.
+        """Write a registration to disk, call ``apply``, then sync it to the catalog.
 
         If the disk is full, the future fails and nothing changes. ``apply`` can reject
         the change by raising ``ConsulError``.
@@ -643,9 +638,7 @@ class Registrations:
         return task
 
     def _done_by(self, work: Coroutine[Any, Any, object]) -> Done:
-        """Run ``work`` in a task and return a future that resolves to ``None`` after
-        it.
-        """
+        """Run ``work`` in a task and return a future for its completion."""
 
         async def whole() -> None:
             await work

@@ -169,8 +169,9 @@ class RemoteAlias:
                 self._notify(*alias_status(records, self._service_id, self._own_id))
 
     async def _missing(self, checks: list[HealthCheck]) -> str:
-        """Return an error message if the aliased node or service does not exist, else
-        ``""``.
+        """Return an error message if the aliased node or service does not exist.
+
+        Return ``""`` if it exists.
         """
         wanted = self._service_id
         if any(not wanted or check.service_id == wanted for check in checks):

@@ -83,9 +83,7 @@ class ClientTls:
     )
 
     def update(self, other: ClientTls) -> None:
-        """Replace these TLS settings with the settings of ``other``, for new
-        connections.
-        """
+        """Adopt the TLS settings of ``other`` for new connections."""
         self.ca_file, self.ca_path = other.ca_file, other.ca_path
         self.cert_file, self.key_file = other.cert_file, other.key_file
         self.server_name, self.made = other.server_name, other.made

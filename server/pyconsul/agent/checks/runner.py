@@ -155,8 +155,7 @@ class TimedRunner:
             self._schedule(self._interval)
 
     async def probe(self) -> tuple[str, str, bool]:
-        """Run the probe once with its timeout; every exception becomes a critical
-        result.
+        """Run the probe once with its timeout; an exception is a critical result.
 
         Return the status, the output, and whether to report them immediately instead of
         waiting for ``failures_before_critical``.
@@ -176,8 +175,7 @@ class TimedRunner:
             return "critical", f"internal error: {type(error).__name__}", False
 
     def report(self, status: str, output: str, *, at_once: bool = False) -> None:
-        """Pass a probe result to ``notify`` if its success or failure threshold is
-        reached.
+        """Report a probe result if its success or failure threshold is reached.
 
         With ``at_once``, the thresholds are ignored.
         """

@@ -70,9 +70,7 @@ class Areas:
         self._tls = tls
         self._open: dict[str, _OpenArea] = {}
         self._without_tls: dict[str, Area] = {}
-        """Areas whose pools stay closed because they require TLS that is not
-        configured.
-        """
+        """Areas whose pools stay closed because they need TLS, which is not set up."""
         self._known_peers: dict[str, Sequence[str]] = {}
         """Known peer addresses by area ID, for rejoining after the TLS setting
         changes.
@@ -94,8 +92,7 @@ class Areas:
         return sum(one.port.outgoing for one in self._open.values())
 
     def names_at(self, host: str, port: int) -> Sequence[str]:
-        """Return the certificate name to expect from the server at ``host`` and
-        ``port``.
+        """Return the certificate name to expect from the server at an address.
 
         The result is empty unless that server is a member of a network area that uses
         TLS.
@@ -112,9 +109,7 @@ class Areas:
         return (await self._opened(area_id)).pool
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Join a network area through each of ``addresses``; return one result per
-        address.
-        """
+        """Join a network area through each address; return one result per address."""
         area = await self._opened(area_id)
         return [await area.join(address) for address in addresses]
 
@@ -135,16 +130,12 @@ class Areas:
     # -- records and neighbours
 
     def fire(self) -> None:
-        """Schedule an update of the open gossip pools, because a stored area has
-        changed.
-        """
+        """Schedule an update of the open gossip pools after a stored area changed."""
         self._is_current = False
         self._changed.set()
 
     def look_for_neighbours(self) -> None:
-        """Retry joining this datacenter's servers to each area, after a LAN member
-        joined.
-        """
+        """Retry joining this datacenter's servers to each area, after a LAN join."""
         for area in self._open.values():
             area.again.set()
 
@@ -306,9 +297,7 @@ class _OpenArea:
         self._task = asyncio.create_task(self._keep_joining())
 
     async def stop(self) -> None:
-        """Stop the area's gossip pool without announcing a leave to the other
-        members.
-        """
+        """Stop the area's gossip pool without announcing a leave."""
         await self._stop_joining()
         await self.pool.stop()
 
@@ -332,8 +321,9 @@ class _OpenArea:
         self._on_members = _ignore
 
     async def leave(self, *, forget: bool) -> None:
-        """Leave the area's pool gracefully; ``forget`` also deletes its Serf snapshot
-        file.
+        """Leave the area's pool gracefully.
+
+        With ``forget``, its Serf snapshot file is also deleted.
         """
         await self._stop_joining()
         self.end_paths()

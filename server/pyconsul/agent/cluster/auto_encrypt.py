@@ -184,8 +184,7 @@ class AutoEncryptClient:
         return [join_host_port(split_host_port(one, port)[0], port) for one in found]
 
     async def _get(self, servers: Iterable[str]) -> None:
-        """Request a certificate from each server in turn, and install the first
-        received.
+        """Request a certificate from each server in turn; install the first received.
 
         Raises ``ConsulError`` if no server issues a certificate.
         """

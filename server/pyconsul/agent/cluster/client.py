@@ -89,9 +89,7 @@ class ClientDelegate:
         """Do nothing, because only servers use the replication token."""
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the ACL tokens that this agent resolves itself, without asking a
-        server.
-        """
+        """Set the ACL tokens that this agent resolves without asking a server."""
         self._resolver.local_tokens = known
 
     def server_addresses(self) -> Sequence[str]:
@@ -118,8 +116,9 @@ class ClientDelegate:
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the client metrics; return the RPC caller wrapped to count its
-        calls.
+        """Register the client metrics.
+
+        Return the RPC caller, wrapped to count its calls.
         """
 
         def collect(metrics: Metrics) -> None:

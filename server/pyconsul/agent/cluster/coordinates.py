@@ -41,8 +41,9 @@ class CoordinateSender:
         self._random = random or Random()
 
     async def run(self) -> None:
-        """Send this agent's coordinates periodically until cancelled; failures are
-        logged.
+        """Send this agent's coordinates periodically until cancelled.
+
+        A failed update is logged and is not retried.
         """
         config = self._config
         while True:

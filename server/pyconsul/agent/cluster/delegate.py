@@ -23,8 +23,9 @@ class AgentDelegate(Protocol):
     """The role-specific part of an agent, implemented for servers and clients."""
 
     on_leader_change: list[Callable[[bool], None]]
-    """Callbacks that run when this agent gains (``True``) or loses (``False``)
-    leadership.
+    """Callbacks that run when this agent gains or loses leadership.
+
+    They receive ``True`` if it is now the leader.
     """
     on_failure: list[Callable[[], None]]
     """Callbacks that run after an unrecoverable error, such as a Raft disk failure."""
@@ -52,9 +53,7 @@ class AgentDelegate(Protocol):
         ...
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the ACL tokens that this agent resolves itself, such as the recovery
-        token.
-        """
+        """Set the ACL tokens that need no server, such as the agent recovery token."""
         ...
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
@@ -102,9 +101,7 @@ class AgentDelegate(Protocol):
         ...
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """Return the server- or client-specific values of ``pyconsul info``, by
-        section.
-        """
+        """Return the ``pyconsul info`` values specific to a server or a client."""
         ...
 
     def register_metrics(self, collectors: Collectors) -> Caller:
@@ -123,7 +120,5 @@ class AgentDelegate(Protocol):
         ...
 
     async def drain(self) -> None:
-        """After this agent has left the cluster, wait for other agents to stop using
-        it.
-        """
+        """After leaving the cluster, wait for other agents to stop using this agent."""
         ...

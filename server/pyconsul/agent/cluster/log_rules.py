@@ -199,9 +199,7 @@ class LogRules:
     # -- leader routine
 
     def start(self) -> None:
-        """Start upgrading the cluster to the latest log rules, unless they already
-        apply.
-        """
+        """Start upgrading the cluster to the latest log rules, if needed."""
         self.stop()
         if self._state.rules is not LATEST:
             self._upgrading = asyncio.get_running_loop().create_task(self._upgrade())

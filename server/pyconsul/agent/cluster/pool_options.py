@@ -223,9 +223,7 @@ def _acls(config: AgentConfig) -> str:
 
 
 def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
-    """Return the memberlist settings ``preset`` with the configured overrides
-    applied.
-    """
+    """Return the memberlist settings ``preset`` with the configured overrides."""
     changes: dict[str, Any] = {
         "dead_node_reclaim_time": DEAD_NODE_RECLAIM_S,
         "verify_incoming": config.encrypt_verify_incoming,

@@ -52,17 +52,13 @@ def pause_s(attempt: int, most: float) -> float:
 
 
 class Pools:
-    """An agent's gossip pools: its LAN pool and, on a server, the WAN and segment
-    pools.
-    """
+    """An agent's LAN gossip pool and, on a server, its WAN and segment pools."""
 
     def __init__(self, config: AgentConfig, on_lan: OnEvent, on_wan: OnEvent) -> None:
         self._config = config
         self._on_lan = on_lan
         self.servers_changed = asyncio.Event()
-        """An event that is set when LAN members join, so that ``flood`` runs
-        immediately.
-        """
+        """An event that wakes ``flood`` immediately when LAN members join."""
         pools: dict[str, GossipPool] = {}
 
         def known_in(segment: str) -> Callable[[str], Member | None]:
@@ -98,9 +94,7 @@ class Pools:
         """
 
     def _pool(self, options: PoolOptions) -> GossipPool:
-        """Create a LAN or segment pool that passes its events to the ``on_lan``
-        callback.
-        """
+        """Create a LAN or segment pool whose events go to the ``on_lan`` callback."""
 
         def on_event(event: PoolEvent) -> None:
             if not isinstance(event, MemberEvent):
@@ -261,8 +255,7 @@ class Pools:
         self._foreign_servers = foreign
 
     async def join(self, addresses: Sequence[str], *, wan: bool) -> int:
-        """Join the LAN or WAN pool through ``addresses``; return the number of agents
-        joined.
+        """Join the LAN or WAN pool and return the number of agents joined.
 
         Raises ``ConsulError`` if no join succeeds.
         """

@@ -57,9 +57,7 @@ class RejoinAge:
             log.error("failed to write server metadata: %s", error.strerror)
 
     async def run(self) -> None:
-        """Write the current time to ``server_metadata.json`` every hour, until
-        cancelled.
-        """
+        """Write the current time to ``server_metadata.json`` hourly until cancelled."""
         while True:
             await asyncio.to_thread(self.write)
             await asyncio.sleep(EVERY_S)

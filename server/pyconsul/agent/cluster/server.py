@@ -322,9 +322,7 @@ class ServerDelegate:
         self.server.gateways.token = secret
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the ACL tokens that this agent resolves itself, such as the recovery
-        token.
-        """
+        """Set the ACL tokens that need no lookup, such as the agent recovery token."""
         resolver = self.server.resolver
         if isinstance(
             resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
@@ -352,8 +350,9 @@ class ServerDelegate:
         }
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the server metrics; return the RPC caller wrapped to count local
-        calls.
+        """Register the server metrics.
+
+        Return the RPC caller, wrapped to count local calls.
         """
         driver, server = self.driver, self.server
         collectors.collectors.append(

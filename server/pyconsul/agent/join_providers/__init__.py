@@ -130,8 +130,7 @@ def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> N
 
 
 def seconds(provider: str, settings: Settings, default: float) -> float:
-    """Return a provider's ``timeout`` setting in seconds, or ``default`` if it is
-    unset.
+    """Return a provider's ``timeout`` setting in seconds, or ``default`` if unset.
 
     Raises ``DiscoverError`` if the setting is invalid.
     """

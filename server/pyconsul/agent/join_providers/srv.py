@@ -25,8 +25,9 @@ TIMEOUT_S = 5.0
 
 
 async def find(settings: Settings) -> list[str]:
-    """Return the ``host:port`` addresses in the SRV records; raises
-    ``DiscoverError``.
+    """Return the ``host:port`` addresses in the SRV records.
+
+    Raises ``DiscoverError``.
     """
     reject_unknown_settings("srv", settings, "name", "nameserver", "timeout")
     name = settings.get("name", "")

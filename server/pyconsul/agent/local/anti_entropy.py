@@ -50,9 +50,7 @@ log = logging.getLogger("agent")
 
 
 def scale(members: int) -> int:
-    """Return the factor by which a cluster of this size lengthens random sync
-    delays.
-    """
+    """Return the factor that lengthens random sync delays in a cluster of this size."""
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
@@ -120,8 +118,9 @@ class AntiEntropy:
             self.trigger()
 
     async def run(self) -> None:
-        """Sync the local state to the catalog on changes and periodically, until
-        cancelled.
+        """Sync the local state to the catalog until cancelled.
+
+        A sync runs after each change and periodically.
         """
         try:
             await self._run()
@@ -192,8 +191,9 @@ class AntiEntropy:
         )
 
     async def push(self) -> bool:
-        """Sync all changed services and checks to the catalog; return whether all
-        succeeded.
+        """Sync all changed services and checks to the catalog.
+
+        Return whether all RPCs succeeded.
         """
         return await self._pusher.push()
 
@@ -223,8 +223,7 @@ class Pusher:
         calls.
         """
         self._failed_keys: set[str] = set()
-        """The keys (see ``Step.keys``) of the services and checks whose sync call
-        failed.
+        """The keys (see ``Step.keys``) of the services and checks whose sync failed.
 
         They are not retried until all pending ``push`` calls have finished.
         """
@@ -237,8 +236,9 @@ class Pusher:
         """Identifies the ``run_exclusive`` call that currently has exclusive access."""
 
     async def push(self) -> bool:
-        """Sync the currently changed entries to the catalog; return whether all
-        succeeded.
+        """Sync the currently changed services and checks to the catalog.
+
+        Return whether all RPCs succeeded.
         """
         push = _Push(asyncio.get_running_loop().create_future())
         for entry in self._local.unsynced():
@@ -252,8 +252,9 @@ class Pusher:
         return push.ok
 
     async def run_exclusive(self, work: SlicedWork[None]) -> None:
-        """Run ``work`` once no sync calls are in flight, and start none until it
-        finishes.
+        """Run ``work`` once no sync calls are in flight.
+
+        No sync call starts until it has finished.
         """
         ready: Future[None] = asyncio.get_running_loop().create_future()
         self._exclusive_queue.append(ready)
@@ -322,8 +323,9 @@ class Pusher:
             reply.add_done_callback(partial(self._on_reply, step, keys))
 
     def stop(self) -> None:
-        """Cancel the sync calls in flight and make all pending ``push`` calls return
-        ``False``.
+        """Cancel the sync calls in flight.
+
+        All pending ``push`` calls return ``False``.
         """
         self._give_up()
         for reply in list(self._replies):

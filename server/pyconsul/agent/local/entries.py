@@ -124,8 +124,7 @@ class Step:
         return f"service:write:{name}" if name else f"node:write:{node}"
 
     def keys(self) -> set[str]:
-        """Return a key for the node and for each service and check that this RPC
-        affects.
+        """Return a key for each node, service and check that this RPC affects.
 
         RPCs that share a key must run in order. The keys are lowercase, because the
         catalog ignores case.

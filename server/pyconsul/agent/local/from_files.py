@@ -46,9 +46,7 @@ def validate_definitions(config: AgentConfig) -> None:
 
 
 def with_token(definition: D, token: str) -> D:
-    """Return a service or check definition with ``token`` set, unless it has a
-    token.
-    """
+    """Return a service or check definition with ``token`` set, unless it has one."""
     if definition.token or not token:
         return definition
     return replace(definition, token=token)

@@ -1,6 +1,4 @@
-"""Look up what existing local services and checks belong to, for ACL checks on
-writes.
-"""
+"""Look up what local services and checks belong to, for ACL checks on writes."""
 
 from __future__ import annotations
 
@@ -11,8 +9,7 @@ from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
 
 
 class LocalOwners:
-    """Finds what an existing local record belongs to, for ACL checks; implements
-    ``Owners``.
+    """Finds what a local record belongs to, for ACL checks; implements ``Owners``.
 
     A service ID belongs to a service name, and a check belongs to a service ID.
 

@@ -105,8 +105,7 @@ class Persistence:
     async def stage(
         self, records: Sequence[StoredService | StoredCheck]
     ) -> list[StagedFile]:
-        """Write services and checks to temporary files, and return the files for
-        ``commit``.
+        """Write services and checks to temporary files; return them for ``commit``.
 
         If a write raises ``OSError``, all the temporary files are deleted.
         """
@@ -127,8 +126,9 @@ class Persistence:
         return staged
 
     def commit(self, staged: Sequence[StagedFile]) -> None:
-        """Rename the temporary files from ``stage`` into place; this needs no disk
-        space.
+        """Rename the temporary files from ``stage`` into place.
+
+        This needs no more disk space.
         """
         for file in staged:
             self._put(file.path, file)
@@ -169,8 +169,7 @@ class Persistence:
         self._write("checks/state", state.check_id, state)
 
     def state(self, check_id: str, now: float) -> StoredState | None:
-        """Return a TTL check's persisted result, or ``None`` if it is missing or
-        expired.
+        """Return a TTL check's persisted result, or ``None`` if missing or expired.
 
         The file of an expired result is deleted.
         """

@@ -145,8 +145,7 @@ class LocalState:
                 entry.token = new
 
     def remove_service(self, service_id: str) -> bool:
-        """Mark a service for removal from the catalog; return whether it was
-        registered.
+        """Mark a service for removal from the catalog; return whether it existed.
 
         The caller must also remove the service's checks.
         """
@@ -177,9 +176,7 @@ class LocalState:
         self._changed()
 
     def remove_check(self, check_id: str) -> bool:
-        """Mark a check for removal from the catalog; return whether it was
-        registered.
-        """
+        """Mark a check for removal from the catalog; return whether it existed."""
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted:
             return False
@@ -247,8 +244,7 @@ class LocalState:
         )
 
     def release_deferred(self, now: float) -> bool:
-        """Mark as out of sync the checks whose deferred output change is due at
-        ``now``.
+        """Mark as out of sync the checks whose deferred output is due at ``now``.
 
         Return whether there were any such checks.
         """
@@ -293,8 +289,7 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> None:
-        """Mark as out of sync the local services and checks that differ from the
-        catalog.
+        """Mark the services and checks that differ from the catalog as out of sync.
 
         The arguments are the catalog's records for this node.
         """
@@ -357,8 +352,7 @@ class LocalState:
         self._marked_checks = dict.fromkeys(self._checks)
 
     def next_step(self) -> Step | None:
-        """Return the next RPC that syncs the local state, or ``None`` if all is in
-        sync.
+        """Return the next RPC that syncs the local state, or ``None`` if in sync.
 
         Deregistrations come first, followed by the node, the services and the checks.
         """
@@ -420,8 +414,7 @@ class LocalState:
     def _stale(
         self,
     ) -> tuple[list[tuple[str, ServiceEntry]], list[tuple[str, CheckEntry]]]:
-        """Return the out-of-sync services and checks, as two lists of (ID, entry)
-        pairs.
+        """Return the out-of-sync services and checks as two lists of (ID, entry).
 
         Only the entries that are marked as changed are examined.
         """
@@ -458,8 +451,7 @@ class LocalState:
                 check.defer_until = None
 
     def blocked(self, step: Step) -> None:
-        """Record that ACLs denied a sync RPC, so it is not retried until the next full
-        sync.
+        """Record that ACLs denied a sync RPC; it is retried at the next full sync.
 
         A denied deregistration is first retried once with the agent token.
         """

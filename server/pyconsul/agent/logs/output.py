@@ -105,8 +105,9 @@ class LogOutput:
         self._root.addHandler(handler)
 
     def set_level(self, level: str) -> None:
-        """Set the level of the stdout, file and syslog logs; monitor streams are
-        unaffected.
+        """Set the level of the stdout, file and syslog logs.
+
+        Streams of ``/v1/agent/monitor`` keep their own levels.
         """
         for handler in self._main:
             handler.setLevel(LEVELS[level])

@@ -198,8 +198,9 @@ class LeafCertCache:
             task.cancel()
 
     def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
-        """Remove a cache entry whose renewal task has exited, and fail its pending
-        requests.
+        """Remove a cache entry whose renewal task has exited.
+
+        The requests that wait for the entry fail.
         """
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):
@@ -242,8 +243,9 @@ class LeafCertCache:
             await self._until_due(key, issued, root)
 
     async def _check_token(self, key: LeafKey) -> None:
-        """Raise ``PermissionDeniedError`` if the token is deleted or lacks
-        ``service:write``.
+        """Check that a certificate's ACL token still exists and has ``service:write``.
+
+        Raise ``PermissionDeniedError`` otherwise.
         """
         try:
             await self._authorize(key)

@@ -67,8 +67,9 @@ class ProxySettings:
         return then_shielded(found.first, lambda _: self.now(service, token))
 
     def now(self, service: NodeService, token: str) -> NodeService:
-        """Return a service merged with its cached central configuration, without
-        waiting.
+        """Return a service merged with its cached central configuration.
+
+        This never waits for the servers.
         """
         found = self._ensure_watch(service, token)
         if found is None or found.config is None:

@@ -27,9 +27,7 @@ from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.types.messages import Caller
 
 ROUTES_MAX = 512
-"""The maximum number of HTTP method and route pairs that get their own metric
-series.
-"""
+"""The maximum number of HTTP method and route pairs with their own metric series."""
 
 
 class Collectors:
@@ -41,9 +39,7 @@ class Collectors:
         self.metrics = telemetry.metrics
         self._members = MemberCounts(telemetry.metrics)
         self.subscribers: Callable[[], int] = lambda: 0
-        """Returns how many blocking queries are waiting on an identical query's
-        result.
-        """
+        """Returns how many blocking queries wait for an identical query's result."""
 
     def metered(self, caller: Caller, name: str) -> Caller:
         """Wrap a caller so that its calls are counted in the metric ``name``."""
@@ -67,9 +63,7 @@ class Collectors:
         collectors.append(member_gauges(tags))
 
     def on_lan(self, event: MemberEvent | UserEvent) -> None:
-        """Count a membership event or user event of the LAN pool in the Serf
-        metrics.
-        """
+        """Count a membership event or user event of the LAN pool in the metrics."""
         self._members(event)
 
     def add_http(self, http: HttpServer) -> None:

@@ -86,9 +86,7 @@ class HostGauges:
 
 
 def cpu_times(lines: Sequence[str]) -> Times:
-    """Parse ``/proc/stat`` lines into each CPU's clock ticks per state (user, idle,
-    ...).
-    """
+    """Parse ``/proc/stat`` into each CPU's clock ticks per state, such as idle."""
     found: Times = {}
     for line in lines:
         name, _, rest = line.partition(" ")

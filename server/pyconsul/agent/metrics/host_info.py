@@ -67,9 +67,7 @@ def memory_sizes(proc: Path = Path("/proc")) -> dict[str, int]:
 
 
 def host_identity() -> str:
-    """Return this host's DMI product UUID or machine ID, or ``""`` if it has
-    neither.
-    """
+    """Return this host's DMI product UUID or machine ID, or ``""`` if it has none."""
     for path in _HOST_IDS:
         with (
             contextlib.suppress(OSError, UnicodeDecodeError, ValueError),

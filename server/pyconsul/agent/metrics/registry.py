@@ -49,9 +49,7 @@ class Series:
         self.all_count = 0
         self.all_total = 0.0
         self.updated = 0
-        """The number of the last ten-second interval in which this series got a
-        value.
-        """
+        """The number of the last interval in which this series got a value."""
         self.clear()
 
     def clear(self) -> None:
@@ -217,9 +215,7 @@ class Metrics:
         )
 
     def rotate(self, number: int) -> Interval:
-        """End the current interval: return its metrics and reset them for the next
-        interval.
-        """
+        """End the current interval: return its metrics and reset them."""
         ended = self.snapshot(number)
         self._gauges.clear()
         for table in (self._counters, self._samples):

@@ -44,8 +44,9 @@ class TelemetrySettings:
         )
 
     def name_filter(self) -> tuple[Filter, list[str]]:
-        """Return the metric name filter, and an error for each invalid
-        ``prefix_filter`` rule.
+        """Build the metric name filter from ``prefix_filter``.
+
+        Return the filter and an error message for each invalid rule.
         """
         allowed: list[str] = []
         blocked: list[str] = []

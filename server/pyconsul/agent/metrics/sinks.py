@@ -86,8 +86,9 @@ class UdpSink:
         self._line = line
 
     async def send(self, interval: Interval) -> None:
-        """Send the metrics of an interval; raises ``OSError`` if the host does not
-        resolve.
+        """Send the metrics of an interval.
+
+        Raises ``OSError`` if the host name does not resolve.
         """
         await statsd.send(self.address, lines(interval, self._line))
 

@@ -167,9 +167,7 @@ class Telemetry:
         return prometheus_text(gauges, counters, samples, recent)
 
     def stream(self) -> Callable[[Stream], None]:
-        """Return a function that subscribes a streaming response to each interval's
-        metrics.
-        """
+        """Return a function that subscribes a streaming response to the metrics."""
 
         def attach(sink: Stream) -> None:
             if STREAMS_MAX.is_full(len(self._streams)):
@@ -182,8 +180,7 @@ class Telemetry:
 
 
 def limit(metrics: Metrics, name: str, used: float, most: float) -> None:
-    """Set the gauges ``limits.used`` and ``limits.max`` for the resource limit
-    ``name``.
+    """Set the ``limits.used`` and ``limits.max`` gauges for the limit ``name``.
 
     ``most`` is the maximum, or 0 if the resource is unlimited.
     """

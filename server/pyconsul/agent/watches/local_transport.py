@@ -12,8 +12,7 @@ from pyconsul_client.http import responses
 
 
 class LocalTransport:
-    """A client transport that calls the agent's HTTP handlers directly, without a
-    socket.
+    """A client transport that calls the agent's HTTP handlers without a socket.
 
     Connection limits do not apply. Requests do not wait for each other, so one
     transport can serve concurrent blocking queries.

@@ -133,8 +133,7 @@ class DataSources:
         self._unsubscribe = agent.on_service_change(self._schedule_refresh)
 
     def use(self, added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
-        """Update the reference counts of the ``added`` and ``dropped`` configuration
-        inputs.
+        """Update the reference counts of added and dropped configuration inputs.
 
         An input's watch starts with its first reference and stops with its last.
         """
@@ -175,8 +174,7 @@ class DataSources:
         self._tasks[key] = asyncio.get_running_loop().create_task(watch)
 
     def _withdraw_invalid_leaves(self) -> None:
-        """Mark the leaf certificates that are no longer valid as unavailable, and renew
-        them.
+        """Mark invalid leaf certificates as unavailable, and renew them.
 
         This keeps a new xDS stream from getting a certificate that a clock jump has
         invalidated.
@@ -203,9 +201,7 @@ class DataSources:
             )
 
     def publish(self, key: InputKey, value: Any) -> None:
-        """Store a configuration input's value and notify the xDS thread if it has
-        changed.
-        """
+        """Store a configuration input's value; notify the xDS thread if it changed."""
         old = self.known.get(key)
         if key not in self._users or (old is not None and old[0] == value):
             return
@@ -282,9 +278,7 @@ class DataSources:
         self.publish(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
-        """Apply a proxy's ``Expose.Checks`` setting and return the exposed check
-        paths.
-        """
+        """Apply a proxy's ``Expose.Checks`` setting and return the exposed paths."""
         settings = proxy.proxy or {}
         owner = text(settings, "DestinationServiceID")
         if not (owner and nested(settings, "Expose").get("Checks")):

@@ -37,24 +37,18 @@ catalog.
 
 
 class InputQuery(NamedTuple):
-    """An RPC that fetches data for Envoy configurations, and how to convert its
-    result.
-    """
+    """An RPC that fetches data for Envoy configurations, with its result converter."""
 
     method: str
     args: QueryOptions
     read: Callable[[Any], Any]
-    """Converts the RPC result to the stored value, or to ``None`` if it is not
-    ready.
-    """
+    """Converts the RPC result to the stored value, or ``None`` if it is not ready."""
     blocks: bool = True
     """Whether the method supports blocking queries; otherwise it is polled."""
 
 
 def input_query(key: InputKey, datacenter: str) -> InputQuery:
-    """Return the RPC query that fetches the Envoy configuration input named by
-    ``key``.
-    """
+    """Return the RPC query that fetches the Envoy configuration input ``key``."""
     return _QUERIES[key.what](key, key.datacenter or datacenter)
 
 

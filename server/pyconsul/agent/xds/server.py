@@ -129,9 +129,7 @@ class XdsServer:
         asyncio.get_running_loop().add_reader(one, self._begin)
 
     def _begin(self) -> None:
-        """Start the xDS thread when the first Envoy connects, and hand it the
-        sockets.
-        """
+        """Start the xDS thread when the first Envoy connects; pass it the sockets."""
         loop = asyncio.get_running_loop()
         for one, _ in self._waiting:
             loop.remove_reader(one)

@@ -90,9 +90,7 @@ class Proxies:
         self.stream_ids = itertools.count()
 
     def changed(self, keys: Iterable[InputKey]) -> None:
-        """Queue an update for every proxy whose configuration uses one of the changed
-        inputs.
-        """
+        """Queue an update for each proxy whose configuration uses a changed input."""
         for changed_key in keys:
             self._builder.changed(changed_key)
             for one in self._dependents.get(changed_key, ()):
@@ -161,8 +159,7 @@ class Proxies:
     def _authorize(
         self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
     ) -> list[Stream]:
-        """Return the proxy's xDS streams whose ACL token is allowed, and end denied
-        streams.
+        """Return the proxy's authorized xDS streams, and end its denied streams.
 
         The key of each stream's ACL check is added to ``keys``, so that the check is
         watched.
@@ -297,9 +294,7 @@ class Stream:
         self._send(self._delta.update(resources, is_complete=is_complete))
 
     def close(self) -> None:
-        """Unsubscribe this stream from its proxy's configuration after the gRPC call
-        ends.
-        """
+        """Unsubscribe this stream from its proxy after the gRPC call has ended."""
         if self._is_over:
             return
         self._is_over = True

@@ -59,9 +59,7 @@ class TlsDetector(asyncio.Protocol):
     __slots__ = ("_make", "_mode", "_remote", "_timer", "_transport")
 
     def __init__(self, mode: TlsMode, make: Callable[[], asyncio.Protocol]) -> None:
-        """Create the detector; ``make`` creates the connection's application
-        protocol.
-        """
+        """Create the detector; ``make`` creates the application protocol."""
         self._mode = mode
         self._make = make
         self._remote = ""

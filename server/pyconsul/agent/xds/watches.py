@@ -49,8 +49,9 @@ class InputSink(Protocol):
         ...
 
     def report_failure(self, key: InputKey, error: ConsulError) -> None:
-        """Record that a configuration input's query failed; its last value stays
-        valid.
+        """Record that a configuration input's query failed.
+
+        The input's last value stays valid.
         """
         ...
 
@@ -82,9 +83,7 @@ async def watch_query(
 async def watch_leaf(
     sink: InputSink, key: InputKey, leaves: LeafCertCache, datacenter: str
 ) -> None:
-    """Publish a service's leaf certificate to ``sink``, and again after each
-    renewal.
-    """
+    """Publish a service's leaf certificate to ``sink``, now and after each renewal."""
     leaf_key = LeafKey(key.name, datacenter, key.token, key.detail)
     index, backoff = 0, Backoff(_RETRY_S, _RETRY_MAX_S)
     while True:

@@ -326,8 +326,7 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: RecoveredState,
     ) -> None:
-        """Discard the log before a damaged part, if the snapshot covers the lost
-        entries.
+        """Discard the log before a damaged part, if a snapshot covers those entries.
 
         ``resumes_at`` is the first valid index after the damage, or the list of later
         segment files. Raise ``CorruptLogError`` if no snapshot covers the lost entries.

@@ -159,9 +159,7 @@ class SnapshotFiles:
         return int(kept[-1].name.split("-")[1]) + 1 if len(kept) == _RETAINED else 0
 
     def committed(self, meta: SnapshotMeta, path: Path) -> None:
-        """Register a newly written snapshot and delete all but the two newest
-        snapshots.
-        """
+        """Register a new snapshot and delete all but the two newest snapshots."""
         self._paths[meta.term, meta.index] = path
         try:
             outdated = self._newest_first()[_RETAINED:]

@@ -60,9 +60,7 @@ class _Job(msgspec.Struct):
 
 
 class DiskStore:
-    """A ``LogStore`` that uses files; ``directory`` is the agent's ``raft``
-    directory.
-    """
+    """A file-based ``LogStore``; ``directory`` is the agent's ``raft`` directory."""
 
     durable = True
 
@@ -78,8 +76,7 @@ class DiskStore:
         self._full_callback: DoneCallback | None = None
 
     def open(self) -> RecoveredState:
-        """Verify and load the stored Raft state, start the writer thread, return the
-        state.
+        """Verify and return the stored Raft state, and start the writer thread.
 
         An incomplete write at the end of the log is truncated.
         """
@@ -195,8 +192,7 @@ class DiskStore:
         return True
 
     def _wait_for_space(self, work: list[_Job], left: list[_Job]) -> bool:
-        """Wait ``RETRY_S`` seconds before a retry; return ``False`` if the store is
-        closed.
+        """Wait ``RETRY_S`` seconds to retry; return ``False`` if the store is closed.
 
         Write jobs that arrive during the wait are appended to both ``work`` and
         ``left``. Compactions run immediately, because they free disk space.

@@ -95,8 +95,7 @@ class GossipPool:
     # -- lifecycle --------------------------------------------------------
 
     async def start(self) -> None:
-        """Bind the gossip port, load the keyring and Serf snapshot, and start
-        gossiping.
+        """Bind the port, load the keyring and Serf snapshot, and start gossiping.
 
         The pool tries to rejoin the members in the snapshot. Raises ``StartError``.
         """
@@ -254,9 +253,7 @@ class GossipPool:
         self._process_outputs()
 
     def force_leave(self, name: str, prune: bool = False) -> None:
-        """Mark a failed member as left; with ``prune``, remove it from the member
-        list.
-        """
+        """Mark a failed member as left; ``prune`` removes it from the member list."""
         self._serf.force_leave(name, prune, monotonic())
         self._process_outputs()
 
@@ -464,9 +461,7 @@ class GossipPool:
     # -- streams ----------------------------------------------------------
 
     def _receive_stream(self, data: bytes) -> bytes | None:
-        """Pass an inbound TCP message to the Serf core; return the reply to send, if
-        any.
-        """
+        """Pass an inbound TCP message to the Serf core and return its reply, if any."""
         reply = self._serf.receive_stream(data, monotonic())
         self._process_outputs()
         return reply

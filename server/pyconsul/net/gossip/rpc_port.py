@@ -48,9 +48,7 @@ NO_AREAS = "the server has no network areas"
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The first message on a connection; it names the network area's two
-    datacenters.
-    """
+    """The first message on a connection, which names the area's two datacenters."""
 
     from_: str = msgspec.field(name="From")
     to: str = msgspec.field(name="To")
@@ -157,8 +155,7 @@ class RpcPortTransport:
     async def connect(
         self, host: str, port: int, *, packets: bool = False
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect to a server, exchange the ``Hello``, and return the reader and
-        writer.
+        """Connect to a server, send the ``Hello``, and return the reader and writer.
 
         With ``packets``, the connection carries gossip packets instead of one stream
         exchange. Raises ``StreamError`` if the server rejects the ``Hello``.

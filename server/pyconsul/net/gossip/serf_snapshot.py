@@ -25,8 +25,7 @@ class SerfSnapshotWriter:
         self._writing: asyncio.Task[None] | None = None
 
     async def open(self) -> SnapshotState:
-        """Open the Serf snapshot file for appending and return the state that it
-        records.
+        """Open the Serf snapshot file for appending and return its recorded state.
 
         Raises ``StartError`` if the file cannot be opened.
         """
@@ -73,8 +72,7 @@ class SerfSnapshotWriter:
             self._wait()
 
     def _take(self) -> tuple[bytes, bool]:
-        """Empty the line buffer and return ``(data, replaces)`` for the next file
-        write.
+        """Empty the line buffer and return ``(data, replaces)`` for the next write.
 
         If ``replaces`` is true, ``data`` is a compacted snapshot that replaces the
         file. Otherwise ``data`` is appended.

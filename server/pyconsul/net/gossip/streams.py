@@ -44,8 +44,7 @@ class StreamExchanges:
         self.stopped = False
 
     async def exchange(self, stream: OpenStream) -> None:
-        """Run one outbound TCP exchange: send a message and read the reply, if
-        expected.
+        """Run an outbound TCP exchange: send a message and read any expected reply.
 
         The outcome is reported to the ``done`` callback that was given to the
         constructor.
@@ -79,9 +78,7 @@ class StreamExchanges:
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve an inbound gossip TCP connection: read one message and send any
-        reply.
-        """
+        """Serve an inbound gossip connection: read one message and send any reply."""
         task = asyncio.current_task()
         peer = writer.get_extra_info("peername") or ("",)
         if (

@@ -357,9 +357,7 @@ class InboundConnection:
         self._has_capacity = asyncio.Event()
 
     def add(self, tag: int, kind: int) -> ResponseSlot:
-        """Reserve and return a place in the response queue for a newly received
-        request.
-        """
+        """Reserve and return a place in the response queue for a new request."""
         slot = ResponseSlot(self, tag, kind)
         self.slots.append(slot)
         return slot
@@ -371,9 +369,7 @@ class InboundConnection:
             self._owner.schedule_flush(self)
 
     def flush(self) -> None:
-        """Write the queued responses in order, up to the first that is not ready
-        yet.
-        """
+        """Write the queued responses in order, up to the first that is not ready."""
         self._marked = False
         parts: list[bytes] = []
         while self.slots and (data := self.slots[0].data) is not None:
@@ -396,8 +392,6 @@ class InboundConnection:
         await self._writer.drain()
 
     def close(self) -> None:
-        """Close the connection and wake a task that is blocked in
-        ``wait_for_capacity``.
-        """
+        """Close the connection and wake any task in ``wait_for_capacity``."""
         self._has_capacity.set()
         self._writer.close()

@@ -426,9 +426,7 @@ class RaftPump:
         self.waiting.fail_all(error, self._failed or NoLeaderError())
 
     def state_replaced(self) -> None:
-        """Discard the unapplied committed entries after a snapshot replaced the FSM
-        state.
-        """
+        """Discard the unapplied entries after a snapshot has replaced the FSM state."""
         self._applying, self._apply_at = [], 0
 
     def fail(self, error: ConsulError) -> None:

@@ -140,9 +140,7 @@ class Host(Protocol):
         ...
 
     def state_replaced(self) -> None:
-        """Discard the unapplied committed entries after a snapshot replaced the FSM
-        state.
-        """
+        """Discard the unapplied entries after a snapshot has replaced the FSM state."""
         ...
 
     def fail(self, error: ConsulError) -> None:
@@ -368,8 +366,7 @@ class RaftSnapshots:
         return True
 
     def replace_state(self, take: _SwapState) -> None:
-        """Install a loaded snapshot as the FSM state, and free the old state in a
-        thread.
+        """Install a loaded snapshot in the FSM, and free the old state in a thread.
 
         ``take`` is the function that ``prepare_restore`` returned.
         """
@@ -382,9 +379,7 @@ class RaftSnapshots:
             freeing.add_done_callback(self._freeing.discard)
 
     async def prepare_restore(self, meta: SnapshotMeta) -> _SwapState:
-        """Load a stored snapshot; return a function that installs it as the FSM
-        state.
-        """
+        """Load a stored snapshot; return a function that installs it in the FSM."""
         chunks = await _with_retry(partial(self._store.snapshots.read, meta))
         if isinstance(self._fsm, PreparingFsm):
             # Garbage collection passes over the new objects would block the loop.

@@ -76,9 +76,7 @@ class ClientCaller:
         self._stopped = False
         self.servers = ServerList(random)
         self.on_server: list[Callable[[], None]] = []
-        """Callbacks that run when a server is added, so that failed operations can
-        retry.
-        """
+        """Callbacks that run when a server is added, so that failed calls can retry."""
         self.routed = ForwardedCalls(
             _ServerTarget(self), random, hold_s, self.times, datacenter
         )

@@ -244,9 +244,7 @@ class SnapshotStart(asyncio.Protocol):
         )
 
     def data_received(self, data: bytes) -> None:
-        """Buffer bytes until the request is complete, then start the snapshot
-        handler.
-        """
+        """Buffer bytes until the request is complete, then start its handler."""
         self._data += data
         unpacker = new_unpacker(2 * READER_LIMIT + _MAX_SNAPSHOT_REQUEST)
         try:

@@ -44,9 +44,7 @@ class Channel(Protocol):
         ...
 
     def consumed(self, stream: int, size: int) -> None:
-        """Report that ``size`` received bytes were processed, so the peer can send
-        more.
-        """
+        """Let the peer send more data, because ``size`` bytes were processed."""
         ...
 
     def finish(self, stream: int) -> None:

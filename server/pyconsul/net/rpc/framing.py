@@ -128,9 +128,7 @@ class PairReader:
         return self.next()
 
     def next(self) -> tuple[dict[str, Any], Any] | None:
-        """Return the next buffered ``(header, body)`` pair, or ``None`` if
-        incomplete.
-        """
+        """Return the next complete ``(header, body)`` pair, or ``None``."""
         if self._fed == self._seen:
             return None
         unpack = self._unpacker.unpack

@@ -80,9 +80,7 @@ def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
 
 
 class _Items(list[Any]):
-    """A large list that frees its items gradually, so as not to block the event
-    loop.
-    """
+    """A large list that frees its items gradually to avoid blocking the event loop."""
 
     def __del__(self) -> None:
         run_sliced(_free(self[:]))

@@ -146,8 +146,7 @@ class RpcPool:
         self._datacenter = datacenter
         self._tls = tls
         self.on_silent: Callable[[str], None] | None = None
-        """A callback that receives the address of a server that does not respond to
-        pings.
+        """A callback that receives the address of a server that ignores pings.
 
         The calls in flight to that server are not cancelled.
         """
@@ -312,9 +311,7 @@ class _ClientLink(YamuxLink):
             self.schedule_flush()
 
     def _begin(self, call: _Call) -> bool:
-        """Send a call on an idle or new stream; return ``False`` if none is
-        available.
-        """
+        """Send a call on an idle or new stream; return ``False`` if none is free."""
         session = self.session
         if self._idle:
             ident = self._idle.pop()
@@ -393,9 +390,7 @@ class _ClientLink(YamuxLink):
         self.drop("EOF")
 
     def tick(self, now: float) -> None:
-        """Fail timed-out calls, send keepalives, and close the connection if it is
-        idle.
-        """
+        """Fail timed-out calls, send keepalives, and close the connection if idle."""
         for stream in list(self._streams.values()):
             call = stream.call
             if call is not None and now >= call.deadline:

@@ -427,9 +427,7 @@ class _AwaitingTag(asyncio.BaseProtocol):
 
 
 class _FirstByte(_AwaitingTag, asyncio.BufferedProtocol):
-    """Reads exactly the first byte of a connection, as a TLS handshake may follow
-    it.
-    """
+    """Reads only a connection's first byte, because a TLS handshake may follow it."""
 
     def __init__(self, server: RpcServer) -> None:
         super().__init__(server)

@@ -29,8 +29,9 @@ class ServerList:
         self._order: list[str] = []
         self._names: dict[str, str] = {}
         self.offline = False
-        """Whether no server responded in the last rebalance. Adding a server clears
-        this.
+        """Whether no server responded in the last rebalance.
+
+        Adding a server clears this.
         """
 
     @property
@@ -88,9 +89,7 @@ class ServerList:
             self._order.append(address)
 
     def shuffle(self) -> list[str]:
-        """Return the addresses in random order, in which a rebalance then pings
-        them.
-        """
+        """Return the addresses in the random order in which a rebalance pings them."""
         order = list(self._order)
         self._random.shuffle(order)
         return order
@@ -113,8 +112,9 @@ class ServerList:
             self._order.insert(0, healthy)
 
     def rebalance_after_s(self, nodes: int) -> float:
-        """Return the seconds until the next rebalance; ``nodes`` is the cluster
-        size.
+        """Return the seconds until the next rebalance.
+
+        ``nodes`` is the number of nodes in the cluster.
         """
         if self.offline:
             return OFFLINE_RETRY_S * (0.5 + self._random.random())

@@ -114,8 +114,7 @@ class SnapshotClient:
     async def restore(
         self, address: str, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Upload a snapshot archive to a server, which restores it, and return the
-        reply.
+        """Upload a snapshot archive for a server to restore, and return its reply.
 
         ``archive`` is read from its current position. Raises ``ConsulError``.
         """
@@ -167,9 +166,7 @@ class SnapshotClient:
     async def _read_reply(
         address: str, reader: asyncio.StreamReader
     ) -> tuple[SnapshotReply, bytes]:
-        """Read the server's reply header; return it and any archive bytes read after
-        it.
-        """
+        """Return the server's reply header and any archive bytes read after it."""
         data = b""
         while True:
             try:

@@ -222,9 +222,7 @@ class WanCaller:
     def _on_call_done(
         self, datacenter: str, address: str, response: Future[Reply]
     ) -> None:
-        """Deprioritize a server if a call shows that it is unreachable or has no
-        leader.
-        """
+        """Deprioritize a server if a call finds it unreachable or without a leader."""
         if response.cancelled():
             return
         if _has_no_leader(response) and (servers := self._servers.get(datacenter)):
@@ -288,9 +286,7 @@ class _UnresponsiveServer:
         latest."""
         loop.call_later(FIRST_PING_WAIT_S, succeed, self.first_ping, None)
         self.again = asyncio.Event()
-        """An event that triggers an immediate ping when gossip reports the server
-        alive.
-        """
+        """An event that triggers a ping as soon as gossip reports the server alive."""
         self.task: Task[None] = loop.create_task(reviving)
 
     def lose(self, address: str, error: ConsulError) -> None:

@@ -139,9 +139,7 @@ class YamuxLink(asyncio.Protocol, ABC):
         """Handle an event from the yamux session."""
 
     def after_events(self) -> None:
-        """Do nothing; subclasses override this to run after each batch of yamux
-        events.
-        """
+        """A hook for subclasses that runs after each batch of yamux events."""
 
     @abstractmethod
     def on_closed(self, reason: str) -> None:

@@ -53,8 +53,9 @@ def _name(value: Any) -> str:
 
 
 def as_map(value: Any, what: str) -> Plain:
-    """Return ``value`` if it is a map, or ``{}`` for nil; else raise
-    ``MsgpackError``.
+    """Return ``value`` if it is a map, or ``{}`` for nil.
+
+    Raise ``MsgpackError`` for any other type.
     """
     if value is None:
         return {}
@@ -64,8 +65,9 @@ def as_map(value: Any, what: str) -> Plain:
 
 
 def as_list(value: Any, what: str) -> list[Any]:
-    """Return ``value`` if it is a list, or ``[]`` for nil; else raise
-    ``MsgpackError``.
+    """Return ``value`` if it is a list, or ``[]`` for nil.
+
+    Raise ``MsgpackError`` for any other type.
     """
     if value is None:
         return []
@@ -185,9 +187,7 @@ class RowCache:
         return row
 
     def rows(self, value: Any) -> list[Row]:
-        """Decode a list of service instances, reusing the rows of unchanged
-        instances.
-        """
+        """Decode a list of service instances, reusing unchanged cached rows."""
         row = self.row
         return [row(one) for one in as_list(value, "Nodes") if one is not None]
 
