@@ -68,7 +68,7 @@ def test_a_child_is_restarted_or_signalled(
         one.said("HUP 2")
         assert one.text().count("start") == 1
         # The default kill signal.
-        assert one.end(signal.SIGINT) == 0
+        assert one.end(signal.SIGINT) == 12
         assert "INT" in one.text()
     # Switched off there is none: the files are all there is to do.
     off = {"exec": {"command": ["sh", "-c", "touch never"], "enabled": False}}
