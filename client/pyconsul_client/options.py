@@ -43,6 +43,7 @@ class Options:
         "client_key",
         "datacenter",
         "host",
+        "namespace",
         "port",
         "prefix",
         "server_name",
@@ -71,6 +72,8 @@ class Options:
         self.auth = ""
         """The ``user:password`` credentials for HTTP basic authentication."""
         self.datacenter = ""
+        self.namespace = ""
+        """The Consul Enterprise namespace of requests that do not specify one."""
         self.stale = False
         self.verify = True
         self.ca_data = ""
@@ -108,6 +111,8 @@ class Options:
         headers: dict[str, str] = {}
         if self.token:
             headers[self.token_header] = self.token
+        if self.namespace:
+            headers["X-Consul-Namespace"] = self.namespace
         if self.auth:
             coded = b2a_base64(self.auth.encode(), newline=False).decode()
             headers["Authorization"] = f"Basic {coded}"

@@ -71,7 +71,7 @@ class Query(msgspec.Struct, frozen=True, cache_hash=True):
     @property
     def missing_is_data(self) -> bool:
         """Whether a 404 is a valid "not found" result instead of an error."""
-        return self.path.startswith("/v1/kv/")
+        return self.path.startswith("/v1/kv/") or self.path in _NEWER_LISTS
 
     def target(self, extra: Iterable[tuple[str, str]] = ()) -> str:
         """Return the percent-encoded path and query string, with ``extra``
@@ -86,6 +86,11 @@ class Query(msgspec.Struct, frozen=True, cache_hash=True):
         words = [f"{_quoted(name)}={_quoted(value)}" for name, value in params]
         return f"{path}?{'&'.join(words)}"
 
+
+_NEWER_LISTS = frozenset(
+    ("/v1/peerings", "/v1/partitions", "/v1/exported-services", "/v1/imported-services")
+)
+"""Lists that are empty on an agent without the feature, which responds with 404."""
 
 # Most names need no quoting, and checking for that is faster than quoting.
 _PLAIN = re.compile(r"[\w/.~-]*", re.ASCII).fullmatch

@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 
 from ..backoff import Backoff
-from ..errors import SettingsError
+from ..errors import OptionsError, SettingsError
 from ..formats.govalues import parse_bool
 from ..options import Options, resolve
 from . import schema
@@ -148,6 +148,7 @@ class Consul(Block):
         "ACL token. Use -consul-token-file to keep it out of the process list.",
     )
     token_file = field(text, "", "File that contains the ACL token.", offers="files")
+    namespace = field(text, "", "Consul Enterprise namespace.", flag="")
     auth = maybe_one(Auth, flag="")
     retry = one(Retry)
     ssl = one(Tls)
@@ -262,6 +263,7 @@ def environment_values(environ: Mapping[str, str]) -> Values:
         ("consul.address", ("CONSUL_HTTP_ADDR",)),
         ("consul.token", ("CONSUL_TOKEN", "CONSUL_HTTP_TOKEN")),
         ("consul.token_file", ("CONSUL_TOKEN_FILE", "CONSUL_HTTP_TOKEN_FILE")),
+        ("consul.namespace", ("CONSUL_NAMESPACE",)),
         ("consul.ssl.ca_cert", ("CONSUL_CACERT",)),
         ("consul.ssl.ca_path", ("CONSUL_CAPATH",)),
         ("consul.ssl.cert", ("CONSUL_CLIENT_CERT",)),
@@ -308,7 +310,7 @@ def load(
     flags: Values,
     keys: Schema,
     arrange: Arrange = schema.keep_raw_values,
-) -> Values:
+) -> LoadedValues:
     """Load and merge the configuration from files, the environment and flags.
 
     Raises SettingsError if the configuration is invalid.
@@ -405,6 +407,10 @@ def connection(values: Values) -> Options:
         client_key=tls.key or tls.cert,
         server_name=tls.server_name,
     )
+    if not (consul.namespace.isascii() and consul.namespace.isprintable()):
+        raise OptionsError(f"invalid namespace {consul.namespace!r}")
+    # Only Consul Enterprise accepts a namespace, even the default one.
+    options.namespace = "" if consul.namespace == "default" else consul.namespace
     if not options.ca_file:
         options.ca_data = tls.ca_cert_bytes
     return options

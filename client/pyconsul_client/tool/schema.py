@@ -25,7 +25,8 @@ import os
 from ..errors import SettingsError
 from ..system.text_file import read_text
 from . import config_files
-from .values import BareSeconds, Choice, as_list
+from .values import BareSeconds, Choice
+from .values import as_list as as_list
 from .values import boolean as boolean
 from .values import catchable_signal as catchable_signal
 from .values import duration as duration

@@ -61,6 +61,13 @@ View = Callable[[Request, Reply, bytes], HandlerResult]
 """
 
 
+_SCOPES = (
+    ("peer", "Cluster peerings"),
+    ("partition", "Admin partitions"),
+    ("sameness-group", "Sameness groups"),
+)
+
+
 def check_edition(request: Request) -> None:
     """Reject a request that specifies a namespace, which is an Enterprise feature."""
     if request.query and request.query.get("ns"):
@@ -73,6 +80,17 @@ def check_edition(request: Request) -> None:
             'Bad request: Invalid header: "X-Consul-Namespace" - '
             "Namespaces are a Consul Enterprise feature"
         )
+
+
+def _check_scope(request: Request) -> None:
+    """Reject a peer or partition, so that a client never gets local data instead."""
+    for name, feature in _SCOPES:
+        value = request.query.get(name)
+        if value and (name, value) != ("partition", "default"):
+            raise BadRequestError(
+                f'Bad request: Invalid query parameter: "{name}" - '
+                f"{feature} are not supported"
+            )
 
 
 def write_options(request: Request) -> dict[str, Any]:
@@ -111,6 +129,7 @@ def read_options(
             options["allow_stale"] = True
             options["max_stale_duration"] = max_stale
         return options
+    _check_scope(request)
     options["datacenter"] = query.get("dc")
     stale, consistent = "stale" in query, "consistent" in query
     cached = "cached" in query and request.app.options.use_cache

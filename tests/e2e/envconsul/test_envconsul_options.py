@@ -298,3 +298,16 @@ def test_how_long_the_agent_may_hold_a_question(start: Start, tmp_path: Path) ->
         tool.until("start A=x")
         until("a long poll", lambda: any("wait=7s" in p for p, _, _ in server.seen))
         assert tool.end() == 12
+
+
+def test_deprecated_flags(agent: Any, start: Start, tmp_path: Path) -> None:
+    put(agent, old__A="1")
+    tool = start(
+        f"-consul=127.0.0.1:{agent.ports['http']}",
+        *("-token=t", "-auth=u:p", "-retry=1s", "-splay=1s", "-timeout=1s"),
+        *("-ssl=false", "-ssl-verify=false", "-ssl-cert=", "-ssl-ca-cert="),
+        write(tmp_path, consul={"namespace": "default"}),
+        *("-once", "-pristine", "-prefix=old", "/usr/bin/env"),
+    )
+    assert shown(tool) == {"A": "1"}
+    assert tool.err.read_text().count("is deprecated") == 10

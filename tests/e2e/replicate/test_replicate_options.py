@@ -55,6 +55,7 @@ def test_tokens_and_passwords_of_each_side(world: World, tmp_path: Path) -> None
             "", ("of-file-one", "of-file-two"), "",
         ),
         ((), 'consul { token = "k2" }\nsource { token = "k1" }', ("k1", "k2"), ""),
+        ((), 'consul { namespace = "default" }', ("", ""), ""),
         (
             (),
             f'consul {{ token_file = "{tmp_path / "two"}" }}\n'

@@ -155,9 +155,7 @@ def test_a_plugin_in_python(tmp_path: Path, agent: RunningAgent) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
-        ("t.j2", "{{ partitions() }}", "partitions needs Consul Enterprise"),
-        ("t.ctmpl", "{{ sprig_genCA }}", "sprig_genCA generates keys"),
-        ("t.j2", "{{ sprig_uuidv4() }}", "sprig_uuidv4 generates keys"),
+        ("t.ctmpl", "{{ sprig_getHostByName }}", "is not supported"),
         ("t.ctmpl", '{{ parseCSV "header" "a,a\\n" }}', "the same name"),
     ],
 )

@@ -201,9 +201,9 @@ def test_what_has_no_effect_is_taken_all_the_same(folder: Path) -> None:
 
 
 def test_what_is_not_here_is_named(folder: Path) -> None:
-    done = run(folder, *TEMPLATE, settings(folder, namespace="n"))
+    done = run(folder, *TEMPLATE, settings(folder, namespace="a\nb"))
     assert done.returncode == 15
-    assert "namespaces are not supported" in done.stderr
+    assert "invalid namespace" in done.stderr
     done = run(folder, "-no-such-flag")
     assert done.returncode == 13
     assert "no-such-flag" in done.stderr

@@ -5,11 +5,13 @@ import os
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from pyconsul_client.errors import ApiError, ends_single_read
 from pyconsul_client.tool import common
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import SCHEMA, CommandLine
+from pyconsul_envconsul.naming import Format, FormatError
 from pyconsul_template import cli
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.errors import TemplateError
@@ -174,3 +176,74 @@ def test_checks_are_encoded_with_all_fields():
 def test_an_unknown_datacenter_ends_a_single_read():
     assert ends_single_read(ApiError(500, "No path to datacenter"))
     assert not ends_single_read(ApiError(500, "No cluster leader"))
+
+
+def test_deprecated_envconsul_flags_and_keys():
+    Path("c.hcl").write_text("""
+        token = "old"
+        retry = "3s"
+        splay = "2s"
+        path = "x"
+        ssl { verify = false }
+        consul { retry { max_backoff = "9s" } }
+    """)
+    flags = "-config=c.hcl", "-consul=127.0.0.1:1", "-auth=u:p", "-timeout=4s"
+    config = envconsul_config(*flags, "-prefix=a", "true")
+    options, values = config.options, config.values
+    assert (options.url, options.verify) == ("https://127.0.0.1:1", False)
+    assert (options.token, options.auth) == ("old", "u:p")
+    assert values["consul"]["retry"] == {"backoff": 3, "max_backoff": 9}
+    assert values["vault"]["retry"] == {"backoff": 3, "max_backoff": 3}
+    assert (values["exec"]["splay"], values["exec"]["kill_timeout"]) == (2, 4)
+    assert len(common.warnings_of(values)) == 8
+
+
+def test_envconsul_formats_are_pipelines():
+    for action, name in {
+        'printf "X_%s" key': "X_a-b",
+        'key | toUpper | printf "%s_%v" "P"': "P_A-B",
+        'printf "%q%%" (replaceAll "-" "_" key)': '"a_b"%',
+    }.items():
+        assert Format("{{" + action + "}}")({"key": "a-b"}) == name
+    for action in ('printf "%d" key', 'printf "%s%s" key', "(key", "key)"):
+        with pytest.raises(FormatError):
+            Format("{{" + action + "}}")
+
+
+def test_env_shows_the_connection_settings(monkeypatch):
+    for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
+        monkeypatch.delenv(name, raising=False)
+    Path("t").write_text('{{env "CONSUL_HTTP_SSL"}} {{env "CONSUL_HTTP_SSL_VERIFY"}}')
+    (plan,) = template_settings("-template=t:out").templates
+    assert open_single(plan.source, Source(NoData())).render().content == b"false true"
+
+
+@pytest.mark.parametrize(
+    "text", ["{{ sprig_uuidv4 }} {{ sprig_uuidv4 }}", "{{ sprig_randAlpha(30) }} " * 2]
+)
+def test_random_values_differ_by_call_and_survive_a_render(text):
+    template = opened(text)
+    first = template.render().content
+    assert len(set(first.split())) == 2
+    assert template.render({"item": "other"}).content != first
+    assert template.render().content == first
+
+
+def test_sprig_cryptography():
+    derive = '{{ sprig_derivePassword 1 "long" "password" "user" "example.com" }}'
+    assert go(derive) == "ZedaFaxcZaso9*"
+    assert go('{{ sprig_encryptAES "k" "text" | sprig_decryptAES "k" }}') == "text"
+    pems = go(
+        '{{ $ca := sprig_genCAWithKey "ca" 1 (sprig_genPrivateKey "ecdsa") }}'
+        '{{ $leaf := sprig_genSignedCert "a" (sprig_list "127.0.0.1") nil 1 $ca }}'
+        "{{ $ca.Cert }}{{ $leaf.Cert }}"
+    )
+    authority, leaf = x509.load_pem_x509_certificates(pems.encode())
+    leaf.verify_directly_issued_by(authority)
+
+
+def test_htpasswd():
+    bcrypt = pytest.importorskip("bcrypt")
+    user, _, hashed = go('{{ sprig_htpasswd "u" "p" }}').partition(":")
+    assert (user, hashed[:7]) == ("u", "$2a$10$")
+    assert bcrypt.checkpw(b"p", hashed.encode())

@@ -140,7 +140,7 @@ def test_gives(template: str, text: str, monkeypatch: pytest.MonkeyPatch) -> Non
         ('{{sprig_semver "x"}}', "Invalid Semantic Version"),
         ('{{sockaddr "Nope"}}', 'function "Nope" not defined'),
         ('{{parseYAML "a: [1"}}', "yaml: line"),
-        ('{{exportedServices "x"}}', "Enterprise"),
+        ('{{sprig_genPrivateKey "x"}}', "the key type is not one of"),
         ('{{$s := "xxxxxxxx"}}{{range loop 40}}{{$s = print $s $s}}{{end}}', "text is over"),
         ('{{printf "%1000000d%1000000d" 1 2 | len}}{{writeToFile ".." "" "" "0644" "x"}}', "not the name of a file"),
     ],

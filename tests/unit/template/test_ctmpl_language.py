@@ -213,7 +213,7 @@ def test_renders(template: str, text: str | None) -> None:
         ('{{scratch.Nope "a"}}', 1, "can't evaluate field Nope"),
         ('{{secret "a" "b"}}', 1, "argument 1 is not NAME=VALUE"),
         ('{{nomadVar "a b"}}', 1, "of the form PATH"),
-        ("{{partitions}}", 1, "needs Consul Enterprise"),
+        ('{{sprig_getHostByName "a"}}', 1, "is not supported"),
         ("{{sprig_nope}}", 1, "not defined"),
     ],
 )  # fmt: skip

@@ -156,18 +156,6 @@ def test_a_wrong_value_is_an_error_that_names_the_filter(text: str, words: str) 
     assert words in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("name", "needs"),
-    [
-        *(("partitions", "Consul Enterprise"), ("exportedServices", "Enterprise")),
-    ],
-)
-def test_what_needs_another_server_says_so(name: str, needs: str) -> None:
-    with pytest.raises(TemplateError, match=f"{name} needs .*{needs}"):
-        jinja(f"{{{{ {name}('x') }}}}")
-    assert jinja(f"{{{{ 1 if {name} is defined }}}}") == "1"
-
-
 def test_pending_data_goes_through() -> None:
     source = TemplateSource(contents="{{ key('k') | parse_csv | first }}", name="t")
     template = Template(source, Source(FakeViews()))

@@ -75,11 +75,7 @@ def test_the_mesh_takes_the_same_words() -> None:
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        ("key('a?ns=team')", "key: ?ns=team needs Consul Enterprise"),
-        ("service('a?partition=p')", "?partition=p needs Consul Enterprise"),
-        ("service('a?sameness-group=g')", "?sameness-group=g needs Consul Enterprise"),
-        ("services('?ns=x')", "services: ?ns=x needs Consul Enterprise"),
-        ("ls('a?peer=x')", "prefix: ?peer=x is not known"),
+        ("ls('a?dc=x')", "prefix: ?dc=x is not known"),
         ("node('a?colour=red')", "node: ?colour=red is not known"),
     ],
 )
@@ -87,3 +83,49 @@ def test_other_words_are_errors(call: str, words: str) -> None:
     with pytest.raises(TemplateError, match=r"^t:1: ") as caught:
         render(FakeViews(), f"{{{{ {call} }}}}")
     assert words in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("call", "target"),
+    [
+        ("key('a?ns=team@dc2')", "/v1/kv/a?dc=dc2&ns=team"),
+        ("ls('a?partition=p')", "/v1/kv/a/?recurse=&partition=p"),
+        ("service('a?sameness-group=g|any')", "/v1/health/service/a?sameness-group=g"),
+        ("services('?peer=x&ns=y')", "/v1/catalog/services?peer=x&ns=y"),
+        ("node('a?ns=x')", "/v1/catalog/node/a?ns=x"),
+        ("nodes('?partition=x')", "/v1/catalog/nodes?partition=x"),
+        ("exported_services('p')", "/v1/exported-services?partition=p"),
+    ],
+)
+def test_scopes_are_passed_to_the_agent(call: str, target: str) -> None:
+    views = FakeViews()
+    open_template(TemplateSource(contents=f"{{{{ {call} }}}}"), Source(views)).render()
+    assert [query.target() for query in views.views] == [target]
+
+
+def test_exported_services_have_all_fields() -> None:
+    views = FakeViews()
+    views.answer(
+        Query("/v1/exported-services", blocking=False),
+        [{"Service": "web", "Consumers": {"Peers": ["east"]}}, {"Service": "db"}],
+    )
+    body = "{{.Service}}{{.Consumers.Peers}}{{.Namespace}}"
+    text = "{{range exportedServices}}" + body + "{{end}}"
+    assert render(views, text, "go") == "db[]web[east]"
+
+
+def test_the_validity_of_a_leaf_is_a_time() -> None:
+    views = FakeViews()
+    leaf = {"ValidAfter": "2030-01-02T03:04:05Z", "ValidBefore": "2031-01-01T00:00:00Z"}
+    views.answer(Query("/v1/agent/connect/ca/leaf/web"), leaf)
+    for action, text in {
+        ".ValidAfter": "2030-01-02 03:04:05 +0000 UTC",
+        ".ValidAfter.Unix": "1893553445",
+        '.ValidBefore.UTC.Format "Jan 2006"': "Jan 2031",
+        ".ValidAfter.Before .ValidBefore": "true",
+        ".ValidAfter | toJSON": '"2030-01-02T03:04:05Z"',
+    }.items():
+        assert (
+            render(views, '{{with caLeaf "web"}}{{' + action + "}}{{end}}", "go")
+            == text
+        )

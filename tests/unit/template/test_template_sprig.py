@@ -238,8 +238,8 @@ def test_every_function_is_there_in_both_languages() -> None:
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        ("genCA()", "sprig_genCA generates keys or random values"),
-        ("uuidv4()", "which is not supported"),
+        ("getHostByName('a')", "sprig_getHostByName is not supported"),
+        ("randInt(2, 1)", "must be greater than the minimum"),
         ("chunk(0, [1])", "greater than 0"),
         ("slice([1], 2)", "out of range"),
         ("divf(1, 0)", "division by 0"),

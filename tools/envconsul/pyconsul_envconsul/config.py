@@ -35,6 +35,7 @@ from pyconsul_client.tool.vault_settings import (
     vault_settings,
 )
 
+from . import legacy
 from .environment import Filters
 from .naming import FormatError, read_path
 from .sources import FIELDS, Key, Prefix, Service
@@ -341,7 +342,16 @@ class CommandLine:
         return address
 
     def _merged_values(self, environ: Mapping[str, str]) -> Values:
-        return common.load(self.call.many("config"), environ, self._values(), SCHEMA)
+        deprecated: list[str] = []
+
+        def upgraded(values: Values, _text: str, name: str) -> Values:
+            return legacy.upgraded(values, name, deprecated.append)
+
+        old_flags = legacy.flag_values(self.call, deprecated.append)
+        flags = schema.merge(old_flags, self._values(), SCHEMA)
+        values = common.load(self.call.many("config"), environ, flags, SCHEMA, upgraded)
+        values.warnings += tuple(dict.fromkeys(deprecated))
+        return values
 
     def _values(self) -> Values:
         call = self.call
@@ -435,6 +445,7 @@ FLAGS = [
         Kind("value", one_of(*FORMATS), offers=FORMATS),
     ),
     Flag("out", "File (mode 0600) to write the -format output to.", FILE),
+    *legacy.FLAGS,
 ]
 
 

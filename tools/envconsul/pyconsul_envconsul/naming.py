@@ -1,8 +1,8 @@
 """Derive variable names from keys, with name formats and sanitizing.
 
-A format is text with ``{{ ... }}`` actions. An action has a word (``key`` or, for
-services, also ``service``), followed by functions after ``|``, whose arguments are
-quoted as ``"..."`` or `` `...` ``. Source: envconsul, observed; ``replaceKey`` replaces
+A format is text with ``{{ ... }}`` actions. An action is a Go pipeline of functions,
+quoted strings, parentheses and the words ``key`` and, for services, ``service``.
+Source: envconsul, observed; ``replaceKey`` replaces
 a name that is equal to its first argument.
 """
 
@@ -14,14 +14,17 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    Piece = str | tuple[str, list[tuple[str, list[str]]]]
+    Piece = Callable[[Mapping[str, str]], str]
+    Token = tuple[str, str]
 
 _TOKEN = re.compile(
-    r"""\s*(?:(?P<word>[A-Za-z_][A-Za-z0-9_.]*)|(?P<pipe>\|)"""
+    r"""\s*(?:(?P<word>[A-Za-z_][A-Za-z0-9_.]*)|(?P<mark>[|()])"""
     r"""|"(?P<quoted>(?:[^"\\\n]|\\.)*)"|`(?P<raw>[^`]*)`)"""
 )
 _ESCAPE = re.compile(r"\\(.)")
 _INVALID_CHARS = re.compile(r"[^A-Za-z0-9_]")
+_VERB = re.compile(r"%(?:%|(-?\d{0,3}(?:\.\d{1,3})?)([svq])|)")
+_PARENTHESES_MAX = 40
 _OPEN, _CLOSE = "{{", "}}"
 
 
@@ -33,6 +36,23 @@ class FormatError(ValueError):
 
 def _replace_key(name: str, old: str, new: str) -> str:
     return new if name == old else name
+
+
+def _printf(layout: str, *arguments: str) -> str:
+    """Format strings with Go's verbs ``%s``, ``%v`` and ``%q``."""
+    left = list(arguments)
+
+    def value(verb: re.Match[str]) -> str:
+        if verb[0] == "%%":
+            return "%"
+        if not verb[2] or not left:
+            return verb[0]
+        text = left.pop(0)
+        if verb[2] == "q":
+            text = '"' + re.sub(r'["\\]', r"\\\g<0>", text) + '"'
+        return f"%{verb[1]}s" % text
+
+    return _VERB.sub(value, layout)
 
 
 _FUNCTIONS: dict[str, tuple[int, Callable[..., str]]] = {
@@ -54,28 +74,21 @@ class Format:
         rest = source
         while rest:
             before, opened, rest = rest.partition(_OPEN)
-            self._pieces.append(before)
+            self._pieces.append(_constant(before))
             if not opened:
                 break
             inside, closed, rest = rest.partition(_CLOSE)
             if not closed:
                 raise FormatError(f'format "{source}": {_OPEN} without {_CLOSE}')
             trimmed = inside.removeprefix("-").removesuffix("-")
-            self._pieces.append(_action(trimmed, words, source))
+            try:
+                self._pieces.append(_action(trimmed, words))
+            except FormatError as error:
+                raise FormatError(f'format "{source}": {error}') from None
 
     def __call__(self, values: Mapping[str, str]) -> str:
         """Return the variable name, given the values of ``key`` and ``service``."""
-        parts: list[str] = []
-        for piece in self._pieces:
-            if isinstance(piece, str):
-                parts.append(piece)
-                continue
-            word, calls = piece
-            text = values[word]
-            for name, arguments in calls:
-                text = _FUNCTIONS[name][1](text, *arguments)
-            parts.append(text)
-        return "".join(parts)
+        return "".join(piece(values) for piece in self._pieces)
 
 
 def sanitized(name: str) -> str:
@@ -98,38 +111,76 @@ def read_path(path: str, environ: Mapping[str, str]) -> str:
     return found
 
 
-def _action(
-    text: str, words: tuple[str, ...], source: str
-) -> tuple[str, list[tuple[str, list[str]]]]:
-    steps: list[list[tuple[str, str]]] = [[]]
-    at = 0
-    text = text.rstrip()
+def _constant(text: str) -> Piece:
+    return lambda _: text
+
+
+def _action(text: str, words: tuple[str, ...]) -> Piece:
+    tokens: list[Token] = []
+    at, text = 0, text.rstrip()
     while at < len(text):
         match = _TOKEN.match(text, at)
         if match is None:
-            raise FormatError(f'format "{source}": unexpected {text[at:].strip()!r}')
-        at = match.end()
-        if match["pipe"]:
-            steps.append([])
-        elif match["word"] is not None:
-            steps[-1].append(("word", match["word"]))
-        else:
-            raw = match["raw"]
-            plain = _ESCAPE.sub(r"\1", match["quoted"]) if raw is None else raw
-            steps[-1].append(("text", plain))
-    first, *others = steps
-    if len(first) != 1 or first[0][0] != "word" or first[0][1] not in words:
-        raise FormatError(f'format "{source}": expected one of: {", ".join(words)}')
-    calls: list[tuple[str, list[str]]] = []
-    for step in others:
-        kind, name = step[0] if step else ("", "")
-        known = _FUNCTIONS.get(name) if kind == "word" else None
-        if known is None:
-            raise FormatError(f'format "{source}": unknown function {name!r}')
-        arguments = [value for kind, value in step[1:] if kind == "text"]
-        if len(arguments) != known[0] or len(step) != known[0] + 1:
-            raise FormatError(
-                f'format "{source}": {name} takes {known[0]} string arguments'
-            )
-        calls.append((name, arguments))
-    return first[0][1], calls
+            raise FormatError(f"unexpected {text[at:].strip()!r}")
+        at, kind = match.end(), match.lastgroup or ""
+        value = _ESCAPE.sub(r"\1", match[kind]) if kind == "quoted" else match[kind]
+        tokens.append((value if kind == "mark" else kind, value))
+    if tokens.count(("(", "(")) > _PARENTHESES_MAX:
+        raise FormatError(f"more than {_PARENTHESES_MAX} parentheses")
+    piece = _pipeline(tokens, words)
+    if tokens:
+        raise FormatError("unexpected ')'")
+    return piece
+
+
+def _pipeline(tokens: list[Token], words: tuple[str, ...]) -> Piece:
+    """Consume the tokens up to the end or a closing parenthesis."""
+    piece = _command(tokens, words, None)
+    while tokens and tokens[0][0] == "|":
+        del tokens[0]
+        piece = _command(tokens, words, piece)
+    return piece
+
+
+def _command(tokens: list[Token], words: tuple[str, ...], piped: Piece | None) -> Piece:
+    name = ""
+    if tokens and tokens[0][0] == "word" and tokens[0][1] not in words:
+        name = tokens.pop(0)[1]
+        if name != "printf" and name not in _FUNCTIONS:
+            raise FormatError(f"unknown function {name!r}")
+    layout = tokens[0][1] if tokens and tokens[0][0] in ("quoted", "raw") else None
+    operands: list[Piece] = []
+    while tokens and tokens[0][0] not in ("|", ")"):
+        operands.append(_operand(tokens, words))
+    if not name:
+        if piped or len(operands) != 1:
+            raise FormatError(f"expected a function or one of: {', '.join(words)}")
+        return operands[0]
+    operands += [piped] if piped else []
+    if name == "printf":
+        verbs = [verb for verb in _VERB.finditer(layout or "") if verb[0] != "%%"]
+        if layout is None or len(verbs) != len(operands) - 1:
+            raise FormatError("printf takes a quoted layout and a value for each verb")
+        if not all(verb[2] for verb in verbs):
+            raise FormatError("printf supports the verbs %s, %v and %q")
+        return lambda values: _printf(*(one(values) for one in operands))
+    count, function = _FUNCTIONS[name]
+    if len(operands) != count + 1:
+        raise FormatError(f"{name} takes {count} string arguments and the name")
+    *arguments, subject = operands
+    return lambda values: function(subject(values), *(one(values) for one in arguments))
+
+
+def _operand(tokens: list[Token], words: tuple[str, ...]) -> Piece:
+    kind, text = tokens.pop(0)
+    if kind == "(":
+        inner = _pipeline(tokens, words)
+        if not tokens:
+            raise FormatError("'(' without ')'")
+        del tokens[0]
+        return inner
+    if kind != "word":
+        return _constant(text)
+    if text not in words:
+        raise FormatError(f"expected one of: {', '.join(words)}")
+    return lambda values: values[text]

@@ -228,6 +228,7 @@ def consul_environment(consul: Options) -> dict[str, str]:
     more = (
         ("CONSUL_HTTP_TOKEN", consul.token),
         ("CONSUL_HTTP_AUTH", consul.auth),
+        ("CONSUL_NAMESPACE", consul.namespace),
         ("CONSUL_CACERT", consul.ca_file),
         ("CONSUL_CAPATH", consul.ca_path),
         ("CONSUL_CLIENT_CERT", consul.client_cert),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, cast
 
@@ -19,6 +20,7 @@ from pyconsul_template.ctmpl.values import (
 from pyconsul_template.data.records import NO_MAP
 from pyconsul_template.data.vault_records import Number
 from pyconsul_template.errors import GoExecError
+from pyconsul_template.functions import gotime
 
 DEPTH_MAX = 100
 _JSON_ESCAPES = {
@@ -45,6 +47,8 @@ def plain(value: Any, depth: int = 0) -> Any:
         return {name: plain(item, depth + 1) for name, item in struct_values(value)}
     if value is None or isinstance(value, str | int | float):
         return value
+    if isinstance(value, datetime):
+        return gotime.formatted(value, gotime.RFC3339_NANO)
     raise GoExecError(f"unsupported type: {type_name(value)}")
 
 
@@ -179,7 +183,7 @@ def _yaml_value(value: Any, depth: int) -> Any:
         return value
     if isinstance(value, int):
         return int(value)
-    raise GoExecError(f"unsupported type: {type_name(value)}")
+    return plain(value)
 
 
 def toml_of(value: Any) -> str:

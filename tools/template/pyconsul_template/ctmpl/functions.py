@@ -13,7 +13,7 @@ from pyconsul_client.limits import Limit
 from pyconsul_client.process import Tail, run_blocking
 from pyconsul_template.ctmpl import builtins, encode, helpers, sockaddr, spew, sprig_all
 from pyconsul_template.ctmpl.calls import Function
-from pyconsul_template.ctmpl.lookups import GoLookups, unsupported
+from pyconsul_template.ctmpl.lookups import GoLookups
 from pyconsul_template.ctmpl.methods import Scratch
 from pyconsul_template.ctmpl.printf import printf
 from pyconsul_template.ctmpl.values import print_values, printed, println_values
@@ -21,6 +21,7 @@ from pyconsul_template.ctmpl.writes import Write, apply_write, parse_write
 from pyconsul_template.data.result import Written
 from pyconsul_template.errors import GoExecError, UnavailableFunction
 from pyconsul_template.functions import helpers as shared
+from pyconsul_template.functions.generated import GeneratedValues
 
 PLUGIN_GROUP = "pyconsul_template.plugins"
 PLUGIN_TIMEOUT_S = 30.0
@@ -29,7 +30,6 @@ PLUGIN_ERROR_BYTES = 1000
 PLUGIN_BYTES_MAX = Limit(16 * 1024 * 1024, "template_plugin_bytes")
 """Bytes of output from a plugin; more output fails the render."""
 
-_ENTERPRISE = ("exportedServices", "importedServices", "partitions")
 _ALIASES = {"key_exists": "keyExists", "key_or_default": "keyOrDefault"}
 
 
@@ -48,6 +48,7 @@ class Environment:
         self.denied = denied
         self.execute = execute
         self._file_root = file_root
+        self.generated = GeneratedValues()
         self._scratch = Scratch()
         self._writes: list[Write] = []
 
@@ -140,10 +141,6 @@ def _sort_by(names: str, values: Any) -> list[Any]:
 
 def _operator(*_values: Any) -> Any:
     raise AssertionError("compiled to an operator")
-
-
-def _env(name: str, default: str = "") -> str:
-    return os.environ.get(name, default)
 
 
 def _must_env(name: str) -> str:
@@ -239,9 +236,7 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     # Numbers
     **{name: (function, "aa") for name, function in helpers.ARITHMETIC.items()},
     # Host environment
-    "env": (_env, "s"),
     "mustEnv": (_must_env, "s"),
-    "envOrDefault": (_env, "ss"),
     "plugin": (plugin, "sa*"),
     "sockaddr": (sockaddr.evaluate, "s*"),
     # Debugging
@@ -251,7 +246,6 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
         for name, (function, kinds) in spew.FORMATTERS.items()
     },
     **{f"sprig_{name}": entry for name, entry in sprig_all.TABLE.items()},
-    **{name: (unsupported(name, "Consul Enterprise"), "a*") for name in _ENTERPRISE},
 }
 
 
@@ -276,8 +270,11 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "datacenters": (lookups.go_datacenters, "b?"),
         "datacenterReachable": (lookups.datacenter_reachable, "s"),
         "caRoots": (lookups.ca_roots, ""),
-        "caLeaf": (lookups.ca_leaf, "s"),
+        "caLeaf": (lookups.go_ca_leaf, "s"),
         "peerings": (lookups.peerings, "s*"),
+        "partitions": (lookups.partitions, ""),
+        "exportedServices": (lookups.exported_services, "s?"),
+        "importedServices": (lookups.imported_services, "s?"),
         "secret": (lookups.secret, "ss*"),
         "secrets": (lookups.go_secrets, "s"),
         "pkiCert": (lookups.pki_cert, "ss*"),
@@ -303,11 +300,16 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "configEntry": (lookups.config_entry, "ss"),
         "configEntries": (lookups.config_entries, "s"),
         **dict.fromkeys(("httpJSON", "http_json"), (lookups.http_json, "sa?")),
+        "env": (lookups.go_env, "s"),
+        "envOrDefault": (lookups.go_env, "ss"),
         "file": (lookups.file, "s"),
         "scratch": (environment.scratch, ""),
         "executeTemplate": (environment.execute_template, "sa?"),
         "writeToFile": (environment.write_to_file, "sssss*"),
     }
+    for name in sprig_all.GENERATORS:
+        apply, kinds = sprig_all.TABLE[name]
+        table[f"sprig_{name}"] = environment.generated.stable(name, apply), kinds
     table |= {alias: table[name] for alias, name in _ALIASES.items()}
     found: dict[str, Function] = {}
     for name, (apply, kinds) in table.items():

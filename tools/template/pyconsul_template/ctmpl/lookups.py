@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from pyconsul_template.ctmpl.values import NodeNotFound, Strings
@@ -9,7 +10,6 @@ from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.nomad_records import go_items
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.vault_records import go_secret
-from pyconsul_template.errors import UnavailableFunction
 
 
 class GoLookups(AllLookups):
@@ -55,11 +55,18 @@ class GoLookups(AllLookups):
         found = self.datacenters(ignore_unreachable)
         return found if found is PENDING else Strings(found)
 
+    def go_ca_leaf(self, service: str) -> Any:
+        """Return a leaf certificate whose validity fields are times."""
+        leaf = self.ca_leaf(service)
+        if leaf is PENDING or not leaf:
+            return leaf
+        fields = [name for name in ("ValidAfter", "ValidBefore") if name in leaf]
+        return leaf | {name: datetime.fromisoformat(leaf[name]) for name in fields}
+
+    def go_env(self, name: str, default: str = "") -> str:
+        """Return a variable; unset connection variables show the tool's settings."""
+        return self.env(name, self.tool_environment.get(name, default))
+
     def go_services(self, where: str = "") -> Any:
         """Return the catalog's services by name."""
         return self.services(where)
-
-
-def unsupported(name: str, needs: str) -> Any:
-    """Return a stub function that reports the unsupported product that it needs."""
-    return UnavailableFunction(f"{name} needs {needs}, which is not supported")

@@ -1,8 +1,9 @@
-"""The methods that Go templates can call on ``scratch`` and on tag lists."""
+"""The methods that Go templates can call on ``scratch``, tag lists and times."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 from typing import Any, cast
 
 import msgspec
@@ -10,6 +11,7 @@ import msgspec
 from pyconsul_template.ctmpl.values import keys_sorted, printed, type_name
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.errors import GoExecError
+from pyconsul_template.functions import gotime
 
 
 class Scratch:
@@ -90,6 +92,14 @@ def call_method(target: Any, name: str, *args: Any) -> Any:
                     f"wrong type for value; expected string; got {type_name(key)}"
                 )
         return method(target, *args)
+    if isinstance(target, datetime) and name in gotime.METHODS:
+        wanted, apply = gotime.METHODS[name]
+        if any(arg is PENDING for arg in args):
+            return PENDING
+        if len(args) != 1 or not isinstance(args[0], wanted):
+            noun = "layout" if wanted is str else "time"
+            raise GoExecError(f"wrong args for {name}: want one {noun}")
+        return apply(target, args[0])
     kind = type_name(target)
     if isinstance(target, tuple) and name == "Contains" and len(args) == 1:
         return args[0] in cast("tuple[Any, ...]", target)

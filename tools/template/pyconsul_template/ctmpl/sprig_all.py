@@ -1,7 +1,7 @@
 """The full table of sprig functions; uncommon functions are imported on first call.
 
-Functions that generate keys or random values raise an error. Their result would differ
-on each render, so the file would never stop changing.
+A template calls the ``GENERATORS`` through ``GeneratedValues``, which keeps their
+results between renders.
 """
 
 from __future__ import annotations
@@ -85,13 +85,33 @@ _VALUES = {
     "toDate": ("to_date", "ss"),
     "mustToDate": ("must_to_date", "ss"),
 }
-_UNSUPPORTED = (
-    *("randAlphaNum", "randAlpha", "randAscii", "randNumeric", "randBytes"),
-    *("randInt", "shuffle", "uuidv4", "genPrivateKey", "derivePassword"),
-    *("buildCustomCert", "genCA", "genCAWithKey", "genSelfSignedCert"),
-    *("genSelfSignedCertWithKey", "genSignedCert", "genSignedCertWithKey"),
-    *("bcrypt", "htpasswd", "encryptAES", "decryptAES", "getHostByName"),
-)
+_RANDOM = {
+    "randAlphaNum": ("random_alphanumeric", "i"),
+    "randAlpha": ("random_letters", "i"),
+    "randAscii": ("random_ascii", "i"),
+    "randNumeric": ("random_digits", "i"),
+    "randBytes": ("random_bytes", "i"),
+    "randInt": ("random_integer", "ii"),
+    "shuffle": ("shuffled", "s"),
+    "uuidv4": ("random_uuid", ""),
+    "derivePassword": ("derive_password", "issss"),
+    "bcrypt": ("bcrypt_hash", "s"),
+    "htpasswd": ("htpasswd", "ss"),
+    "encryptAES": ("encrypt_aes", "ss"),
+    "decryptAES": ("decrypt_aes", "ss"),
+}
+_CERTIFICATES = {
+    "genPrivateKey": ("private_key", "s"),
+    "buildCustomCert": ("custom_certificate", "ss"),
+    "genCA": ("authority", "si"),
+    "genCAWithKey": ("authority", "sis"),
+    "genSelfSignedCert": ("self_signed", "saai"),
+    "genSelfSignedCertWithKey": ("self_signed", "saais"),
+    "genSignedCert": ("signed", "saaim"),
+    "genSignedCertWithKey": ("signed", "saaims"),
+}
+GENERATORS = (*_RANDOM, *_CERTIFICATES)
+"""The functions whose results are random or slow to compute."""
 _ALIASES = {
     "date_in_zone": "dateInZone",
     "date_modify": "dateModify",
@@ -117,17 +137,10 @@ def _lazy(module: str, name: str) -> Callable[..., Any]:
     """Return a function whose module is imported when it is called."""
 
     def call(*args: Any) -> Any:
-        found = importlib.import_module(f"pyconsul_template.ctmpl.{module}")
+        found = importlib.import_module(f"pyconsul_template.{module}")
         return getattr(found, name)(*args)
 
     return call
-
-
-def _unsupported(name: str) -> Callable[..., Any]:
-    return UnavailableFunction(
-        f"sprig_{name} generates keys or random values, or uses the network, "
-        "which is not supported"
-    )
 
 
 def _table() -> dict[str, Entry]:
@@ -136,9 +149,20 @@ def _table() -> dict[str, Entry]:
         "swapcase": (str.swapcase, "s"),
         "mustFromJson": (helpers.parse_json, "s"),
         "mustRegexMatch": (helpers.regex_match, "ss"),
-        **{name: (_unsupported(name), "a*") for name in _UNSUPPORTED},
+        "getHostByName": (
+            UnavailableFunction(
+                "sprig_getHostByName is not supported, because a DNS lookup would "
+                "block all templates"
+            ),
+            "a*",
+        ),
     }
-    for module, entries in (("sprig_texts", _TEXTS), ("sprig_values", _VALUES)):
+    for module, entries in (
+        ("ctmpl.sprig_texts", _TEXTS),
+        ("ctmpl.sprig_values", _VALUES),
+        ("functions.sprig_random", _RANDOM),
+        ("functions.sprig_certificates", _CERTIFICATES),
+    ):
         for name, (function, kinds) in entries.items():
             found[name] = _lazy(module, function), kinds
     for alias, name in _ALIASES.items():

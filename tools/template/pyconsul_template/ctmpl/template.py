@@ -47,6 +47,7 @@ class GoTemplate:
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = GoLookups(data, source.file_root, source.destination)
+        self._lookups.tool_environment = dict(source.tool_environment)
         self._iterations = 0
         self._calls = 0
         self._environment = Environment(
@@ -148,6 +149,7 @@ class GoTemplate:
         lookups.begin()
         self._iterations = self._calls = 0
         self._environment.begin()
+        self._environment.generated.begin(variables.get("item"))
         found: list[str] = []
         try:
             self._bodies[""](variables.get("item"), found.append, found.extend)

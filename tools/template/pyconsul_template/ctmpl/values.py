@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from operator import attrgetter
 from typing import Any, cast
 
@@ -36,6 +37,7 @@ from pyconsul_template.data.records import (
 )
 from pyconsul_template.data.vault_records import Number, SecretRecord, VersionedData
 from pyconsul_template.errors import GoExecError
+from pyconsul_template.functions import gotime
 
 TEXT_MAX = 256 * 1024 * 1024
 """Maximum number of characters in one value; a longer value is an error."""
@@ -132,6 +134,7 @@ _TYPES: dict[type, str] = {
     Byte: "uint8",
     float: "float64",
     complex: "complex128",
+    datetime: "time.Time",
     bool: "bool",
     list: "[]interface {}",
     dict: "map[string]interface {}",
@@ -254,6 +257,8 @@ class FieldGetters(dict[type, Getter]):
             if field == "service_tags":
                 return lambda value: Strings(getattr(value, field) or ())
             return attrgetter(field)
+        if kind is datetime:
+            return gotime.GETTERS.get(name, self._no_field)
         if kind is type(None):
             return self._of_nil
         if kind is tuple and name == "AggregatedStatus":
@@ -504,6 +509,8 @@ def printed(value: Any) -> str:
     if isinstance(value, msgspec.Struct):
         inner = " ".join(printed(item) for _, item in struct_values(value))
         return f"&{{{inner}}}"
+    if kind is datetime:
+        return gotime.as_text(value)
     if kind is complex:
         imaginary = float_text(value.imag)
         sign = "" if imaginary[0] in "+-" else "+"

@@ -41,6 +41,29 @@ def or_empty_list(found: Any) -> Any:
     return found or []
 
 
+def _completed(found: Any, key: str, **defaults: Any) -> list[dict[str, Any]]:
+    """Sort a list of objects by ``key``, and add the fields that the agent omits."""
+    items: list[dict[str, Any]] = found or []
+    return sorted((defaults | item for item in items), key=lambda item: item[key])
+
+
+def _partitions(found: Any) -> list[dict[str, Any]]:
+    return _completed(found or [{"Name": "default"}], "Name", Description="")
+
+
+def _exported(found: Any) -> list[dict[str, Any]]:
+    services = _completed(found, "Service", Partition="", Namespace="", Consumers=None)
+    for service in services:
+        given: dict[str, Any] = service["Consumers"] or {}
+        service["Consumers"] = {k: given.get(k) or [] for k in ("Peers", "Partitions")}
+    return services
+
+
+def _imported(found: Any) -> list[dict[str, Any]]:
+    items: Any = found["ImportedServices"] if hasattr(found, "keys") else found
+    return _completed(items, "Service", Namespace="", SourcePartition="")
+
+
 def _identity(found: Any) -> Any:
     return found
 
@@ -67,6 +90,9 @@ class AllLookups(VaultLookups, NomadLookups):
             "ca_roots": self.ca_roots,
             "ca_leaf": self.ca_leaf,
             "peerings": self.peerings,
+            "partitions": self.partitions,
+            "exported_services": self.exported_services,
+            "imported_services": self.imported_services,
             "query": self.query,
             "intentions": self.intentions,
             "intention": self.intention,
@@ -119,6 +145,26 @@ class AllLookups(VaultLookups, NomadLookups):
     def peerings(self, *_where: str) -> Any:
         """Return the cluster peerings."""
         return self._read(self._source.entry(_PEERINGS), or_empty_list)
+
+    def partitions(self) -> Any:
+        """Return the admin partitions by name."""
+        return self._read_path("/v1/partitions", _partitions, "", is_polled=True)
+
+    def exported_services(self, partition: str = "") -> Any:
+        """Return the services that a partition exports, with their consumers."""
+        return self._read_partition("/v1/exported-services", _exported, partition)
+
+    def imported_services(self, partition: str = "") -> Any:
+        """Return the services that a partition imports."""
+        return self._read_partition("/v1/imported-services", _imported, partition)
+
+    def _read_partition(
+        self, path: str, convert: Callable[[Any], Any], partition: str
+    ) -> Any:
+        if partition is PENDING:
+            return PENDING
+        given = (("partition", "" if partition == "default" else partition),)
+        return self._read_path(path, convert, "", given, is_polled=True)
 
     def query(self, name: str, *, dc: str = "", near: str = "", limit: int = 0) -> Any:
         """Return the instances that a prepared query finds, in its order. It is

@@ -74,30 +74,16 @@ _SELF = Query("/v1/agent/self", blocking=False)
 
 
 _SCOPE = re.compile(r"\?([\w\-]+=[\w.\-]*(?:&[\w\-]+=[\w.\-]*)*)(?=[@~|]|$)")
+_SCOPE_NAMES = ("ns", "partition", "peer", "sameness-group")
 
 
 class BadLookupError(Exception):
     """A lookup was called with invalid arguments."""
 
 
-def strip_scope(what: str, text: str) -> tuple[str, str]:
-    """Remove ``?name=value&...`` from a lookup argument; return the rest and the peer.
-
-    Consul Enterprise parameters are accepted only with their default values.
-    """
-    match = _SCOPE.search(text)
-    if match is None:
-        return text, ""
-    peer = ""
-    for word in match[1].split("&"):
-        name, _, value = word.partition("=")
-        if name == "peer" and what == "service":
-            peer = value
-        elif name not in ("ns", "partition") or value not in ("", "default"):
-            is_enterprise = name in ("ns", "partition", "sameness-group")
-            reason = "needs Consul Enterprise" if is_enterprise else "is not known"
-            raise BadLookupError(f"{what}: ?{word} {reason}")
-    return text[: match.start()] + text[match.end() :], peer
+def strip_scope(text: str) -> str:
+    """Remove ``?name=value&...`` from a lookup argument."""
+    return _SCOPE.sub("", text, count=1)
 
 
 def empty_result(name: Any, value: Any) -> Any:
@@ -122,6 +108,8 @@ class Lookups:
     ) -> None:
         self.destination = destination
         """The template's output file, or ``""`` if it has no single file."""
+        self.tool_environment: Mapping[str, str] = {}
+        """The ``CONSUL_*`` variables that describe the tool's own settings."""
         self.reads_secrets = False
         """Set by a lookup of secret data; errors, diffs and ``/render`` then hide
         values."""
@@ -300,12 +288,13 @@ class Lookups:
         return self.tree(prefix, dc=dc, safe=True)
 
     def _pairs(self, prefix: str, dc: str, *, raw: bool, safe: bool) -> Any:
+        scope = () if dc else self._scope("prefix", prefix)
         key_prefix, dc = self._split_datacenter("prefix", prefix, dc)
         if not key_prefix and not (prefix and prefix[0] == "/"):
             return empty_result(prefix, [])
         if key_prefix and not raw and not key_prefix.endswith("/"):
             key_prefix += "/"
-        query = self._queries.kv_prefix(key_prefix, dc)
+        query = _scoped(self._queries.kv_prefix(key_prefix, dc), scope)
         entry = self._source.entry(query)
         pairs = self._read(entry, relative_to(len(key_prefix)))
         if pairs is PENDING or pairs or not safe:
@@ -380,7 +369,7 @@ class Lookups:
         *,
         by_mesh: bool = False,
     ) -> _ServiceCall:
-        name, peer = strip_scope("service", name)
+        name, scope = strip_scope(name), self._scope("service", name)
         tags = [tag] if tag else []
         dotted = ""
         if tag is None:
@@ -388,7 +377,7 @@ class Lookups:
             name = found["name"] or ""
             if found["tag"]:
                 tags = [found["tag"]]
-                dotted = "" if peer else f"{found['tag']}.{name}"
+                dotted = "" if scope else f"{found['tag']}.{name}"
             dc, near = dc or found["dc"] or "", near or found["near"] or ""
             status = status or found["status"] or ""
         statuses = _statuses(status)
@@ -400,8 +389,7 @@ class Lookups:
             passing=statuses == _PASSING,
             filter=filter,
         )
-        if peer:
-            query = replace(query, params=(*query.params, ("peer", peer)))
+        query = _scoped(query, scope)
         if by_mesh:
             path = query.path.replace("/health/service/", "/health/connect/", 1)
             query = replace(query, path=path)
@@ -411,9 +399,8 @@ class Lookups:
 
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
         """Return the catalog's services by name; each prints as its name."""
-        query = self._queries.services(
-            dc or strip_scope("services", where)[0].lstrip("@")
-        )
+        query = self._queries.services(dc or strip_scope(where).lstrip("@"))
+        query = _scoped(query, self._scope("services", where))
         found: list[ServiceName] | Any = self._read(
             self._source.entry(query), service_names
         )
@@ -436,14 +423,14 @@ class Lookups:
         """Return a node with its services, or ``None``; the default is the agent's
         node.
         """
-        found = self._parsed("node", _NODE, name)
+        found, scope = self._parsed("node", _NODE, name), self._scope("node", name)
         wanted = found["name"]
         if not wanted:
             own = self._source.entry(_SELF)
             if not self._is_ready(own):
                 return PENDING
             wanted = own.view.data["Config"]["NodeName"]
-        query = self._queries.node(wanted, dc or found["dc"] or "")
+        query = _scoped(self._queries.node(wanted, dc or found["dc"] or ""), scope)
         return self._read(self._source.entry(query), node_detail)
 
     def nodes(self, where: str = "", *, dc: str = "", near: str = "") -> Any:
@@ -451,6 +438,7 @@ class Lookups:
         found = self._parsed("nodes", _NODE, where)
         near = near or found["near"] or ""
         query = self._queries.nodes(dc or found["dc"] or "", near)
+        query = _scoped(query, self._scope("nodes", where))
         result: list[NodeRecord] | Any = self._read(
             self._source.entry(query), nodes_as_given if near else nodes_sorted
         )
@@ -506,8 +494,30 @@ class Lookups:
 
     def _key_entry(self, path: str, dc: str) -> Entry | None:
         """Return a key's entry, ``None`` for an empty name."""
+        scope = () if dc else self._scope("key", path)
         name, dc = self._split_datacenter("key", path, dc)
-        return self._source.entry(self._queries.kv_key(name, dc)) if name else None
+        if not name:
+            return None
+        return self._source.entry(_scoped(self._queries.kv_key(name, dc), scope))
+
+    def _scope(self, what: str, text: str) -> tuple[tuple[str, str], ...]:
+        """Return the ``?name=value&...`` parameters of a lookup argument.
+
+        Default values are dropped, because only Consul Enterprise accepts them.
+        """
+        match = _SCOPE.search(text) if text else None
+        if match is None:
+            return ()
+        namespace = self.tool_environment.get("CONSUL_NAMESPACE") or "default"
+        defaults = {"ns": namespace, "partition": "default"}
+        params: list[tuple[str, str]] = []
+        for word in match[1].split("&"):
+            name, _, value = word.partition("=")
+            if name not in _SCOPE_NAMES:
+                raise BadLookupError(f"{what}: ?{word} is not known")
+            if value not in ("", defaults.get(name)):
+                params.append((name, value))
+        return tuple(params)
 
     def _split_datacenter(self, what: str, path: str, dc: str) -> tuple[str, str]:
         """Split ``path@dc`` into key and datacenter; if ``dc`` is set, ``@`` is
@@ -521,7 +531,7 @@ class Lookups:
     def _parsed(
         self, what: str, pattern: re.Pattern[str], text: str
     ) -> dict[str, str | None]:
-        match = pattern.fullmatch(strip_scope(what, text)[0])
+        match = pattern.fullmatch(strip_scope(text))
         if match is None:
             raise BadLookupError(f"{what}: {text!r} is malformed")
         return match.groupdict()
@@ -556,6 +566,10 @@ class _ServiceCall(Struct):
     data: Any = None
     """The view data from which ``found`` was computed."""
     found: list[Instance] | None = None
+
+
+def _scoped(query: Query, scope: tuple[tuple[str, str], ...]) -> Query:
+    return replace(query, params=(*query.params, *scope)) if scope else query
 
 
 def _statuses(text: str) -> frozenset[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from typing import Any
 
 RFC3339 = "2006-01-02T15:04:05Z07:00"
+RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"
 _ELEMENT = re.compile(
     r"January|Jan(?![a-z])|Monday|Mon(?![a-z])|MST|2006"
     r"|[Z-](?:07:00:00|070000|07:00|0700|07)"
@@ -24,6 +27,12 @@ def _offset(moment: datetime, separator: str) -> str:
 
 def _zulu(moment: datetime, separator: str) -> str:
     return _offset(moment, separator) if moment.utcoffset() else "Z"
+
+
+def _zone_name(moment: datetime) -> str:
+    name = moment.tzname() or "UTC"
+    # Python invents names such as UTC+02:00, where Go shows the offset.
+    return _offset(moment, "")[:5] if name[:4] in ("UTC+", "UTC-") else name
 
 
 _MONTHS = [
@@ -47,7 +56,7 @@ _VALUES: dict[str, Callable[[datetime], str]] = {
     "Jan": lambda t: _MONTHS[t.month - 1][:3],
     "Monday": lambda t: _DAYS[t.weekday()],
     "Mon": lambda t: _DAYS[t.weekday()][:3],
-    "MST": lambda t: t.tzname() or "UTC",
+    "MST": _zone_name,
     "2006": lambda t: f"{t.year:04d}",
     "06": lambda t: f"{t.year % 100:02d}",
     "01": lambda t: f"{t.month:02d}",
@@ -187,3 +196,40 @@ def formatted(moment: datetime, layout: str) -> str:
         return text[0] + digits
 
     return _ELEMENT.sub(element, layout)
+
+
+def as_text(moment: datetime) -> str:
+    """Format a time as Go prints it."""
+    return formatted(moment, "2006-01-02 15:04:05.999999999 -0700 MST")
+
+
+def _microseconds(moment: datetime) -> int:
+    return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+
+
+GETTERS: dict[str, Callable[[datetime], object]] = {
+    "Unix": lambda t: _microseconds(t) // 1_000_000,
+    "UnixMilli": lambda t: _microseconds(t) // 1000,
+    "UnixMicro": _microseconds,
+    "UnixNano": lambda t: _microseconds(t) * 1000,
+    "Year": lambda t: t.year,
+    "Month": _VALUES["January"],
+    "Day": lambda t: t.day,
+    "YearDay": lambda t: t.timetuple().tm_yday,
+    "Weekday": _VALUES["Monday"],
+    "Hour": lambda t: t.hour,
+    "Minute": lambda t: t.minute,
+    "Second": lambda t: t.second,
+    "UTC": lambda t: t.astimezone(UTC),
+    "Local": lambda t: t.astimezone(),
+    "IsZero": lambda t: t == datetime(1, 1, 1, tzinfo=UTC),
+    "String": as_text,
+}
+"""The methods of Go's ``time.Time`` that have no argument."""
+METHODS: dict[str, tuple[type, Callable[[datetime, Any], object]]] = {
+    "Format": (str, formatted),
+    "Before": (datetime, operator.lt),
+    "After": (datetime, operator.gt),
+    "Equal": (datetime, operator.eq),
+}
+"""The methods that have one argument, with the argument's type."""

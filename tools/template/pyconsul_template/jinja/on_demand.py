@@ -13,7 +13,6 @@ from typing import Any
 
 from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.errors import UnavailableFunction
-from pyconsul_template.functions.grouping import HelperError
 from pyconsul_template.functions.helpers import as_filter
 
 _WORD = re.compile(r"\b[A-Za-z]\w+")
@@ -29,15 +28,6 @@ _FILTERS = {
     **{name: name for name in ("b64encode", "b64decode")},
 }
 """Filters that are not available as functions; the value is their first argument."""
-_NEEDS = {
-    **dict.fromkeys(
-        (
-            *("exportedServices", "importedServices", "partitions"),
-            *("exported_services", "imported_services"),
-        ),
-        "Consul Enterprise",
-    ),
-}
 Table = dict[str, Callable[..., Any]]
 
 
@@ -53,14 +43,11 @@ def named_in(text: str) -> tuple[Table, Table]:
         word: propagate_pending(_lazy(_FILTERS[word]))
         for word in words & _FILTERS.keys()
     }
-    functions |= {word: _unsupported(word) for word in words & _NEEDS.keys()}
     return functions, filters
 
 
 def unsupported_reason(name: str) -> str:
     """Return why a function is not supported, or ``""`` for any other name."""
-    if name in _NEEDS:
-        return f"{name} needs {_NEEDS[name]}, which is not supported"
     if name.startswith("sprig_"):
         from pyconsul_template.ctmpl.sprig_all import TABLE
 
@@ -78,10 +65,3 @@ def _lazy(name: str) -> Callable[..., Any]:
         return getattr(found, name)(*args, **kwargs)
 
     return call
-
-
-def _unsupported(name: str) -> Callable[..., Any]:
-    def fail(*_args: Any, **_kwargs: Any) -> Any:
-        raise HelperError(unsupported_reason(name))
-
-    return fail

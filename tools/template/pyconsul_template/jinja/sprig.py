@@ -14,27 +14,31 @@ from typing import Any
 from jinja2 import Undefined
 
 from pyconsul_template.data.pending import Pending
+from pyconsul_template.functions.generated import GeneratedValues
 from pyconsul_template.functions.grouping import HelperError
 
 _NAME = re.compile(r"\bsprig_(\w+)")
 
 
-def sprigs_in(text: str) -> dict[str, Callable[..., Any]]:
+def sprigs_in(text: str, generated: GeneratedValues) -> dict[str, Callable[..., Any]]:
     """Return the known sprig functions that a template's text mentions."""
     if "sprig_" not in text:
         return {}
     from pyconsul_template.ctmpl.sprig_all import TABLE
 
     names = {name for name in _NAME.findall(text) if name in TABLE}
-    return {f"sprig_{name}": _adapted(name) for name in sorted(names)}
+    return {f"sprig_{name}": _adapted(name, generated) for name in sorted(names)}
 
 
-def _adapted(name: str) -> Callable[..., Any]:
+def _adapted(name: str, generated: GeneratedValues) -> Callable[..., Any]:
     from pyconsul_template.ctmpl.calls import Function, checked_call
-    from pyconsul_template.ctmpl.sprig_all import TABLE
+    from pyconsul_template.ctmpl.sprig_all import GENERATORS, TABLE
     from pyconsul_template.errors import GoExecError
 
-    function = Function(f"sprig_{name}", *TABLE[name])
+    apply, kinds = TABLE[name]
+    if name in GENERATORS:
+        apply = generated.stable(name, apply)
+    function = Function(f"sprig_{name}", apply, kinds)
     calls: dict[int, Callable[..., Any]] = {}
 
     def call(*args: Any) -> Any:

@@ -44,6 +44,7 @@ from pyconsul_template.data.result import (
 )
 from pyconsul_template.data.source import Entry, Source
 from pyconsul_template.errors import CallError, TemplateError
+from pyconsul_template.functions.generated import GeneratedValues
 from pyconsul_template.functions.helpers import (
     as_filter,
 )
@@ -99,7 +100,9 @@ class Template:
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = AllLookups(data, source.file_root, source.destination)
+        self._lookups.tool_environment = dict(source.tool_environment)
         self._scratch = Scratch()
+        self._generated = GeneratedValues()
         self._writes = Writes(source.file_root or source.destination_root)
         self._environment = self._make_environment()
         self._template = self._load()
@@ -139,7 +142,7 @@ class Template:
 
     def _use(self, text: str) -> None:
         """Register the on-demand functions and filters that ``text`` mentions."""
-        sprigs = sprigs_in(text)
+        sprigs = sprigs_in(text, self._generated)
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
         denied = self.source.denied
@@ -171,6 +174,7 @@ class Template:
         lookups = self._lookups
         lookups.begin()
         self._scratch.forget()
+        self._generated.begin(variables.get("item"))
         self._writes.forget()
         try:
             text = self._template.render(variables)

@@ -286,6 +286,7 @@ def _plan(
         include_path=tuple(Path(folder).absolute() for folder in file.template_path),
         destination_root=root,
         destination="" if block.for_each else block.destination,
+        tool_environment=_tool_environment(file.consul),
         for_each=block.for_each,
         pattern=block.destination if block.for_each else "",
     )
@@ -309,6 +310,17 @@ def _plan(
         child_action=block.on_change,
         atomic_dir=block.atomic_dir,
     )
+
+
+def _tool_environment(consul: common.Consul) -> tuple[tuple[str, str], ...]:
+    uses_tls = consul.ssl.enabled or consul.address.startswith("https://")
+    variables = (
+        ("CONSUL_HTTP_ADDR", consul.address),
+        ("CONSUL_HTTP_SSL", str(uses_tls).lower()),
+        ("CONSUL_HTTP_SSL_VERIFY", str(consul.ssl.verify).lower()),
+        ("CONSUL_NAMESPACE", consul.namespace),
+    )
+    return tuple((name, value) for name, value in variables if value)
 
 
 def _command(command: str | list[str], timeout_s: float) -> ExecBlock:

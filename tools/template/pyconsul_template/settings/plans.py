@@ -82,6 +82,8 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """The directory that ``writeToFile`` cannot leave if there is no ``file_root``."""
     destination: str = ""
     """The output file, in which ``pkiCert`` looks for a certificate to reuse."""
+    tool_environment: tuple[tuple[str, str], ...] = ()
+    """The ``CONSUL_*`` variables that describe the tool's own settings."""
     for_each: str = ""
     """An expression with one item per output file; empty for a single file."""
     pattern: str = ""

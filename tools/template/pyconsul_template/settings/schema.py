@@ -24,7 +24,6 @@ from pyconsul_client.tool.schema import (
     number,
     one,
     one_of,
-    refused,
     signal_name,
     strings,
     text,
@@ -288,12 +287,6 @@ class AtomicDirBlock(Block):
     )
 
 
-class ConsulBlock(common.Consul):
-    """The ``consul`` block, which configures the connection to the agent."""
-
-    namespace = maybe(refused("namespaces are not supported"), flag="")
-
-
 class DedupBlock(Block):
     """The ``deduplicate`` block, which shares query results between instances."""
 
@@ -351,7 +344,6 @@ class TelemetryBlock(Block):
 class FileConfig(common.Common, group="Command Options"):
     """The top-level keys of a configuration file."""
 
-    consul: common.Consul = one(ConsulBlock)
     template = many(TemplateBlock)
     exec = maybe_one(ChildBlock, group=common.EXEC)
     execs = named(ChildBlock)

@@ -1,0 +1,79 @@
+"""The deprecated flags and top-level keys of early envconsul versions."""
+
+from __future__ import annotations
+
+from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
+from pyconsul_client.tool import common, schema
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from pyconsul_client.tool.commandline import ToolArguments
+    from pyconsul_client.tool.schema import Values
+
+_KEYS: dict[str, tuple[str, ...]] = {
+    "consul": ("consul.address",),
+    "token": ("consul.token",),
+    "auth": ("consul.auth",),
+    "ssl": ("consul.ssl", "vault.ssl"),
+    "retry": tuple(
+        f"{block}.retry.{key}"
+        for block in ("consul", "vault")
+        for key in ("backoff", "max_backoff")
+    ),
+    "splay": ("exec.splay",),
+    "timeout": ("exec.kill_timeout",),
+    "path": (),
+}
+"""The keys that replace each deprecated key."""
+_DURATION = Kind("duration", schema.duration)
+_FLAGS: dict[str, tuple[Kind, tuple[str, ...]]] = {
+    **{name: (Kind("value", str), _KEYS[name]) for name in ("consul", "token")},
+    "auth": (Kind("value", common.basic_auth), _KEYS["auth"]),
+    **{name: (_DURATION, _KEYS[name]) for name in ("retry", "splay", "timeout")},
+    **{
+        name: (kind, tuple(f"{block}.{key}" for block in _KEYS["ssl"]))
+        for name, kind, key in (
+            ("ssl", BOOL, "enabled"),
+            ("ssl-verify", BOOL, "verify"),
+            ("ssl-cert", FILE, "cert"),
+            ("ssl-ca-cert", FILE, "ca_cert"),
+        )
+    },
+}
+FLAGS = [
+    Flag(name, f"Sets {', '.join(paths)}.", kind, group="Deprecated Options")
+    for name, (kind, paths) in _FLAGS.items()
+]
+
+
+def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
+    """Return the settings that the deprecated flags give."""
+    values: Values = {}
+    for name, (_, paths) in _FLAGS.items():
+        if name in call.given:
+            warn(f"-{name} is deprecated; set {', '.join(paths)}")
+            for path in paths:
+                schema.put(values, path, call.value(name))
+    return values
+
+
+def upgraded(values: Values, name: str, warn: Callable[[str], object]) -> Values:
+    """Replace a file's deprecated keys; current keys override them."""
+    found = dict(values)
+    moved: Values = {}
+    for key, paths in _KEYS.items():
+        if key not in found or (key == "consul" and not isinstance(found[key], str)):
+            continue
+        advice = f"set {', '.join(paths)}" if paths else "it has no effect"
+        warn(f"{name}: the top-level key {key} is deprecated; {advice}")
+        value = found.pop(key)
+        for path in paths:
+            schema.put(moved, path, value)
+    for key, block in moved.items():
+        # The schema merges repeated blocks in order.
+        given: Any = found.get(key, [])
+        found[key] = [block, *schema.as_list(given)]
+    return found

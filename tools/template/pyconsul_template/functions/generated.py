@@ -1,0 +1,42 @@
+"""Keep the results of random functions, so that a new render changes no file."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+RESULTS_MAX = 50_000
+"""Maximum number of results for one template; the least recently used is dropped."""
+
+
+class GeneratedValues:
+    """The generated values of one template.
+
+    A call is identified by its function, its arguments and the number of equal calls
+    before it in the render, so two calls give two values.
+    """
+
+    def __init__(self) -> None:
+        self._results: dict[tuple[str, int], Any] = {}
+        self._calls = Counter[str]()
+        self._item: object = None
+
+    def begin(self, item: object) -> None:
+        """Start a render; each ``for_each`` item has its own values."""
+        self._calls.clear()
+        self._item = item
+
+    def stable(self, name: str, generate: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a function so that it repeats its results in later renders."""
+
+        def call(*args: Any) -> Any:
+            text = repr((str(self._item), name, args))
+            self._calls[text] += 1
+            key, results = (text, self._calls[text]), self._results
+            results[key] = results.pop(key) if key in results else generate(*args)
+            if len(results) > RESULTS_MAX:
+                del results[next(iter(results))]
+            return results[key]
+
+        return call
