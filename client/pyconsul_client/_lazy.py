@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class _LazyObject(type):
-    """Metaclass of placeholders for a class or function in the module ``home``."""
+    """Metaclass of a placeholder for a class or function that is not imported yet.
+
+    Using the placeholder imports the real object from the module named ``home``.
+    """
 
     home: str
 

@@ -7,7 +7,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _MAX_DOUBLINGS = 32
-"""Every cap is reached by then, and a much larger exponent would overflow a float."""
+"""The maximum number of times that the delay is doubled.
+
+Any delay has reached its cap by then, and a much larger exponent would overflow a
+float.
+"""
 
 
 def backoff_delay(failures: int, base: float, cap: float) -> float:
@@ -44,7 +48,7 @@ class Backoff:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the last failure must not be retried."""
+        """Whether the retry limit is used up, so that the caller must give up."""
         return self._retries is not None and self.failures > self._retries
 
     def next_delay(self) -> float:

@@ -42,7 +42,7 @@ HELP = frozenset(("-h", "-help", "--help"))
 COMMAND_GROUP = "Command Options"
 HTTP_GROUP = "HTTP API Options"
 _SHARED_GROUPS = ("General Options", "Consul Options", HTTP_GROUP)
-"""The help sections that many commands have, in the order in which they come last."""
+"""The help sections that many commands share. They come last, in this order."""
 _DURATION_NOTE = "A <duration> is a number with a unit, such as 500ms, 30s, 5m or 1h."
 _HELP = click.Option(["-help", "--help"], is_flag=True, expose_value=False)
 # Assigned afterwards, because click would import ``inspect`` and ``locale`` for it.
@@ -163,9 +163,10 @@ class Flag(click.Option):
         self.help = help
 
     def about(self) -> str:
-        """Return the flag's help text, with its default or a note that it repeats.
+        """Return the flag's help text, plus its default or a note that it can be
+        repeated.
 
-        Neither is added if the description already mentions it.
+        The default or the note is left out if the description already mentions it.
         """
         text = self.help or ""
         lower = text.lower()
@@ -352,7 +353,7 @@ class BadFlagError(WrongUsageError):
 
 
 class Command(click.Command):
-    """A command with Go-style flags, implemented by ``run``.
+    """A command with Go-style flags, implemented by the function ``run``.
 
     ``run`` returns the exit status. ``usage`` is the start of the help text.
     ``operand`` is the type used to complete positional arguments.

@@ -51,7 +51,10 @@ _TOOL_FLAGS = {
 
 
 class _WithFlags(ShellComplete):
-    """Keeps ``-flag=`` in suggestions, because shells treat it as part of the word."""
+    """A shell completion class that prefixes suggested values with ``-flag=``.
+
+    Shells treat ``-flag=`` as part of the word that is being completed.
+    """
 
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem]:
         found = super().get_completions(args, incomplete)

@@ -22,7 +22,7 @@ class TransportError(ClientError):
 
 
 class ConnectionRefusedByLimitError(TransportError):
-    """The agent rejected a connection because this address has too many open."""
+    """The agent rejected a connection because of its connection limit per client."""
 
 
 class UnansweredError(TransportError):
@@ -55,9 +55,10 @@ class ApiError(ClientError):
 
 
 def ends_single_read(error: ClientError) -> bool:
-    """Return whether a command that reads once must fail instead of retrying.
+    """Return whether a one-shot command must fail on this error instead of retrying.
 
-    A daemon waits for an unknown datacenter to join, but a script would hang on a typo.
+    An unknown datacenter is such an error: a daemon waits for the datacenter to join,
+    but a script would hang on a typo.
     """
     if isinstance(error, ApiError) and "No path to datacenter" in error.text:
         return True

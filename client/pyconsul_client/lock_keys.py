@@ -41,7 +41,7 @@ class Claim(Protocol):
     """The KV operations of one lock type; every method can raise ClientError."""
 
     behavior: str
-    """The session behaviour that this lock type needs: ``release`` or ``delete``."""
+    """The ``Behavior`` of the session for this lock type: ``release`` or ``delete``."""
 
     async def enter(self, session: str) -> None:
         """Prepare a new session for acquiring the lock."""

@@ -403,7 +403,10 @@ async def _alongside(
     background: Callable[[], Coroutine[Any, Any, None]],
     main: Callable[[], Awaitable[object]],
 ) -> None:
-    """Run ``background`` until ``main`` finishes; raise ``main``'s error unwrapped."""
+    """Run ``main``, with ``background`` running concurrently until ``main`` finishes.
+
+    An exception from ``main`` is raised directly, not inside an exception group.
+    """
     failure: Exception | None = None
     async with anyio.create_task_group() as group:
         group.start_soon(background)

@@ -368,7 +368,11 @@ async def run(
 def run_blocking(
     argv: Sequence[str], *, within: float, output: Tail, errors: Tail
 ) -> Outcome:
-    """Call ``run`` synchronously in a thread; it is safe inside an event loop."""
+    """Run a command like ``run``, but block until it has finished.
+
+    The command is managed from a separate thread, so this also works while an event
+    loop is running.
+    """
     command = partial(run, argv, within=within, output=output, errors=errors)
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(anyio.run, command).result()

@@ -50,13 +50,16 @@ _log = logging.getLogger("pyconsul_client")
 
 POOL_SIZE = 8
 MAX_LANES = share_of(None)
-"""The connections for blocking queries while the agent's own limit is unknown."""
+"""The maximum connections for blocking queries until the agent's limit is known."""
 LIMIT_CHECK_S = 60.0
-"""The initial pause between checks of the agent's limit while views are polling."""
+"""Initial seconds between reads of the agent's connection limit while views poll."""
 LIMIT_CHECK_MAX_S = 3600.0
 _LIMIT_TIMEOUT_S = 10.0
 LIMIT_HINT = 100
-"""Above this many open lanes, a silent close is blamed on the agent's limit."""
+"""The number of open blocking-query connections that counts as near the agent's limit.
+
+Above it, a connection that closes without a response is assumed to have hit that limit.
+"""
 REQUEST_TIMEOUT = 60.0
 USER_AGENT = "pyconsul-client"
 
@@ -66,7 +69,9 @@ class Lane(Protocol):
 
     @property
     def surplus(self) -> bool:
-        """Whether this lane must be closed because the lane limit has been lowered."""
+        """Whether this connection must close, because the connection limit was
+        lowered.
+        """
         ...
 
     async def get(self, target: str, within: float) -> Response:
@@ -74,7 +79,7 @@ class Lane(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Close the connection and free the lane."""
+        """Close the connection or stream, so that another view can get a lane."""
         ...
 
 
@@ -98,7 +103,9 @@ class Transport(Protocol):
         ...
 
     def lane(self) -> Lane | None:
-        """Return a lane for blocking queries, or ``None`` if none is free."""
+        """Reserve a connection or stream for blocking queries; ``None`` if none is
+        free.
+        """
         ...
 
     async def aclose(self) -> None:
@@ -117,10 +124,11 @@ class HttpTransport:
         http2: bool = True,
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
-        """``max_lanes`` limits the connections for blocking queries.
+        """Create the transport; ``max_lanes`` limits the connections for blocking
+        queries.
 
-        By default, it follows the agent's limit. ``warn`` is called once if views have
-        to poll.
+        By default, that limit follows the agent's connection limit. ``warn`` is called
+        once if views have to poll.
         """
         self._options = options
         self._warn: Callable[[str], None] | None = warn
@@ -202,7 +210,11 @@ class HttpTransport:
         return await self.follow(self._fetch, target, within)
 
     def soon(self, question: FetchRequest) -> bool:
-        """Queue a ``fetch`` for the worker pool; return ``False`` if not on asyncio."""
+        """Queue a non-blocking request for the worker pool; return whether it was
+        queued.
+
+        The pool is available only on asyncio.
+        """
         if not is_asyncio():
             return False
         self._fetch_pool.add(question)
@@ -230,11 +242,13 @@ class HttpTransport:
 
     @property
     def lane_limit(self) -> int:
-        """The number of blocking queries that are currently possible."""
+        """The current maximum number of concurrent blocking queries."""
         return self.http2.capacity if self.http2.is_active else self.max_lanes
 
     def lane(self) -> Lane | None:
-        """Return a lane, or ``None`` if ``lane_limit`` lanes are in use."""
+        """Reserve a connection or stream for blocking queries; ``None`` at
+        ``lane_limit``.
+        """
         if len(self._lanes) >= self.lane_limit:
             return None
         lane = _HttpLane(self)
@@ -242,7 +256,11 @@ class HttpTransport:
         return lane
 
     async def extra_lane(self) -> Lane | None:
-        """Like ``lane``, but first find out whether the agent allows more lanes."""
+        """Reserve a connection like ``lane``, after rechecking the agent's limit if
+        due.
+
+        The first time that no connection is free, this logs a warning.
+        """
         if self._configured_lanes == 0:
             return None
         if not self.http2.is_active and anyio.current_time() >= self._limit_check_at:
@@ -273,7 +291,7 @@ class HttpTransport:
         return min(share_of(self._agent_limit), allowed_by_open_files())
 
     def _remedy(self) -> str:
-        """Return the change of settings that would give every view a lane."""
+        """Return advice on which setting to change so that no view has to poll."""
         if self.max_lanes == self._configured_lanes:
             return "raise max_conns_per_host (max_lanes in the client library)"
         if self.max_lanes == allowed_by_open_files():
@@ -286,12 +304,14 @@ class HttpTransport:
         return remedy if self._options.tls else f"{remedy}, or use HTTPS"
 
     def release(self, lane: _HttpLane) -> None:
-        """Stop counting a lane that is closing."""
+        """Remove a closing lane from the set of blocking-query connections in use."""
         self._lanes.discard(lane)
 
     @property
     def lanes(self) -> int:
-        """The number of lanes in use, each with at most one blocking query."""
+        """The number of connections or streams that are reserved for blocking
+        queries.
+        """
         return len(self._lanes)
 
     async def aclose(self) -> None:
@@ -342,7 +362,9 @@ class HttpTransport:
         target: str,
         within: float,
     ) -> Response:
-        """Send a ``GET`` with ``get``, following same-origin redirects."""
+        """Request ``target`` with the function ``get``, following same-origin
+        redirects.
+        """
         options = self._options
         for _ in range(MAX_REDIRECTS):
             response = await get(options.prefix + target, within)
@@ -354,14 +376,19 @@ class HttpTransport:
 
     @property
     def is_near_limit(self) -> bool:
-        """Whether many HTTP/1.1 lanes are open. A stopped agent has closed them all."""
+        """Whether more than ``LIMIT_HINT`` HTTP/1.1 blocking-query connections are
+        open.
+
+        This is false if the agent has stopped, because that closes them all.
+        """
         return sum(lane.is_open for lane in self._lanes) > LIMIT_HINT
 
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
-        """Return the exception for a fetch that hit the agent's connection limit.
+        """Return the exception for a request that hit the agent's connection limit.
 
-        If this transport's lanes caused it, some are closed and the error is benign.
-        Otherwise, other programs hold the connections, and the error must be reported.
+        If this transport's blocking queries caused it, some of their connections are
+        closed and the error is benign. Otherwise, other programs hold the connections,
+        and the error must be reported.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
@@ -369,10 +396,11 @@ class HttpTransport:
         return ConnectionRefusedByLimitError(str(error))
 
     def lower_lane_limit(self, trims: int) -> None:
-        """Lower ``max_lanes`` after a rejected connection, and close the excess lanes.
+        """Lower ``max_lanes`` after a rejected connection, and close the excess
+        connections.
 
-        ``trims`` is the value of ``self.trims`` from before that connection was opened.
-        A connection that began before the last reduction is ignored.
+        ``trims`` is the value that ``self.trims`` had before the rejected connection
+        was opened. If the limit has been lowered since then, this does nothing.
         """
         if trims != self.trims:
             return
@@ -399,7 +427,7 @@ def _reason(error: Exception, options: Options) -> str:
 
 
 class _HttpLane:
-    """The ``Lane`` implementation of ``HttpTransport``."""
+    """The connection or HTTP/2 stream that ``HttpTransport`` gives one view."""
 
     __slots__ = ("_connection", "_scope", "_transport")
 
@@ -410,7 +438,7 @@ class _HttpLane:
 
     @property
     def is_open(self) -> bool:
-        """Whether the lane has an HTTP/1.1 connection."""
+        """Whether this lane currently has an open HTTP/1.1 connection."""
         return self._connection is not None and self._connection.is_open
 
     @property

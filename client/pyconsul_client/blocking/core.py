@@ -32,7 +32,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Timing and consistency settings for views. All times are in seconds."""
 
     wait: float = 60.0
-    """Maximum duration of a blocking query; it bounds detection of a dead peer."""
+    """Maximum duration of a blocking query, and so the time to detect a dead server."""
     margin: float = 10.0
     """Time added to ``wait`` and the agent's jitter (wait/16) to get the timeout."""
     stale: bool = True
@@ -51,9 +51,12 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     refused_delay: float = 10.0
     """Delay after an error that a retry is unlikely to fix, such as a 403."""
     poll_interval: float = 10.0
-    """Polling interval of views that have no index or no free lane."""
+    """Seconds between requests of a view that cannot use blocking queries.
+
+    That applies if the endpoint has no index, or if no connection is free for the view.
+    """
     guarded_interval: float = 300.0
-    """Ignored; it is accepted for compatibility."""
+    """An unused setting that is accepted for backward compatibility."""
     confirm_empty: bool = True
 
 
@@ -149,7 +152,10 @@ class ViewCore:
         self._mode_reset()
 
     def ask(self, now: float, *, may_block: bool = True) -> Ask:
-        """Plan the next request; it is non-blocking unless ``may_block`` is set."""
+        """Return the delay, timeout and parameters of the view's next request.
+
+        The request is a blocking query only if ``may_block`` is set.
+        """
         may_block = may_block and self.blocking
         index = self.index if may_block else 0
         backoff = max(self._not_before - now, 0.0)
@@ -169,9 +175,11 @@ class ViewCore:
         digest: bytes,
         decoded: Callable[[], Any],
     ) -> Verdict:
-        """Evaluate a response and update the state.
+        """Process the response to the pending request; return whether the data changed.
 
-        ``decoded`` is called only if ``digest`` shows that the body has changed.
+        An accepted response updates ``index``, ``data`` and ``ready``. A response that
+        cannot be trusted is discarded. ``digest`` is a hash of the body. ``decoded``
+        returns the decoded body, and is called only if the digest has changed.
         """
         request = self._pending
         assert request is not None, "a response without a request"
@@ -263,9 +271,7 @@ class ViewCore:
         self._must_retry = False
 
     def _take_token(self, now: float) -> float:
-        """Take a rate-limit token; return the seconds from ``now`` until it is
-        valid.
-        """
+        """Consume a rate-limit token; return the seconds to wait before the request."""
         rules = self.rules
         passed = max(now - self._refilled_at, 0.0)
         self._refilled_at = max(now, self._refilled_at)

@@ -75,8 +75,9 @@ def _match(match: Match, schema: Schema) -> Predicate:
 
 
 def _select(match: Match, chosen: Field, depth: int) -> Predicate:
-    """Return a predicate on the object that has ``chosen``, selector part
-    ``depth-1``.
+    """Compile the rest of a selector into a predicate on the object with ``chosen``.
+
+    ``chosen`` is the field that the first ``depth`` parts of the selector name.
     """
     get = chosen.get
     if depth == len(match.selector):

@@ -130,7 +130,7 @@ class Regex:
         return None
 
     def matches(self, text: str, *, beside: bool = False) -> Iterator[Spans]:
-        """Yield the spans of each match in the text.
+        """Yield the start and end offsets of each match in the text, and of its groups.
 
         Go skips an empty match directly after the previous match. Set ``beside`` to
         include it, as Python does.
@@ -173,7 +173,9 @@ class Regex:
 def replaced(
     text: str, matches: Iterator[Spans], replacement: Replacement, count: int = 0
 ) -> str:
-    """Replace the given matches in the text, or only the first ``count`` if not 0."""
+    """Return the text with ``matches`` replaced; a nonzero ``count`` limits how
+    many.
+    """
     found: list[str] = []
     at = 0
     for spans in islice(matches, count or None):
@@ -227,8 +229,9 @@ def _is_inside(data: bytes, at: int) -> bool:
 def _in_chars(
     data: bytes, begin: int, chars: int, span: tuple[int, int]
 ) -> tuple[int, int]:
-    """Convert a byte span to a character span; byte ``begin`` is character
-    ``chars``.
+    """Convert a span from byte offsets in ``data`` to character offsets.
+
+    ``chars`` is the known character offset of the byte offset ``begin``.
     """
     if span[0] < 0:
         return span

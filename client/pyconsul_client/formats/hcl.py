@@ -227,7 +227,9 @@ class _Lexer:
 
     @staticmethod
     def _dedent(lines: list[str], closing: str) -> list[str]:
-        """Strip the closing marker's indentation, if every line has it."""
+        """Unindent a heredoc's lines as far as its closing marker, if all lines allow
+        it.
+        """
         indent = closing[: len(closing) - len(closing.lstrip(" \t"))]
         if not all(line.startswith(indent) for line in lines):
             return lines
@@ -242,8 +244,9 @@ class _Parser:
         self._depth = 0
         self._labelled: dict[tuple[int, str], list[bool]] = {}
         self._open: list[dict[str, Any]] = []
-        """Keeps every object alive, so that the ``id`` keys of ``_labelled`` are
-        unique.
+        """References to all parsed objects, so that Python does not reuse their ``id``.
+
+        ``_labelled`` uses these IDs in its keys.
         """
 
     def _peek(self) -> _Token:

@@ -34,7 +34,10 @@ _OUTSIDE = {
 """RE2 equivalents of Python's character classes, which match all of Unicode."""
 _INSIDE = {r"\d": r"\p{Nd}", r"\D": r"\P{Nd}", r"\w": r"\pL\pN_", r"\s": _SPACE}
 _MARK = 0x10_0000
-"""The first private-use character of plane 16; a placeholder for the whole match."""
+"""The code point that stands for group 0 while a replacement string is parsed.
+
+Group N uses this code point plus N. They are private-use characters of plane 16.
+"""
 
 
 class PythonRegex:
@@ -93,7 +96,7 @@ class PythonRegex:
         return found
 
     def replaced(self, text: str, replacement: str, count: int = 0) -> str:
-        r"""Replace every match in the text, or only the first ``count`` if not 0.
+        r"""Replace every match in the text; a nonzero ``count`` limits how many.
 
         ``\1`` and ``\g<name>`` insert groups. Raises ``re.error`` or ``IndexError`` for
         an invalid replacement.
@@ -144,7 +147,11 @@ def compile_python(
 
 @lru_cache(256)
 def _parts(regex: PythonRegex, replacement: str) -> Replacement:
-    """Parse a replacement by expanding it with a placeholder for each group."""
+    """Parse a replacement string into literal strings and group numbers.
+
+    Python's ``re`` does the parsing: it expands the string with a placeholder character
+    for each group.
+    """
     names = {number: name for name, number in regex.names.items()}
     marks = [chr(_MARK + number) for number in range(regex.group_count + 1)]
     groups = [

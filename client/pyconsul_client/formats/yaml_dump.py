@@ -108,7 +108,10 @@ def _is_other_type(text: str) -> bool:
 
 
 def _compared(a: str, b: str) -> int:
-    """Compare keys in natural order: letters sort last, and numbers by value."""
+    """Compare two map keys in natural order; the result is negative if ``a`` is first.
+
+    Letters sort after other characters, and runs of digits sort by numeric value.
+    """
     for at, (left, right) in enumerate(zip(a, b, strict=False)):
         if left == right:
             continue

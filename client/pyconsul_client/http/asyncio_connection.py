@@ -48,7 +48,7 @@ _names: dict[bytes, str] = {}
 T = TypeVar("T")
 
 Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[object]]
-"""A function that opens a connection for the protocol that a factory creates."""
+"""A function that opens a connection, given an asyncio protocol factory."""
 
 
 class ResponseParser:
@@ -160,7 +160,10 @@ class ResponseParser:
         self._parser = None
 
     def _is_ended_by(self, error: OSError | None) -> bool:
-        """Return whether this close of the connection validly ends the response."""
+        """Return whether the response is complete now that the connection has closed.
+
+        ``error`` is the socket error that closed it, or ``None`` for a clean close.
+        """
         if error is None:
             return not self._is_framed
         # The connection limiter sends a bare 429 without reading, which causes a reset.
@@ -515,7 +518,7 @@ def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
 
 
 def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
-    """Return a function that gives the encoded request headers, with the current token.
+    """Return a function that encodes the request headers with the current ACL token.
 
     ``agent`` is the ``User-Agent`` value.
     """

@@ -11,10 +11,11 @@ from .responses import Response
 AGENT_DEFAULT = 200
 """The default of ``limits.http_max_conns_per_client``."""
 HEADROOM = 120
-"""Connections that are left to other programs on the host and to short requests.
+"""The number of the agent's per-client connections that blocking queries leave free.
 
-Consul counts a closed connection until its blocking query ends. At the default limit,
-the headroom therefore also lets the program restart.
+They remain available to other programs on the host and to short requests. Consul counts
+a closed connection until its blocking query ends. At the default limit, the headroom
+therefore also lets the program restart.
 """
 
 
@@ -38,14 +39,19 @@ def agent_limit(response: Response) -> int | None:
 
 
 def share_of(limit: int | None) -> int:
-    """Return our share of an agent's limit. ``None`` stands for the default limit."""
+    """Return how many connections blocking queries can use under an agent's limit.
+
+    A ``limit`` of ``None`` stands for the agent's default, and 0 for no limit.
+    """
     if limit is None:
         limit = AGENT_DEFAULT
     return max(limit - HEADROOM, limit * 2 // 5, 1) if limit > 0 else sys.maxsize
 
 
 def allowed_by_open_files() -> int:
-    """Return our share of the limit of open files."""
+    """Return how many connections blocking queries can use under the open-file
+    limit.
+    """
     try:
         import resource
     except ImportError:  # Windows has no such limit.

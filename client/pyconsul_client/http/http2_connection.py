@@ -55,7 +55,7 @@ class _Request:
 
 
 class Http2Connection:
-    """A connection that starts connecting when it is created."""
+    """An HTTP/2 client connection. It starts connecting as soon as it is created."""
 
     def __init__(self, connect: Connect) -> None:
         self.settled = anyio.Event()
@@ -66,7 +66,7 @@ class Http2Connection:
         """Whether the server has shown that it does not support HTTP/2."""
         self.is_closed = False
         self.load = 0
-        """The requests that the pool has assigned to this connection."""
+        """The number of requests that the pool currently has on this connection."""
         self._core = core.Connection(self, is_client=True, max_header_bytes=MAX_HEAD)
         self._requests: dict[int, _Request] = {}
         self._has_output = anyio.Event()
@@ -93,10 +93,11 @@ class Http2Connection:
         return self.is_usable and len(self._core) < self._core.peer_max_streams
 
     async def get(self, block: bytes, within: float) -> Response:
-        """Send a header block and return the response within ``within`` seconds.
+        """Send a request with the encoded headers ``block`` and return the response.
 
-        Raises ``TransportError``, and in particular ``UnansweredError`` if the request
-        can be repeated on another connection.
+        ``within`` is the timeout in seconds. Raises ``TransportError``, and in
+        particular ``UnansweredError`` if the request can be repeated on another
+        connection.
         """
         self._last_used = anyio.current_time()
         request = _Request(self._last_used + within, within)
@@ -260,7 +261,7 @@ class Http2Connection:
                 await anyio.sleep_forever()
 
     def _check_liveness(self, now: float) -> None:
-        """Send a PING to tell a slow request from a dead connection."""
+        """Send a PING to distinguish a slow request from a dead connection."""
         if self._ping_deadline == math.inf:
             self._ping_deadline = now + REPLY_TIMEOUT_S
             self._core.ping()
@@ -275,7 +276,10 @@ class Http2Connection:
 def _spawn(
     run: Callable[[Connect], Coroutine[Any, Any, None]], connect: Connect
 ) -> object:
-    """Start a task that ends with the event loop at the latest, and return it."""
+    """Start ``run(connect)`` as an asyncio or trio background task; return the task.
+
+    The task belongs to no task group, and can run until the event loop ends.
+    """
     if is_asyncio():
         return asyncio.create_task(run(connect))
     return import_module("trio").lowlevel.spawn_system_task(run, connect)

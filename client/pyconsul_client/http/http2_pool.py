@@ -24,11 +24,14 @@ if TYPE_CHECKING:
     from .http2_connection import Connect
 
 FETCHES_MAX = 32
-"""Concurrent non-blocking requests. Blocking queries leave this many streams free."""
+"""The maximum number of concurrent non-blocking requests.
+
+Blocking queries leave this many streams free.
+"""
 STREAMS_MAX = 1000
-"""Requests per connection if the server allows more."""
+"""The maximum concurrent requests per connection, even if the server allows more."""
 RETRY_S = 60.0
-"""The pause in opening connections after the server has rejected or ignored one."""
+"""Seconds to wait before opening another connection after a failed HTTP/2 handshake."""
 _ASSUMED_STREAMS = 100  # RFC 9113, section 6.5.2 recommends at least this.
 
 
@@ -44,7 +47,9 @@ class Http2Pool:
         max_connections: int,
         is_enabled: bool,
     ) -> None:
-        """``header_lines`` returns the headers of a request in HTTP/1.1 format."""
+        """Create an empty pool; ``header_lines`` returns HTTP/1.1-style request
+        headers.
+        """
         self._connect = connect
         self._header_lines = header_lines
         scheme = b"https" if is_tls else b"http"
@@ -52,7 +57,10 @@ class Http2Pool:
         self._encoded = (b"", b"")
         self._max_connections = max_connections
         self._accepted = (0, -math.inf)
-        """The number of connections that the server accepts, and until when."""
+        """A temporary connection limit, and the monotonic time at which it expires.
+
+        It is set when the server rejects an additional connection.
+        """
         self._streams = _ASSUMED_STREAMS
         self._is_enabled = is_enabled
         self._http1_until = -math.inf if is_enabled else math.inf
@@ -61,21 +69,23 @@ class Http2Pool:
 
     @property
     def is_active(self) -> bool:
-        """Whether the latest attempt did not fall back to HTTP/1.1."""
+        """Whether the pool uses HTTP/2, that is, it has not fallen back to HTTP/1.1."""
         return self._http1_until == -math.inf
 
     @property
     def capacity(self) -> int:
-        """The number of blocking queries that the pool can hold."""
+        """The maximum number of concurrent blocking queries in the pool."""
         return self._connection_limit() * self._room(is_blocking=True)
 
     def forget_server(self) -> None:
-        """Try HTTP/2 again with the next request."""
+        """End a fallback to HTTP/1.1, so that the next request tries HTTP/2 again."""
         if self._is_enabled:
             self._http1_until = min(self._http1_until, anyio.current_time())
 
     async def fetch(self, target: str, within: float) -> Response | None:
-        """Send a non-blocking request, like ``get``."""
+        """Send a non-blocking ``GET``; the result and errors are the same as for
+        ``get``.
+        """
         if self._is_http1():
             return None
         async with self._fetches:
@@ -84,10 +94,11 @@ class Http2Pool:
     async def get(
         self, target: str, within: float, *, is_blocking: bool = True
     ) -> Response | None:
-        """Return the response to ``GET target``, or ``None`` to request HTTP/1.1.
+        """Send ``GET target``; return the response, or ``None`` if HTTP/1.1 must be
+        used.
 
-        A request that loses its connection is repeated once. Raises
-        ``TransportError``, and ``ConnectionRefusedByLimitError`` if the pool is full.
+        A request that loses its connection is repeated once. Raises ``TransportError``,
+        and ``ConnectionRefusedByLimitError`` if the pool is full.
         """
         can_retry = True
         while not self._is_http1():
@@ -138,7 +149,11 @@ class Http2Pool:
         return self._connections[-1]
 
     async def _wait_for(self, connection: Http2Connection, within: float) -> None:
-        """Wait for a handshake, and learn from its outcome."""
+        """Wait for a connection's handshake, and adapt the pool to its outcome.
+
+        A success sets the stream limit. A failure either limits the number of
+        connections or makes the pool fall back to HTTP/1.1.
+        """
         with anyio.move_on_after(within):
             await connection.settled.wait()
         if not connection.settled.is_set():

@@ -52,7 +52,7 @@ connection is closed."""
 WINDOW_BYTES = 1 << 20
 """The receive window of the connection and of each stream."""
 BATCH_BYTES = 1 << 18
-"""The amount of body data after which ``data_to_send`` leaves the rest queued."""
+"""The maximum number of body bytes that one ``data_to_send`` call dequeues."""
 
 _pack_head = HEAD.pack
 _unpack_head = HEAD.unpack_from
@@ -74,11 +74,13 @@ class Handler(Protocol):
         ...
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """Forget a stream that the peer reset or on which it violated the protocol."""
+        """Handle a stream that the peer reset, or on which it violated the protocol."""
         ...
 
     def on_drained(self, stream_id: int) -> None:
-        """Note that the stream's queue has become empty. ``data_to_send`` calls it."""
+        """Handle a stream whose send queue has become empty; ``data_to_send`` calls
+        this.
+        """
         ...
 
 
@@ -108,7 +110,7 @@ class _Stream:
 
 
 class _RateLimit:
-    """A token bucket that closes the connection when it is empty."""
+    """A token-bucket rate limit. Exceeding it closes the connection."""
 
     __slots__ = ("_burst", "_rate", "_text", "_tokens", "_updated")
 
@@ -128,7 +130,10 @@ class _RateLimit:
 
 
 class Connection:
-    """The protocol state of one connection. The first output is already queued."""
+    """The protocol state of one HTTP/2 connection, on the client or the server side.
+
+    A new instance already has its connection preface queued for ``data_to_send``.
+    """
 
     def __init__(
         self,
@@ -144,7 +149,10 @@ class Connection:
         """Whether either side has sent GOAWAY, so that no stream can be opened."""
         self.peer_max_streams = MAX_31_BITS
         self.queued_bytes = 0
-        """Body bytes of all streams that wait for a window or for the socket."""
+        """The number of body bytes, over all streams, that are queued but not yet sent.
+
+        They wait for a flow-control window or for the socket.
+        """
         self._handler = handler
         self._is_client = is_client
         self._max_streams = max_streams
@@ -171,7 +179,9 @@ class Connection:
         self._window = self._initial_window = frames.DEFAULT_WINDOW
         self._room = BATCH_BYTES
         self._ready: dict[int, _Stream] = {}
-        """Streams with queued data that might have a window, in sending order."""
+        """The streams that have queued data and might be able to send it, in sending
+        order.
+        """
         self._block_prefix = b""
         self._send_settings()
 
@@ -181,7 +191,9 @@ class Connection:
 
     @property
     def can_open(self) -> bool:
-        """Whether the connection accepts new streams, apart from the stream limit."""
+        """Whether new streams can be opened, not considering the concurrent stream
+        limit.
+        """
         return not self.is_closing and self._last_stream_id < MAX_31_BITS
 
     @property
@@ -191,7 +203,9 @@ class Connection:
 
     @property
     def is_reading_headers(self) -> bool:
-        """Whether the peer has started its preface or a header block but not ended."""
+        """Whether the peer's connection preface or a header block is still
+        incomplete.
+        """
         return self._partial is not None or not self.is_established
 
     def queued_bytes_of(self, stream_id: int) -> int:
@@ -211,7 +225,11 @@ class Connection:
         return stream_id
 
     def send_headers(self, stream_id: int, block: bytes, *, is_last: bool) -> None:
-        """Send a header block from ``hpack.encode``. Trailers wait for queued data."""
+        """Send a header block, as encoded by ``hpack.encode``, on a stream.
+
+        If the stream has queued body data, the block holds trailers and is sent after
+        it.
+        """
         stream = self._streams.get(stream_id)
         if stream is None or not stream.is_sending:
             return
@@ -365,7 +383,8 @@ class Connection:
             self._offset = 0
 
     def process(self, now: float, max_frames: int = MAX_31_BITS) -> bool:
-        """Handle buffered frames, and return whether ``max_frames`` stopped the work.
+        """Process up to ``max_frames`` buffered frames; return whether that limit was
+        hit.
 
         ``now`` is monotonic time in seconds. After a ``RemoteProtocolError``, the
         caller must write the remaining output, which ends with GOAWAY, and disconnect.
@@ -612,14 +631,17 @@ class Connection:
         self._on_reset(stream_id, code)
 
     def _find_stream(self, stream_id: int) -> _Stream | None:
-        """Return an open stream, or ``None`` for a closed one."""
+        """Return the stream with this ID, or ``None`` if it has been closed."""
         stream = self._streams.get(stream_id)
         if stream is None and (stream_id > self._last_stream_id or not stream_id & 1):
             raise RemoteProtocolError("a frame refers to a stream that was not opened")
         return stream
 
     def _receiving_stream(self, stream_id: int) -> _Stream | None:
-        """Return a stream on which the peer can still send, or ``None``."""
+        """Return the stream with this ID, or ``None`` if the peer cannot send on it.
+
+        A stream that the peer has already ended is reset.
+        """
         stream = self._find_stream(stream_id)
         if stream is None or stream.is_receiving:
             return stream

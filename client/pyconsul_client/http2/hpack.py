@@ -229,7 +229,11 @@ def _decode_string(block: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _decode_integer(block: bytes, at: int, number: int) -> tuple[int, int]:
-    """Add the continuation bytes at ``at`` to a prefix. Also return the next offset."""
+    """Decode the rest of a multi-byte integer; return it and the offset after it.
+
+    ``number`` is the value of its prefix, and ``at`` is the offset of its first
+    continuation byte.
+    """
     for shift in (0, 7, 14, 21):
         byte = block[at]
         at += 1

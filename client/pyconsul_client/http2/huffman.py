@@ -25,14 +25,20 @@ _CODE_LENGTHS = bytes.fromhex(
 )
 _EOS = 256
 _ROOT = 1
-"""A node is the bits that lead to it, behind a leading 1."""
+"""The root of the code tree.
+
+Each node is an integer: a 1 bit, followed by the bits of the path to that node.
+"""
 _FAILED = 0
 _FINAL = frozenset((2 << bits) - 1 for bits in range(8))
 """The states in which a string can end: its padding is at most seven one-bits."""
 
 
 class _Transitions(dict[int, list[tuple[int, bytes]]]):
-    """The next state and the decoded bytes, by state and input byte."""
+    """The decoder's transition table, whose rows are computed on first use.
+
+    ``table[state][byte]`` is the next state and the decoded bytes.
+    """
 
     def __missing__(self, state: int) -> list[tuple[int, bytes]]:
         row = [(state, b"")]
@@ -70,7 +76,7 @@ def _step(node: int, text: bytes, bit: int) -> tuple[int, bytes]:
 
 @cache
 def _leaves() -> dict[int, int]:
-    """Return the symbol of each leaf node."""
+    """Return a map from each leaf node of the Huffman code tree to its symbol."""
     leaves: dict[int, int] = {}
     node, depth = _ROOT, 0
     for length, symbol in sorted(zip(_CODE_LENGTHS, range(_EOS + 1), strict=True)):

@@ -85,7 +85,10 @@ def _is_valid(headers: Headers, allowed: tuple[frozenset[bytes], ...]) -> bool:
 
 
 def _pseudo_headers(names: tuple[bytes, ...]) -> frozenset[bytes] | None:
-    """Return the leading pseudo-headers, or ``None`` if another name is invalid."""
+    """Return the names of the leading pseudo-headers, such as ``:path``.
+
+    Returns ``None`` if one of the remaining header names is invalid.
+    """
     count = sum(name[:1] == b":" for name in names)
     regular = names[count:]
     if all(map(_NAME, regular)) and CONNECTION_SPECIFIC.isdisjoint(regular):

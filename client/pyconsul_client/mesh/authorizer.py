@@ -120,7 +120,8 @@ class IntentionAuthorizer:
     async def _fetch_default(self) -> None:
         """Fetch the default policy, which applies when no intention matches.
 
-        Only the agent knows it, so this authorizes a service name that does not exist.
+        Only the agent knows that policy, so this asks the agent to authorize a
+        connection from a service that does not exist.
         """
         name = ServiceName(
             trust_domain="any", datacenter="any", service=_UNUSED_SERVICE

@@ -64,10 +64,10 @@ class DefaultPolicy:
     allows: bool = True
     has_acls: bool = False
     is_explicit: bool = False
-    """Whether ``default_intention_policy`` decides, and not the default ACL policy."""
+    """Whether the policy comes from ``default_intention_policy``, not from the ACLs."""
 
     def decision(self) -> tuple[bool, str]:
-        """Return whether such connections are allowed, and the reason."""
+        """Return whether a connection that matches no intention is allowed, and why."""
         if self.is_explicit:
             return self.allows, BY_DEFAULT_POLICY
         if self.has_acls:
@@ -98,7 +98,10 @@ def decide(intentions: Iterable[R], source: str, default: DefaultPolicy) -> Deci
 
 
 def caller(uri: str) -> ServiceName:
-    """Parse a client's SPIFFE URI; raise ``NotAServiceError`` unless a service's."""
+    """Return the service identity in a client's SPIFFE URI.
+
+    Raises ``NotAServiceError`` if the URI does not identify a service.
+    """
     domain = uri.removeprefix("spiffe://")
     # A URI with only a trust domain identifies a CA.
     is_ca = domain != uri and domain != "" and "/" not in domain
@@ -112,7 +115,9 @@ def caller(uri: str) -> ServiceName:
 
 
 def allows(one: Rule) -> bool:
-    """Return whether an intention allows whole connections (L4, not L7)."""
+    """Return whether an intention's action is ``allow`` and it has no L7
+    permissions.
+    """
     return one.action == ALLOW and not one.permissions
 
 

@@ -17,7 +17,7 @@ _AGENT = re.compile(r"/agent/client/dc/([^/?#]+)/id/([^/?#]+)")
 _PLAIN = "-_.~$&+,/:;=@"
 _OTHER = re.compile("[^a-z0-9]")
 _SHORT = 8
-"""Characters of the cluster ID used in common names, which are limited to 64."""
+"""The number of cluster ID characters in a common name, whose maximum length is 64."""
 
 
 class SpiffeError(ValueError):

@@ -96,9 +96,10 @@ class Target:
         return Query(path, tuple(params), Kind.SERVICE)
 
     def search(self, here: str) -> Query:
-        """Return the query that finds mesh gateways with any service name.
+        """Return a query for the mesh gateway services, whatever their service names.
 
-        It scans the whole catalog, so use it only as a fallback.
+        ``here`` is the local datacenter. The query scans the whole catalog, so use it
+        only as a fallback.
         """
         params = (
             ("dc", self._gateway_datacenter(here)),

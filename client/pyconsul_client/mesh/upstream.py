@@ -26,7 +26,10 @@ TRIES = 3
 
 @dataclass(frozen=True, slots=True)
 class UpstreamAddress:
-    """The address of an instance, and the target whose identity it must present."""
+    """The address of an upstream instance, with its discovery chain target.
+
+    The instance's certificate must match the target's service identity.
+    """
 
     host: str
     port: int
@@ -79,7 +82,9 @@ class Upstream:
         self._found: _PreparedQueryResult | None = None
         self._watched: set[Query] = set()
         self._gateway_names: dict[Query, list[str]] = {}
-        """The non-default gateway service names that each search query found."""
+        """The non-default service names of mesh gateways, by the query that found
+        them.
+        """
         self._healthy: dict[Query, tuple[object, list[ServiceEntry]]] = {}
 
     async def start(self) -> None:
@@ -123,7 +128,11 @@ class Upstream:
         self._update_watches()
 
     def _update_watches(self) -> None:
-        """Update the set of watched queries, which depends on their own results."""
+        """Start and stop blocking queries to match the upstream's current targets.
+
+        The results of these queries can change the targets, so each result calls this
+        again.
+        """
         assert self._chain is not None, "the discovery chain must be loaded first"
         all_targets = routes.every_target(self._chain, self._local_dc, self._gateways)
         wanted = {query for target in all_targets for query in self._queries(target)}
@@ -201,7 +210,9 @@ class Upstream:
     def _sample(
         self, target: Target, entries: list[ServiceEntry]
     ) -> list[UpstreamAddress]:
-        """Sample a few instances and sort them by open connections, fewest first."""
+        """Return a few random instances, those with the fewest open connections
+        first.
+        """
         tried = self._random.sample(entries, min(TRIES, len(entries)))
         places = [self._place(target, entry) for entry in tried]
         return sorted(places, key=lambda one: self.open[one.host, one.port])

@@ -32,7 +32,11 @@ def read_key(path: str) -> bytes:
 
 
 def read_trusted(path: str, bytes_max: int) -> bytes | None:
-    """Return a file that no other user can write, or ``None`` if it does not exist."""
+    """Return a file's contents, or ``None`` if it does not exist.
+
+    Raises ``ValueError`` if another user can write the file. At most ``bytes_max + 1``
+    bytes are read, so that the caller can detect an oversized file.
+    """
     try:
         with open(path, "rb") as file:
             status = os.fstat(file.fileno())
@@ -48,7 +52,10 @@ def read_trusted(path: str, bytes_max: int) -> bytes | None:
 
 
 def encrypt(key: bytes, data: bytes, purpose: bytes) -> str:
-    """Return the nonce and the ciphertext in base64; ``purpose`` is authenticated."""
+    """Encrypt ``data``; return the nonce followed by the ciphertext, in base64.
+
+    ``purpose`` is the associated data, which ``decrypt`` must also be given.
+    """
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     nonce = os.urandom(NONCE_BYTES)
@@ -57,7 +64,7 @@ def encrypt(key: bytes, data: bytes, purpose: bytes) -> str:
 
 
 def decrypt(key: bytes, encrypted: str, purpose: bytes) -> bytes:
-    """Return the data that ``encrypt`` was given."""
+    """Decrypt a result of ``encrypt``; raise ``ValueError`` if authentication fails."""
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -9,13 +9,14 @@ import socket
 from typing import Any
 
 MAPPED = "::ffff:"
-"""The prefix of IPv4-mapped peer addresses on such a listener (RFC 4291 2.5.5.2)."""
+"""The prefix of an IPv4 peer's address on a dual-stack socket (RFC 4291 2.5.5.2)."""
 
 
 def listen_arguments(host: str, port: int) -> dict[str, Any]:
-    """Return the address arguments for ``create_server``; raises ``OSError``.
+    """Return the keyword arguments that make asyncio's ``create_server`` listen here.
 
-    For ``::``, this binds a dual-stack socket and passes that instead.
+    They are normally ``host`` and ``port``. For the host ``::``, this binds a
+    dual-stack socket and returns it as ``sock``. Raises ``OSError`` if that fails.
     """
     if host != "::" or not socket.has_dualstack_ipv6():
         return {"host": host, "port": port}

@@ -1,4 +1,4 @@
-"""Load in-memory certificates into ``ssl`` contexts, which accept only file paths."""
+"""Load in-memory certificates into ``ssl`` contexts, whose API accepts only files."""
 
 from __future__ import annotations
 

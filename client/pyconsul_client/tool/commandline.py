@@ -37,7 +37,7 @@ _PLACEHOLDERS: dict[object, str] = {
     integer: "int",
     number: "uint",
 }
-"""The name that the help shows for a flag's value, by the key's parser."""
+"""Maps each value parser to the placeholder that the help shows for a flag's value."""
 
 
 class SettingFlag(Flag):
@@ -167,9 +167,10 @@ class Tool(Command):
         return operands
 
     def unknown(self, name: str) -> tuple[str, str]:
-        """Return the message and hint for an unknown flag.
+        """Return the error message and hint for an unknown flag.
 
-        A Vault or Nomad flag in a tool that has none gets a message of its own.
+        If the tool has no Vault or Nomad flags, such a flag is reported as not
+        supported.
         """
         owner = name.partition("-")[0]
         has_flags = any(flag.opts[0].startswith(f"-{owner}-") for flag in self.params)

@@ -1,4 +1,4 @@
-"""Select the files of a configuration directory, and name those that are skipped."""
+"""Select the files to read in a configuration directory; warn about skipped files."""
 
 from __future__ import annotations
 
@@ -9,9 +9,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 SUFFIXES = (".hcl", ".json", ".toml", ".yaml", ".yml")
-"""The extensions of files that must be valid; an explicit file can have any."""
+"""Extensions of the files that are always read from a configuration directory.
+
+Such a file must be valid. A file that is named explicitly can have any extension.
+"""
 LIKELY_SUFFIXES = ("", ".conf", ".cfg", ".config")
-"""The extensions of files that are read if they are valid, unlike a ``README``."""
+"""Extensions of the files that are read from a directory only if they are valid.
+
+An invalid file with such an extension, for example a ``README``, is skipped.
+"""
 _BACKUPS = ("~", "#", ".bak", ".swp", ".tmp")
 
 
@@ -45,7 +51,12 @@ def select(
     is_valid: Callable[[str], bool],
     warn: Callable[[str], object],
 ) -> list[str]:
-    """Return the files to read among those ``found`` in a directory."""
+    """Return the configuration files to read among the files ``found`` in a directory.
+
+    A file that passes ``is_required`` is always read. Any other file is read only if
+    its name suggests configuration and it passes ``is_valid``. ``warn`` gets a message
+    for each skipped file, except for hidden files and duplicates.
+    """
     paths = list(found)
     # A Kubernetes volume has each file twice: in a hidden directory, and as a link.
     seen = {os.path.realpath(path) for path in paths if is_required(path)}

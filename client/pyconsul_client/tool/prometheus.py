@@ -32,7 +32,10 @@ class Metric(NamedTuple):
 def exposition(
     metrics: Iterable[Metric | tuple[str, str, str, float]], prefix: str = ""
 ) -> str:
-    """Format metrics as Prometheus text; a plain tuple is a metric without labels."""
+    """Format metrics as Prometheus text, adding ``prefix`` to each name.
+
+    A plain ``(name, kind, text, value)`` tuple stands for a metric without labels.
+    """
     lines: list[str] = []
     last = shown = ""
     for name, kind, text, value, labels, part in starmap(Metric, metrics):

@@ -56,7 +56,10 @@ if TYPE_CHECKING:
     Scalar = Callable[[object], Any]
     Schema = dict[str, "Scalar | Blocks"]
     Arrange = Callable[[Values, str, str], Values]
-    """Normalizes a file's raw values before validation, given its text and name."""
+    """A function that normalizes a file's raw values before they are validated.
+
+    It is called with the values, the file's text and the file's name.
+    """
 
 MAX_FILES = 1000
 
@@ -99,7 +102,7 @@ class Blocks(Entry):
         self.default = default
 
     def to_attribute(self, value: Any) -> Any:
-        """Convert validated values to the attribute value of a :class:`Block`."""
+        """Convert a nested block's validated values to a :class:`Block` object."""
         return self.kind(value)
 
 
@@ -245,7 +248,10 @@ def take(
 
 
 def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
-    """Respell keys such as ``Log_Level``, which HashiCorp's tools match in any case."""
+    """Return raw values with known keys in lower case: ``Log_Level`` is ``log_level``.
+
+    HashiCorp's tools match keys case-insensitively.
+    """
     raw: Any = value
     if isinstance(value, list):
         return [_lower_keys(one, schema, has_labels=has_labels) for one in raw]
@@ -426,7 +432,10 @@ def expand(
     walk: Callable[[str], Iterable[str]] = config_files.walk,
     is_required: Callable[[str], bool] = config_files.is_regular,
 ) -> list[str]:
-    """Replace each directory by its configuration files; ``warn`` gets the others."""
+    """Return ``paths`` with each directory replaced by its configuration files.
+
+    ``warn`` is called with a message for each file that is skipped.
+    """
 
     def is_valid(path: str) -> bool:
         try:
@@ -445,7 +454,10 @@ def expand(
 
 
 def parse(words: str, name: str) -> Values:
-    """Parse TOML or YAML text if ``name`` has that extension, else HCL 1 or JSON."""
+    """Parse a configuration file's text, in the format that ``name``'s extension gives.
+
+    TOML and YAML are selected by extension. Any other file is HCL 1 or JSON.
+    """
     suffix = os.path.splitext(name)[1].lower()
     if suffix == ".toml":
         import tomllib

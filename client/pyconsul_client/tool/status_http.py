@@ -32,7 +32,10 @@ PLAIN = "text/plain; charset=utf-8"
 
 
 def respond(head: bytes, find: StatusHandler) -> bytes:
-    """Return the complete HTTP response for a request line and its headers."""
+    """Return the encoded HTTP response to a request.
+
+    ``head`` holds the request line and headers, and ``find`` supplies the page.
+    """
     first, *fields = head.decode("latin-1").split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):

@@ -44,10 +44,10 @@ class Program:
 
 
 class Supervised:
-    """Manages one child process at a time; a subclass reports events and spawns it.
+    """The base class for supervising one child process at a time.
 
-    Signals go to the child's whole process group if a shell runs it, and otherwise only
-    to the child.
+    A subclass spawns the child and reports events, such as its exit. Signals go to the
+    child's whole process group if a shell runs it, and otherwise only to the child.
     """
 
     def __init__(
@@ -92,7 +92,10 @@ class Supervised:
         return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Convert a shell's exit status of 128+N to -N if we sent it signal N."""
+        """Return the child's exit status, as -N if signal N from this process ended it.
+
+        A shell reports such an exit as 128+N.
+        """
         by_signal = (
             self.program.shell
             and self._last_signal

@@ -74,7 +74,7 @@ def interval(value: object) -> float:
 
 
 class VaultRetry(common.Retry):
-    """``vault { retry }``."""
+    """The ``vault { retry }`` block: backoff for failed requests to Vault."""
 
     enabled = field(boolean, True, "Retry failed Vault requests.", flag="vault-retry")
     attempts = maybe(
@@ -85,7 +85,10 @@ class VaultRetry(common.Retry):
 
 
 class VaultTls(Block):
-    """``vault { ssl }``; the scheme of the address decides whether TLS is used."""
+    """The ``vault { ssl }`` block: TLS settings for the connection to Vault.
+
+    The scheme of the Vault address decides whether TLS is used.
+    """
 
     enabled = field(boolean, True, "Apply the TLS options.", flag="vault-ssl")
     verify = field(boolean, True, "Verify Vault's certificate.")
@@ -100,7 +103,7 @@ class VaultTls(Block):
 
 
 class VaultTransport(Block):
-    """``vault { transport }``."""
+    """The ``vault { transport }`` block: HTTP connection settings for Vault."""
 
     dial_keep_alive = maybe(duration, "Accepted without effect.")
     dial_timeout = field(duration, "10s", "Timeout for opening a connection.")
@@ -190,10 +193,15 @@ class VaultSettings(Block):
     home = ""
     """The directory that contains ``.vault-token``."""
     exported: Mapping[str, str] = {}
-    """Environment variables that pass the configured address and TLS to commands."""
+    """The environment variables that pass Vault's address and TLS settings to
+    commands.
+    """
 
     def attempts(self, *, is_running: bool) -> int:
-        """Return how often to try for the first value of a secret; 0 is unlimited."""
+        """Return the maximum attempts to fetch a secret's first value; 0 is unlimited.
+
+        If the number is not configured, ``is_running`` makes it unlimited.
+        """
         if not self.retry.enabled:
             return 1
         if self.retry.attempts is not None:

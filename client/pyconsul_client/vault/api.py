@@ -25,21 +25,30 @@ _CAPABILITIES = {"read": "read", "list": "list", "write": "create or update"}
 
 
 class Api:
-    """Sends requests with the current token; every method raises ``VaultError``."""
+    """Vault's secret and lease operations, authenticated with the tool's current token.
+
+    Failed requests raise ``VaultError``.
+    """
 
     def __init__(self, context: Context, tokens: TokenKeeper) -> None:
         self._context = context
         self._tokens = tokens
         self._mounts: dict[str, bool] = {}
-        """Whether a mount, such as ``secret/``, is KV version 2."""
+        """Maps each known mount path, such as ``secret/``, to whether it is KV version
+        2.
+        """
         self._mount_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     def forget_mounts(self) -> None:
-        """Look each mount up again when it is next used."""
+        """Clear the cache of mounts, so that each mount is looked up again on its next
+        use.
+        """
         self._mounts.clear()
 
     async def fetch(self, request: Request) -> tuple[Secret, Token]:
-        """Return the response to a request, and the token that owns its lease."""
+        """Read, write or list a secret; return the response and the token that was
+        used.
+        """
         mount = await self._mount_of(request.path)
         is_kv2 = self._mounts.get(mount, False)
         path = kv2_path(request, mount) if is_kv2 else request.path
@@ -120,7 +129,11 @@ class Api:
         *,
         is_urgent: bool = False,
     ) -> tuple[Secret, Token]:
-        """Send a request, and repeat it once if an invalid token can be replaced."""
+        """Send a request to Vault; return the response and the token that was used.
+
+        If Vault reports an invalid token and a new one is available, the request is
+        repeated once.
+        """
         token, may_repeat = await self._tokens.current(), True
         while True:
             try:
@@ -141,7 +154,9 @@ class Api:
                 token, may_repeat = fresh, False
 
     async def _mount_of(self, path: str) -> str:
-        """Return the mount of a path, or ``""`` if the token may not look it up."""
+        """Return the mount that contains a secret path, or ``""`` if the lookup is
+        denied.
+        """
         if mount := self._known_mount(path):
             return mount
         first = path.partition("/")[0]
@@ -169,7 +184,9 @@ class Api:
 
     @staticmethod
     def _relative_mount(path: str, mount: str) -> str:
-        """Return the mount of a path that begins with a namespace."""
+        """Return ``mount`` prefixed with the Vault namespace with which ``path``
+        begins.
+        """
         namespace, found, _ = f"{path}/".partition(f"/{mount}")
         return f"{namespace}/{mount}" if found and mount else f"{path}/"
 

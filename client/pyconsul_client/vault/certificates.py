@@ -1,4 +1,4 @@
-"""Certificates: reusing one from disk, and generating the key locally."""
+"""Reuse Vault-issued certificates from disk, and generate private keys locally."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .records import Request, Secret
 from .state import SavedSecret
 
 BACKDATED_S = 30
-"""By default Vault sets NotBefore to this long before the time of issue."""
+"""Seconds by which Vault, by default, backdates a certificate's NotBefore time."""
 CHAIN_MAX = 10
 
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----[A-Za-z0-9+/=\s]+-----END \1-----")
@@ -36,7 +36,10 @@ _INVALID = (ValueError, TypeError, UnsupportedAlgorithm)
 
 
 class PemFiles:
-    """The certificates and private keys in some texts, whatever surrounds them."""
+    """The PEM certificates and private keys found in the contents of several files.
+
+    Any text around the PEM blocks is ignored.
+    """
 
     def __init__(self, texts: Iterable[str]) -> None:
         self.certificates: set[x509.Certificate] = set()
@@ -57,10 +60,12 @@ class PemFiles:
 def find_certificate(
     request: Request, own: PemFiles, others: PemFiles, *, needs_ca: bool
 ) -> SavedSecret | None:
-    """Return the response that would have produced a certificate found on disk.
+    """Find a certificate on disk that satisfies a PKI request, or return ``None``.
 
-    The certificate must have exactly the requested names, its key must be present,
-    and one of the two must be in ``own``. An ambiguous match is not used.
+    The result has the form of Vault's response. ``own`` holds the requesting template's
+    files, and ``others`` holds related templates' files. The certificate must have
+    exactly the requested names, and its private key must be present. The certificate or
+    the key must be in ``own``. An ambiguous match is not used.
     """
     arguments, keys = dict(request.arguments), others.keys | own.keys
     if "csr" in arguments:
@@ -173,10 +178,13 @@ def _chain(
 
 
 class LocalKey:
-    """A new private key, and the arguments that ask Vault to sign it."""
+    """A locally generated private key, and the Vault request arguments with its CSR."""
 
     def __init__(self, arguments: Mapping[str, str]) -> None:
-        """Generate the key that ``key_type`` and ``key_bits`` describe; this blocks."""
+        """Generate the key that the arguments ``key_type`` and ``key_bits`` describe.
+
+        This is slow, so do not call it on the event loop.
+        """
         self.arguments = dict(arguments)
         self._kind = self.arguments.pop("key_type", "rsa")
         bits = self.arguments.pop("key_bits", "")
@@ -212,7 +220,9 @@ class LocalKey:
         self.arguments["csr"] = csr.public_bytes(Encoding.PEM).decode()
 
     def added_to(self, secret: Secret) -> Secret:
-        """Return Vault's response with the key in it, as if Vault had generated it."""
+        """Return Vault's response with this private key added, as if Vault had
+        generated it.
+        """
         fields = secret.fields() | {
             "private_key": self._pem.decode().strip(),
             "private_key_type": self._kind,

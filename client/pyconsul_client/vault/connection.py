@@ -35,9 +35,12 @@ REQUESTS_MAX = Limit(10, "vault_requests")
 RESPONSE_BYTES_MAX = Limit(32 * 1024 * 1024, "vault_response_bytes")
 """Size of a response from Vault; the request fails."""
 RESERVED = 2
-"""Requests that only renewals can use, so that a slow database cannot delay them."""
+"""The number of concurrent requests that are reserved for logins and lease operations.
+
+Slow secret reads, such as from a database engine, therefore cannot delay renewals.
+"""
 TIMEOUT_S = 60.0
-"""The default of Vault's own client."""
+"""The request timeout in seconds, which is the default of Vault's own client."""
 MESSAGE_CHARACTERS = 400
 
 _ADDRESS = "vault.address or VAULT_ADDR"
@@ -55,7 +58,7 @@ class _Failure(msgspec.Struct):
 
 
 class Connection:
-    """A pool of connections to one Vault; it is opened by the first request."""
+    """A pool of HTTP connections to one Vault address, opened by the first request."""
 
     def __init__(self, settings: VaultSettings) -> None:
         self._settings = settings
@@ -76,10 +79,11 @@ class Connection:
         private: Mapping[str, str] | None = None,
         is_urgent: bool = False,
     ) -> Secret:
-        """Return the response to a request below ``/v1/``; raises ``VaultError``.
+        """Send a request for a path under ``/v1/`` and return Vault's decoded response.
 
-        Vault's messages can repeat the request, so each value of ``private`` is
-        replaced by its name in errors and warnings.
+        Raises ``VaultError`` on failure. ``private`` maps names to secret values.
+        Vault's messages can quote the request, so each of these values is replaced by
+        its name in errors and warnings.
         """
         target = f"v1/{quote(path, safe='/:@+=,', errors='surrogateescape')}"
         if query:
@@ -173,7 +177,7 @@ def check_settings(settings: VaultSettings) -> None:
 
 
 def _split_address(settings: VaultSettings) -> tuple[str, str]:
-    """Return the base URL, and the socket path of a ``unix://`` address."""
+    """Return Vault's base URL, and its Unix socket path or ``""`` if it has none."""
     if not settings.enabled:
         raise RejectedError("vault.enabled is false")
     address = settings.address.strip() or DEFAULT_ADDRESS
@@ -283,7 +287,9 @@ def _tls_context(tls: VaultTls) -> ssl.SSLContext:
 
 
 def _unreachable(error: Exception, settings: VaultSettings) -> VaultError:
-    """Return the error for a failed exchange, naming the setting to check."""
+    """Convert a network or TLS error to a ``VaultError`` that names the setting to
+    check.
+    """
     where = f"Vault at {_shown_address(settings)}"
     # httpx's own messages can quote headers, so only the system's are used.
     reason = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", type(error).__name__).lower()
@@ -340,7 +346,10 @@ def _decode(reply: _Reply, path: str, private: Mapping[str, str]) -> Secret:
 
 
 def scrub(message: str, private: Iterable[tuple[str, str]]) -> str:
-    """Return Vault's message on one line, with private values replaced by names."""
+    """Return a Vault message as one line, with each secret value replaced by its name.
+
+    ``private`` holds the ``(name, value)`` pairs to hide.
+    """
     names: dict[str, str] = {}
     for name, value in private:
         # Vault quotes values, and reports the elements of a list separately.

@@ -1,4 +1,4 @@
-"""The state that all parts of the Vault client share; a reload replaces it."""
+"""The settings and connection that all parts of the Vault client share."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from .connection import Connection
 Log = Callable[[Literal["debug", "info", "warn"], str], None]
 
 RETRY_MIN_S = 0.05
-"""Shortest backoff, whatever the settings say."""
+"""The minimum retry delay in seconds, regardless of the retry settings."""
 RETRY_MAX_S = 3600.0
-"""Longest backoff if ``max_backoff`` is 0."""
+"""The maximum retry delay in seconds if ``max_backoff`` is 0."""
 
 
 @dataclass(slots=True)
 class Context:
-    """The current settings and connection, the log and the source of jitter."""
+    """The Vault client's shared settings, connection, logger and random generator.
+
+    A configuration reload replaces the settings and the connection.
+    """
 
     settings: VaultSettings
     connection: Connection
@@ -33,7 +36,9 @@ class Context:
     random: Random = field(default_factory=Random)
 
     def backoff(self) -> Backoff:
-        """Return an unlimited backoff; the tools decide when to give up."""
+        """Return a new backoff without a retry limit; each tool decides when to give
+        up.
+        """
         retry = self.settings.retry
         return Backoff(
             max(retry.backoff, RETRY_MIN_S),
@@ -43,7 +48,9 @@ class Context:
 
 
 async def wait_until(deadline: float, wake: asyncio.Event) -> None:
-    """Wait until a monotonic time, or until ``wake`` is set."""
+    """Wait until the monotonic time ``deadline``, or until the event ``wake`` is
+    set.
+    """
     # uvloop's timers have a resolution of 1 ms and can fire that much too early.
     delay = None if deadline == math.inf else deadline - time.monotonic() + 0.002
     with contextlib.suppress(TimeoutError):

@@ -14,33 +14,46 @@ from typing import Any
 from .records import Request, Secret
 
 RENEW_AFTER = (0.55, 0.65)
-"""Part of a lease after which it is renewed; the rest is the tolerated outage."""
+"""The range of the random fraction of a lease's TTL after which it is renewed.
+
+The rest of the TTL is how long a Vault outage can last without losing the lease.
+"""
 REPLACE_BEFORE = (0.28, 0.35)
-"""Part of a lease that is left when a lease at its maximum TTL is replaced."""
+"""The range of the random fraction of the TTL that remains when a lease is replaced.
+
+This applies to a lease that has reached its maximum TTL.
+"""
 CAPPED_BELOW = 0.9
-"""A renewal that is shorter than this part of the TTL has hit the maximum TTL."""
+"""A lease has reached its maximum TTL if a renewal grants less than this fraction."""
 LAST_CHANCE = 0.15
-"""Part of a lease that is left when renewals that Vault rejects are given up."""
+"""The remaining fraction of the TTL at which a rejected renewal is not retried.
+
+The secret is replaced instead.
+"""
 THRESHOLD_JITTER = 0.05
 DELAY_MIN_S = 0.25
-"""Shortest timer, so that no response can cause a busy loop."""
+"""The minimum seconds between scheduled requests, which prevents a busy loop."""
 TOKEN_CHANGE_SPREAD_S = 2.0
-"""Period over which leased secrets are replaced after the token has changed."""
+"""Seconds over which the replacement of leased secrets is spread after a token
+change.
+"""
 
 
 @dataclass(slots=True)
 class Schedule:
-    """The timers of one secret or token; ``math.inf`` means never."""
+    """When a secret or token expires, is renewed and is replaced; ``math.inf`` is
+    never.
+    """
 
     ttl: float = math.inf
-    """The duration of a full lease."""
+    """The full duration of the lease, in seconds."""
     expires_at: float = math.inf
     renew_at: float = math.inf
     replace_at: float = math.inf
 
     @classmethod
     def renewable(cls, ttl: float, left: float, now: float, random: Random) -> Schedule:
-        """Return the schedule of a renewable lease that has ``left`` seconds to go."""
+        """Return the schedule of a renewable lease that expires in ``left`` seconds."""
         expires_at = now + left
         renew_at = expires_at - ttl * (1 - random.uniform(*RENEW_AFTER))
         # While renewals fail, the secret is kept until the lease really ends.
@@ -48,11 +61,13 @@ class Schedule:
 
     @property
     def next_at(self) -> float:
-        """The time of the next request."""
+        """The time of the next renewal or replacement, whichever comes first."""
         return min(self.renew_at, self.replace_at)
 
     def renewed(self, duration: float, now: float, random: Random) -> None:
-        """Record a renewal for ``duration`` seconds."""
+        """Update the schedule after Vault has renewed the lease for ``duration``
+        seconds.
+        """
         self.expires_at = self.replace_at = now + duration
         if duration < self.ttl * CAPPED_BELOW:
             self.stop_renewing(random)
@@ -61,14 +76,17 @@ class Schedule:
         self.renew_at = now + max(duration * random.uniform(*RENEW_AFTER), DELAY_MIN_S)
 
     def stop_renewing(self, random: Random) -> None:
-        """Plan the replacement well before the end of a lease that cannot grow."""
+        """Stop renewing the lease, and schedule its replacement well before it
+        expires.
+        """
         self.renew_at = math.inf
         self.replace_at = self.expires_at - self.ttl * random.uniform(*REPLACE_BEFORE)
 
     def renewal_failed(self, delay: float, now: float, *, is_rejected: bool) -> None:
-        """Plan a retry in at most ``delay`` seconds, and sooner near the lease's end.
+        """Schedule the retry of a failed renewal in at most ``delay`` seconds.
 
-        ``is_rejected`` means that Vault is up but does not renew this lease.
+        The delay shrinks as the lease nears its expiry. ``is_rejected`` means that
+        Vault is up but does not renew this lease.
         """
         left = self.expires_at - now
         if is_rejected and left < self.ttl * LAST_CHANCE:
@@ -81,11 +99,11 @@ class Policy:
     """The settings that determine a secret's schedule."""
 
     threshold: float
-    """Part of its lifetime after which a secret that is not renewable is replaced."""
+    """The fraction of its lifetime after which a non-renewable secret is replaced."""
     interval_s: float
     """The longest time between two reads of a secret without a lease."""
     repeats_writes: bool = False
-    """Whether the interval also applies to a write."""
+    """Whether a write request is also repeated every ``interval_s`` seconds."""
 
 
 def plan(
@@ -97,7 +115,11 @@ def plan(
     unix_time: float,
     random: Random,
 ) -> Schedule:
-    """Return the schedule of a response; ``unix_time`` is ``received_at`` as a date."""
+    """Return when to renew or replace the secret that Vault has just returned.
+
+    ``received_at`` is the monotonic time of the response, and ``unix_time`` is the same
+    moment as a Unix time.
+    """
     lease = secret.auth or secret
     if secret.is_leased and lease.renewable and lease.lease_duration > 0:
         ttl = lease.lease_duration
@@ -119,7 +141,7 @@ def plan(
 
 
 def is_polled(request: Request, secret: Secret, policy: Policy) -> bool:
-    """Return whether the refresh interval applies to a response."""
+    """Return whether a secret is fetched again at the refresh interval."""
     is_repeated = request.operation != "write" or policy.repeats_writes
     return is_repeated and not secret.is_leased
 
@@ -127,7 +149,11 @@ def is_polled(request: Request, secret: Secret, policy: Policy) -> bool:
 def _lifetime(
     request: Request, secret: Secret, fields: dict[str, Any], unix_time: float
 ) -> float:
-    """Return for how many seconds a response is valid; the first rule wins."""
+    """Return the number of seconds for which a secret is valid, or infinity.
+
+    The first of these that is known applies: a certificate's expiry, an AppRole secret
+    ID's TTL, an SSH certificate's expiry, the lease duration.
+    """
     candidates: list[float] = []
     if "certificate" in fields:
         candidates.append(_number(fields.get("expiration")) - unix_time)

@@ -16,10 +16,12 @@ FILE_BYTES_MAX = 64 * 1024
 
 
 class Credential(NamedTuple):
-    """A token, a wrapping token, or the fields of a login."""
+    """What the tool authenticates with: a token, a wrapping token or login
+    parameters.
+    """
 
     setting: str
-    """The setting that errors name."""
+    """The name of the setting that supplied the credential, for error messages."""
     token: str = ""
     is_wrapped: bool = False
     login_path: str = ""
@@ -30,24 +32,27 @@ class Credential(NamedTuple):
 
     @property
     def identity(self) -> str:
-        """A digest that changes when the current token must be replaced.
+        """A digest of the credential, which changes when the token must be replaced.
 
-        A rotated JWT or secret ID does not count: it is for the next login.
+        It does not cover the JWT or secret ID, because a rotated value is needed only
+        for the next login.
         """
         role = [value for name, value in self.login_fields if name.startswith("role")]
         return digest(json.dumps([self.token, self.login_path, role]))
 
 
 def digest(text: str) -> str:
-    """Return a fingerprint that can be compared without keeping the secret."""
+    """Return a secret's SHA-256 hash, which can be compared without storing the
+    secret.
+    """
     return hashlib.sha256(text.encode("utf-8", "surrogateescape")).hexdigest()
 
 
 def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
     """Return the first configured credential; raises ``VaultError``.
 
-    JWTs and secret IDs are read only ``for_login``, because their files can be
-    removed after use.
+    The files of JWTs and secret IDs are read only if ``for_login`` is set, because they
+    can be removed after use.
     """
 
     def secret(setting: str, value: str, path: str) -> str:
@@ -109,7 +114,11 @@ def _token(settings: VaultSettings, setting: str, text: str) -> Credential:
 
 
 def _read(setting: str, path: str) -> str:
-    """Return a file's text; another program might not have written it yet."""
+    """Return the text of a credential file.
+
+    A missing or empty file raises the retryable ``UnavailableError``, because another
+    program might not have written it yet.
+    """
     try:
         with open(path, "rb") as file:
             text = file.read(FILE_BYTES_MAX).decode("utf-8", "replace").strip()

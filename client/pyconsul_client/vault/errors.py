@@ -14,7 +14,7 @@ class VaultError(ClientError):
 
 
 class UnavailableError(VaultError):
-    """Vault is unreachable, sealed or overloaded, or the token is not there yet."""
+    """Vault is unreachable, sealed or overloaded, or a credential file is not ready."""
 
     retryable = True
 

@@ -1,4 +1,4 @@
-"""All secrets of one tool process. They outlive reloads of the configuration."""
+"""Manage all Vault secrets of one tool process, across configuration reloads."""
 
 from __future__ import annotations
 
@@ -25,15 +25,21 @@ from .tokens import Token, TokenKeeper
 UNUSED_MAX = Limit(10_000, "vault_unused_secrets")
 """Unexpired Vault secrets that a tool no longer uses; the oldest is forgotten."""
 SAVE_DELAY_S = 0.1
-"""Changes within this time are written to the state file together."""
+"""Seconds by which a write of the state file is delayed to batch changes."""
 REVOKE_TIMEOUT_S = 10.0
 
 Finder = Callable[[], SavedSecret | None]
-"""Looks for a reusable response, such as a certificate on disk. Runs in a thread."""
+"""A function that looks for a secret to reuse, such as a certificate on disk.
+
+It runs in a worker thread.
+"""
 
 
 class SecretManager:
-    """Keeps one subscription per distinct request. Needs a running asyncio loop."""
+    """Keeps Vault secrets up to date, with one ``Subscription`` per distinct request.
+
+    It requires a running asyncio event loop.
+    """
 
     def __init__(
         self,
@@ -57,9 +63,14 @@ class SecretManager:
         self._api = Api(self._context, self._tokens)
         self._subscriptions: dict[Request, tuple[Subscription, asyncio.Task[None]]] = {}
         self._unused: dict[Request, SavedSecret] = {}
-        """Responses from the state file or dropped subscriptions, for reuse."""
+        """Secrets without a subscription, which a later subscription can reuse.
+
+        They come from the state file or from subscriptions that were stopped.
+        """
         self._replaced: dict[int, SavedSecret] = {}
-        """Leases that were replaced but have not ended, for ``revoke_on_exit``."""
+        """Replaced secrets whose leases have not expired, for ``revoke_on_exit`` to
+        revoke.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
         self._keeper: asyncio.Task[None] | None = None
         self._loading = asyncio.Lock()
@@ -80,7 +91,7 @@ class SecretManager:
         return self._subscriptions[request][0]
 
     def keep(self, requests: Collection[Request]) -> None:
-        """Stop all other subscriptions."""
+        """Stop every subscription whose request is not in ``requests``."""
         for request in self._subscriptions.keys() - requests:
             subscription, task = self._subscriptions.pop(request)
             task.cancel()
@@ -89,7 +100,9 @@ class SecretManager:
                 _remember(self._unused, request, saved)
 
     def reload(self, settings: VaultSettings) -> None:
-        """Apply new settings. Leases and the token stay; KV secrets are read again."""
+        """Apply reloaded settings. Leases and the token are kept; KV secrets are
+        reread.
+        """
         context, old = self._context, self._context.settings
         self._spawn(context.connection.aclose())
         context.settings, context.connection = settings, Connection(settings)
@@ -109,7 +122,11 @@ class SecretManager:
         self._keep_token_if_requested()
 
     def status(self) -> VaultStatus:
-        """Return the timers and errors. Can be called from another thread."""
+        """Return the expiry times, refresh times and errors of the token and the
+        secrets.
+
+        This can be called from another thread.
+        """
         offset, token = time.time() - time.monotonic(), self._tokens.token
 
         def unix(at: float) -> float | None:
@@ -140,7 +157,9 @@ class SecretManager:
         )
 
     async def aclose(self) -> None:
-        """Stop, revoke the leases if that is configured, and write the state file."""
+        """Stop all subscriptions, revoke leases if configured, and write the state
+        file.
+        """
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -233,7 +252,10 @@ class SecretManager:
     # The state file
 
     async def _load(self) -> None:
-        """Read the state file once; raises ``RejectedError`` for an unusable key."""
+        """Load the state file, unless it is already loaded.
+
+        Raises ``RejectedError`` if its encryption key is unusable.
+        """
         settings = self._context.settings
         if self._is_loaded or not settings.state_file:
             return
@@ -324,7 +346,9 @@ class SecretManager:
 
 
 def _remember(secrets: dict[Any, SavedSecret], key: object, saved: SavedSecret) -> None:
-    """Add a secret, and forget old ones that have expired or exceed the limit."""
+    """Add ``saved`` to ``secrets``, evicting old entries that are expired or in
+    excess.
+    """
     now = time.time()
     while secrets:
         oldest = next(iter(secrets))

@@ -14,17 +14,22 @@ from msgspec import Raw, Struct
 from ..tool.vault_settings import interval
 
 REFRESH = "refresh"
-"""Our query parameter that sets the refresh interval of one call."""
+"""The query parameter with which a secret's path sets its own refresh interval.
+
+It is not sent to Vault.
+"""
 
 
 class Request(Struct, frozen=True, kw_only=True):
-    """One distinct request; all users of an equal request share its response."""
+    """A request for a Vault secret. Callers with equal requests share one response."""
 
     operation: Literal["read", "write", "list"]
     path: str
     query: str = ""
     arguments: tuple[tuple[str, str], ...] = ()
-    """The body of a write, sorted by name. It can contain secrets."""
+    """The body of a write, as ``(name, value)`` pairs sorted by name. It can hold
+    secrets.
+    """
     local_key: bool = False
     """Whether to generate a private key and send its CSR with the arguments."""
 
@@ -69,7 +74,10 @@ class Secret(Struct, frozen=True):
     lease_duration: int = 0
     renewable: bool = False
     data: Raw = Raw(b"null")
-    """Undecoded JSON, because Go templates and envconsul keep numbers as written."""
+    """The response's ``data`` as raw JSON, so that numbers keep their exact spelling.
+
+    Go templates and envconsul depend on that.
+    """
     warnings: list[str] | None = None
     auth: Auth | None = None
     wrap_info: WrapInfo | None = None
@@ -79,7 +87,10 @@ class Secret(Struct, frozen=True):
 
     @property
     def is_leased(self) -> bool:
-        """Whether Vault revokes the secret when the token that fetched it expires."""
+        """Whether the response has a lease or an issued token.
+
+        Vault revokes such a secret when the token that fetched it expires.
+        """
         return bool(self.lease_id) or self.auth is not None
 
     def fields(self, number: Callable[[str], Any] | None = None) -> dict[str, Any]:
@@ -90,7 +101,7 @@ class Secret(Struct, frozen=True):
         return fields if type(fields) is dict else {}
 
     def same_value(self, other: Secret) -> bool:
-        """Return whether two responses differ only in details of the request."""
+        """Return whether two responses have the same lease ID, data and tokens."""
         mine = self.lease_id, self.data, self.auth, self.wrap_info
         return mine == (other.lease_id, other.data, other.auth, other.wrap_info)
 
@@ -102,10 +113,11 @@ NO_CONTENT = Secret()
 def parse_request(
     target: str, words: Iterable[str] | None = None, *, is_list: bool = False
 ) -> tuple[Request, float | None]:
-    """Parse ``PATH[?query]``, and the ``name=value`` words if the call is a write.
+    """Build a request from ``PATH[?query]``; return it and its refresh interval.
 
-    Also return the interval of a ``refresh`` parameter. Raises ``ValueError`` with a
-    message that does not repeat the words.
+    ``words`` holds the ``name=value`` arguments of a write, and is ``None`` otherwise.
+    The interval comes from the ``refresh`` query parameter, and is ``None`` without it.
+    Raises ``ValueError`` with a message that does not quote the arguments.
     """
     path, _, query = target.strip().partition("?")
     path = path.strip("/")

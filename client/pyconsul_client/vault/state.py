@@ -24,26 +24,29 @@ _PURPOSE = b"pyconsul vault state 1"
 
 
 class SavedToken(Struct, frozen=True):
-    """A token from a login or an unwrapping."""
+    """A stored Vault token that was obtained by logging in or by unwrapping."""
 
     identity: str
-    """Identifies the credential that the token was exchanged for."""
+    """The digest of the credential with which the token was obtained."""
     token: str
 
 
 class SavedSecret(Struct, frozen=True, kw_only=True):
-    """A response that must not be requested twice; times are Unix times."""
+    """A secret that is stored for reuse, because a new request would issue another one.
+
+    Its times are Unix times.
+    """
 
     request: Request
     secret: Secret
     received_at: float
     expires_at: float | None
     owner: str = ""
-    """The fingerprint of the token that fetched it."""
+    """The fingerprint of the Vault token that fetched the secret."""
 
 
 class State(Struct, frozen=True, kw_only=True):
-    """The contents of the file."""
+    """The decrypted contents of the state file."""
 
     address: str
     namespace: str
@@ -57,10 +60,12 @@ class _Envelope(Struct):
 
 
 class StateFile:
-    """Reads and writes ``vault.state_file``. Every method blocks."""
+    """Reads and writes ``vault.state_file``. Every method does blocking file I/O."""
 
     def __init__(self, settings: VaultSettings) -> None:
-        """Read the key; raises ``RejectedError``."""
+        """Read the encryption key; raise ``RejectedError`` if it is missing or
+        invalid.
+        """
         self.path = settings.state_file
         if not settings.state_key_file:
             raise RejectedError(
@@ -73,7 +78,10 @@ class StateFile:
             raise RejectedError(f"vault.state_key_file: {error}") from None
 
     def read(self) -> State | None:
-        """Return the state, or ``None`` without a file; raises ``ValueError``."""
+        """Return the decrypted state, or ``None`` if the file does not exist.
+
+        Raises ``ValueError`` if the file cannot be used.
+        """
         data = read_trusted(self.path, STATE_BYTES_MAX)
         if data is None:
             return None
@@ -89,7 +97,7 @@ class StateFile:
             raise ValueError("not a Vault state file") from None
 
     def write(self, state: State) -> None:
-        """Replace the file atomically; raises ``OSError``."""
+        """Encrypt the state and replace the file atomically; raises ``OSError``."""
         sealed = encrypt(self._key, msgspec.json.encode(state), _PURPOSE)
         os.makedirs(os.path.dirname(self.path) or ".", 0o700, exist_ok=True)
         replace_file(self.path, msgspec.json.encode(_Envelope(1, sealed)))

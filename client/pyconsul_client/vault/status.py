@@ -1,4 +1,4 @@
-"""Expiry and renewal times for ``/status`` and ``/metrics``; never a secret."""
+"""Vault expiry and renewal times for ``/status`` and ``/metrics``, without secrets."""
 
 from __future__ import annotations
 
@@ -8,26 +8,31 @@ from ..tool.prometheus import Metric
 
 
 class LeaseStatus(Struct, frozen=True, kw_only=True):
-    """The timers of a secret or token, as Unix times; ``None`` means never."""
+    """The status of a secret or token. Times are Unix times, and ``None`` means
+    never.
+    """
 
     path: str = ""
     expires_at: float | None = None
-    """For a leased secret, the earlier of the lease's and the token's expiry."""
+    """The expiry time. A leased secret expires no later than the tool's token."""
     next_refresh_at: float | None = None
-    """When it is next renewed, replaced or read."""
+    """When the secret or token is next renewed, replaced or read again."""
     renewals: int = 0
     error: str = ""
 
 
 class VaultStatus(Struct, frozen=True, kw_only=True):
-    """The token and the secrets of a tool."""
+    """The status of a tool's Vault token and of each of its secrets."""
 
     token: LeaseStatus
     secrets: list[LeaseStatus]
 
 
 def vault_metrics(status: VaultStatus, prefix: str = "") -> list[Metric]:
-    """Return the metrics; of several requests for one path the earliest time counts."""
+    """Return gauges for the expiry times, refresh times and failures in ``status``.
+
+    If several requests have the same path, the earliest of their times is reported.
+    """
     metrics: list[Metric] = []
     for attribute, name, text in (
         ("expires_at", "expiry", "expires"),

@@ -17,7 +17,7 @@ from .state import SavedSecret
 
 
 class Subscription:
-    """The latest response to a request. An outage leaves ``secret`` in place."""
+    """Keeps one Vault secret up to date. During an outage, the last value is kept."""
 
     def __init__(
         self,
@@ -26,19 +26,27 @@ class Subscription:
         api: Api,
         notify: Callable[[Subscription, SavedSecret | None], None],
     ) -> None:
-        """``notify`` is called after each request, with the secret that it replaced."""
+        """Create a subscription that has no secret yet.
+
+        After each request, ``notify`` is called with the subscription and with the
+        secret that was replaced, if any.
+        """
         self.request = request
         self.secret: Secret | None = None
-        """``None`` before the first response, and while the secret does not exist."""
+        """The latest response; ``None`` before the first one or if the secret is
+        missing.
+        """
         self.error: VaultError | None = None
-        """Why the last request failed."""
+        """The error of the last request, or ``None`` if it succeeded."""
         self.version = 0
-        """How often ``secret`` has changed."""
+        """The number of times that ``secret`` has changed."""
         self.renewals = 0
         self.is_loading = True
         """Whether the first request since the start or a reload is unfinished."""
         self.interval_s: float | None = None
-        """Overrides the refresh interval of the settings."""
+        """This secret's refresh interval in seconds, or ``None`` to use the configured
+        one.
+        """
         self.schedule = Schedule(replace_at=0.0)
         self.owner = ""
         """The fingerprint of the token that fetched the secret."""
@@ -81,7 +89,11 @@ class Subscription:
         )
 
     def saved(self) -> SavedSecret | None:
-        """Return the secret for reuse, unless it is cheap to read again."""
+        """Return the secret in storable form, or ``None`` if it is missing or is
+        polled.
+
+        A polled secret is not worth storing, because it is cheap to read again.
+        """
         if self.secret is None or self.is_polled:
             return None
         left = self.schedule.expires_at - time.monotonic()
@@ -103,9 +115,12 @@ class Subscription:
                 self._wake.set()
 
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
-        """Retry now, and read the secret again if that creates no new credential.
+        """Handle a configuration reload.
 
-        ``has_moved`` checks the lease at a new address; ``replaces`` discards it.
+        A failed request is retried immediately, and the secret is read again if that
+        issues no new credential. ``has_moved`` means that Vault's address has changed,
+        so the lease is checked by renewing it. ``replaces`` forces a new secret to be
+        fetched.
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"
@@ -116,7 +131,11 @@ class Subscription:
         self._wake.set()
 
     def token_changed(self, fingerprint: str) -> None:
-        """Replace a leased secret soon, because it ends with the previous token."""
+        """Schedule a leased secret's replacement if a different token fetched it.
+
+        ``fingerprint`` identifies the current token. Vault revokes a lease when the
+        token that fetched it expires.
+        """
         self._orphaned_at = math.inf
         if self.secret and self.secret.is_leased and self.owner != fingerprint:
             spread = self._context.random.uniform(0, core.TOKEN_CHANGE_SPREAD_S)
@@ -128,7 +147,7 @@ class Subscription:
         self._wake.set()
 
     async def restore(self, saved: SavedSecret) -> None:
-        """Adopt an earlier response if it is valid and not due for replacement."""
+        """Reuse a saved secret if it is still valid and not due for replacement."""
         now, unix_time, secret = time.monotonic(), time.time(), saved.secret
         random = self._context.random
         schedule = core.plan(
@@ -156,7 +175,10 @@ class Subscription:
             self._notify(self, None)
 
     async def run(self, *, once: bool) -> None:
-        """Keep the secret up to date; with ``once``, only a reload updates it."""
+        """Keep the secret up to date until cancelled.
+
+        With ``once``, it is fetched only at the start and after a configuration reload.
+        """
         while True:
             self._wake.clear()
             now, replaced = time.monotonic(), None

@@ -24,12 +24,12 @@ from .records import Auth
 from .state import SavedToken
 
 FILE_POLL_S = 2.0
-"""How often a token file is checked for new content."""
+"""Seconds between checks of the token file for new content."""
 
 
 @dataclass(slots=True, repr=False)
 class Token:
-    """A token in use; ``value`` is empty if a proxy adds the token."""
+    """The tool's Vault token; ``value`` is empty if a Vault proxy adds the token."""
 
     value: str
     credential: Credential
@@ -41,20 +41,22 @@ class Token:
 
     @property
     def fingerprint(self) -> str:
-        """Identifies the token that owns a lease."""
+        """A hash of the token, which records which token fetched a leased secret."""
         return digest(self.value)
 
 
 class TokenKeeper:
-    """Provides the current token and keeps it valid."""
+    """Obtains the tool's Vault token, and renews or replaces it before it expires."""
 
     def __init__(self, context: Context, on_change: Callable[[Token], None]) -> None:
-        """``on_change`` is called with each new token."""
+        """Start without a token; ``on_change`` is called with each new token."""
         self._context = context
         self._on_change = on_change
         self.token: Token | None = None
         self.saved: SavedToken | None = None
-        """The token from a login or an unwrapping, for the state file."""
+        """The token that a login or an unwrapping returned, to store in the state
+        file.
+        """
         self._lock = asyncio.Lock()
         self._wake = asyncio.Event()
         self._is_stale = True
@@ -70,13 +72,17 @@ class TokenKeeper:
         self._wake.set()
 
     def track_expiry(self) -> None:
-        """Look the token up even if it is not renewed, because leases end with it."""
+        """Track the token's expiry even if it is not renewed, since leases expire with
+        it.
+        """
         if not self._owns_leases:
             self._owns_leases = True
             self._wake.set()
 
     async def current(self) -> Token:
-        """Return the token for a request; raises ``VaultError``."""
+        """Return the token to use, logging in first if necessary; raises
+        ``VaultError``.
+        """
         token = self.token
         if token is None or self._is_dead(token):
             return await self._refresh()
@@ -92,9 +98,10 @@ class TokenKeeper:
         return token.is_invalid or (has_expired and bool(token.credential.login_path))
 
     async def _refresh(self, outdated: Token | None = None) -> Token:
-        """Read the credential and obtain a new token if needed.
+        """Reread the credential, obtain a new token if needed, and return the token.
 
-        All waiting requests share one login, and its failure until the retry.
+        Concurrent callers share one login. After a failure, all callers get the same
+        error until the retry is due.
         """
         async with self._lock:
             if self._failure is not None and time.monotonic() < self._retry_at:
@@ -139,7 +146,7 @@ class TokenKeeper:
         return token
 
     async def _exchange(self, credential: Credential) -> Auth:
-        """Log in, or unwrap a token."""
+        """Log in or unwrap a wrapping token, and return the token that Vault issues."""
         fields = dict(credential.login_fields)
         action = "log in to Vault" if credential.login_path else "unwrap the token"
         prefix = f"cannot {action} ({credential.setting})"
@@ -217,7 +224,9 @@ class TokenKeeper:
                 return
 
     async def _maintain(self) -> float:
-        """Send the request that is due, if any; return the time of the next one."""
+        """Look up, renew or replace the token if that is due; return when to check
+        again.
+        """
         token = await (self._refresh() if self._is_stale else self.current())
         logs_in = bool(token.credential.login_path)
         if not token.value or not (self._renews() or self._owns_leases or logs_in):

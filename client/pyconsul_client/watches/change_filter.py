@@ -115,7 +115,9 @@ class ChangeFilter:
         )
 
     def join(self, before: Invocation, after: Invocation) -> Invocation:
-        """Merge an interrupted invocation with the next one."""
+        """Merge a cancelled handler invocation, ``before``, into the next one,
+        ``after``.
+        """
         if self._type != "event":
             return msgspec.structs.replace(after, first=before.first)
         return self._call(after.index, [*before.events, *after.events], before.first)

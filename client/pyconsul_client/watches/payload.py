@@ -127,7 +127,9 @@ def shape(type: str, data: Json) -> Json:
 
 
 def event_index(event: Json) -> int:
-    """Return an event's index as Consul computes it: the XOR of its ID's halves."""
+    """Return a user event's index as Consul does: the XOR of its UUID's 64-bit
+    halves.
+    """
     number = UUID(str(_object(event).get("ID"))).int
     return (number >> 64) ^ (number & ((1 << 64) - 1))
 

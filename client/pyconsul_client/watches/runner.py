@@ -36,9 +36,10 @@ class Watches:
         watch: Callable[[WatchPlan, Watcher], Awaitable[None]],
         over: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create an empty set; ``make`` builds a plan's watcher and ``watch`` runs it.
+        """Create an empty set of watches.
 
-        An exception from ``watch`` cancels the task group. ``over`` is called when the
+        ``make`` builds the ``Watcher`` for a plan, and ``watch`` runs that watcher. An
+        exception from ``watch`` cancels the task group. ``over`` is called when the
         last watch has finished.
         """
         self._group = group
