@@ -35,9 +35,10 @@ _SECRETS_PURPOSE = b"pyconsul envconsul secrets 1"
 
 
 class Cache:
-    """The variable cache file; ``key_file`` holds a base64 32-byte key, or is ``""``.
+    """The file that caches the child's variables.
 
-    Raises ValueError if the key file cannot be used.
+    ``key_file`` is the path of a 32-byte encryption key in base64, or ``""`` for no
+    encryption. The constructor raises ValueError if the key file cannot be used.
     """
 
     def __init__(self, path: str, key_file: str = "") -> None:
@@ -47,7 +48,10 @@ class Cache:
     def write(
         self, variables: Mapping[bytes, bytes], secrets: Mapping[str, str] | None = None
     ) -> None:
-        """Replace the cache; raises OSError. ``secrets`` are stored only with a key."""
+        """Replace the cache file with these variables; raises OSError.
+
+        The Vault ``secrets`` are stored only if the cache is encrypted.
+        """
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
         }
@@ -88,7 +92,10 @@ class Cache:
             raise ValueError("not a cache of variables") from error
 
     def read_secrets(self) -> dict[str, str]:
-        """Return the JSON of the cached secrets; ``read`` reports an unusable file."""
+        """Return the cached Vault secrets, each as JSON text, or ``{}`` on any error.
+
+        Errors are ignored here because ``read`` already reports them.
+        """
         try:
             sealed = json.loads(read_trusted(self.path, MAX_CACHE) or "")["secrets"]
             return json.loads(decrypt(self._key, sealed, _SECRETS_PURPOSE))

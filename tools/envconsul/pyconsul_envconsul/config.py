@@ -212,9 +212,10 @@ SCHEMA = Settings.keys
 
 
 class Config:
-    """The validated settings of a run, built from the merged values.
+    """The validated settings of a run, built from the merged configuration values.
 
-    With ``direct``, the command comes from the operands, which are an exact argv.
+    ``direct`` means that the child's command was given as command-line arguments, which
+    are used as its exact argv.
     """
 
     def __init__(
@@ -313,9 +314,9 @@ class CommandLine:
         """Whether the variables are printed instead of running a command."""
 
     def config(self, environ: Mapping[str, str]) -> Config:
-        """Return the settings of files, environment and flags.
+        """Merge and return the settings from files, the environment and flags.
 
-        Raises ToolError (15).
+        Raises ToolError (exit status 15) if they are invalid.
         """
         try:
             values = self._merged_values(environ)
@@ -329,9 +330,9 @@ class CommandLine:
         return config
 
     def status_address(self, environ: Mapping[str, str]) -> str:
-        """Return where a running instance serves its status.
+        """Return the address at which a running instance serves its status.
 
-        Raises ToolError (15).
+        Raises ToolError (exit status 15) if none is configured.
         """
         try:
             address = str(self._merged_values(environ).get("http_addr", ""))
@@ -493,7 +494,11 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
 
 
 def _with_path(given: Settings | PrefixBlock, *, default: bool) -> bool:
-    """Return ``with_prefix`` if it is set, or else the negated legacy ``no_prefix``."""
+    """Return whether variable names start with the KV path of their prefix.
+
+    ``with_prefix`` decides if it is set, then the legacy ``no_prefix``, then
+    ``default``.
+    """
     if given.with_prefix is not None:
         return given.with_prefix
     return default if given.no_prefix is None else not given.no_prefix

@@ -1,8 +1,9 @@
-"""Build the child's environment from the parent's, the sources and filters. No I/O.
+"""Build the child's environment variables. This module does no I/O.
 
-The parent's environment comes first, unless pristine. The sources follow in order, and
-later ones override earlier ones. ``exec.env`` applies last: pristine, allowlist,
-denylist, custom.
+The parent's environment comes first, unless ``pristine`` is set. The configured
+sources, such as KV prefixes and services, follow in order, and later ones override
+earlier ones. The ``exec.env`` filters apply last: pristine, allowlist, denylist,
+custom.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ def exec_command(
 ) -> None:
     """Call ``ready`` and replace this process with the command. Never returns.
 
-    Raises ToolError (14) if the program cannot be executed.
+    Raises ToolError (exit status 14) if the program cannot be executed.
     """
     # Search envconsul's own PATH, as for a child; the new environment might have none.
     path = _find_executable(argv[0], os.get_exec_path())

@@ -14,19 +14,20 @@ if TYPE_CHECKING:
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PLAIN = re.compile(r"(?!=)(?!.*:=)[A-Za-z0-9_./:@%+,=?-]*")
-"""Values that need no quotes in any consumer. zsh expands a leading ``=`` to a program
-path, so it is excluded.
+"""Matches the values that need no quotes in any output format.
+
+A leading ``=`` is excluded, because zsh expands it to a program path.
 """
 _NOT_FOR_SYSTEMD = re.compile(
     "[\ufdd0-\ufdef"
     + "".join(chr(p << 16 | 0xFFFE) + chr(p << 16 | 0xFFFF) for p in range(17))
     + "]"
 )
-"""Noncharacters of Unicode: systemd.exec(5) forbids them."""
+"""Matches the Unicode noncharacters, which systemd.exec(5) forbids in values."""
 _ESCAPED = str.maketrans({letter: f"\\{letter}" for letter in '\\"$`'})
 """Escapes the characters that shells and systemd interpret inside double quotes."""
 _DOCKER_LINE_BYTES = 64 * 1024
-"""Docker rejects a file with a longer line."""
+"""The maximum bytes in a line of a Docker env file; Docker rejects longer lines."""
 
 
 def render(
@@ -121,7 +122,10 @@ def difference(before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> s
 
 
 _STREAMS = ("/dev/stdout", "/dev/stderr")
-"""Symbolic links that must not be replaced, even if they point to regular files."""
+"""Output paths that are written directly instead of being replaced.
+
+They are symbolic links that must stay, even if they point to regular files.
+"""
 
 
 def write_private(path: str, data: bytes) -> None:

@@ -25,9 +25,11 @@ JOIN = 5.0
 
 
 class RestartSlot:
-    """Acquires a restart slot; calls ``on_granted`` then, and ``on_over`` at the end.
+    """Acquires a semaphore slot that permits this host to restart its child.
 
-    Both callbacks run in the slot's thread. Neither is called after ``stop``.
+    ``on_granted`` is called when the slot is acquired, and ``on_over`` when the
+    restart's use of the slot has ended. Both callbacks run in the slot's thread.
+    Neither is called after ``stop``.
     """
 
     def __init__(

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class SecretSource(Source):
-    """The fields of one secret; its result is a ``Secret``, or ``None`` if missing."""
+    """A source that turns the fields of one Vault secret into variables.
+
+    Its query result is a ``Secret``, or ``None`` if the secret does not exist.
+    """
 
     def __init__(
         self,
@@ -30,7 +33,9 @@ class SecretSource(Source):
         refresh_s: float | None = None,
         warn: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """``keys`` holds the name and format of each ``key`` block."""
+        """Parse the secret's path; ``keys`` holds each ``key`` block's name and
+        format.
+        """
         try:
             self.request, in_path = parse_request(path)
         except ValueError as error:

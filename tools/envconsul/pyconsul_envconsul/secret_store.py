@@ -1,4 +1,4 @@
-"""Runs the Vault client in a thread that outlives reloads, so that leases do too."""
+"""Run the Vault client in its own thread, so that leases survive reloads."""
 
 from __future__ import annotations
 
@@ -24,18 +24,24 @@ if TYPE_CHECKING:
 
 
 class SecretStore:
-    """The secrets of a run. Call the public methods from the main thread."""
+    """Keeps a run's Vault secrets up to date; call its methods from the main thread."""
 
     def __init__(
         self, config: Config, cached: Mapping[str, str], *, once: bool, is_dry: bool
     ) -> None:
-        """``cached`` holds the JSON of secrets to start with during an outage."""
+        """Start the Vault client's thread and subscribe to the configured secrets.
+
+        ``cached`` holds secrets as JSON, which are used if Vault is unreachable at
+        startup.
+        """
         self.on_change: Callable[[], None] = lambda: None
         """Called in the client's thread when ``results`` might have changed."""
         self._config = self._applied = config
         self._cached = cached
         self._known: Results = {}
-        """The last value of each secret; a running child keeps a deleted one."""
+        """The last value of each secret, which stays in use if the secret is
+        deleted.
+        """
         self._reported: set[SourceQuery] = set()
         self._state: tuple[Config, Results | ToolError] | None = None
         self._changed = threading.Event()
@@ -62,14 +68,20 @@ class SecretStore:
         self._loop.call_soon_threadsafe(self._subscribe, config)
 
     def results(self) -> Results | None:
-        """Return every secret, or ``None`` while one of them has no value."""
+        """Return the value of every secret, or ``None`` if any of them has no value
+        yet.
+        """
         state = self._state
         if state is None or state[0] is not self._config:
             return None
         return None if isinstance(state[1], ToolError) else state[1]
 
     def wait(self, on_delay: Callable[[], None]) -> Results:
-        """Wait for every secret; raises ToolError when the retries are used up."""
+        """Wait until every secret has a value, and return the values.
+
+        ``on_delay`` is called once a second while waiting. Raises ToolError when the
+        retries are exhausted.
+        """
         while True:
             self._changed.clear()
             state = self._state
@@ -136,7 +148,11 @@ class SecretStore:
         self.on_change()
 
     def _failure(self, subscription: Subscription) -> ToolError | None:
-        """Return the error that ends a run without a child, if it is time for that."""
+        """Return a fatal error if a secret's request must not be retried, else
+        ``None``.
+
+        The error ends the run only if the child has not started yet.
+        """
         error = subscription.error
         if error is None or subscription.is_loading:
             return None

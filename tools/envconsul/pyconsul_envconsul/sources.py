@@ -33,7 +33,7 @@ _DC = re.compile(r"[A-Za-z0-9._-]+")
 
 
 class Source:
-    """One source of variables."""
+    """The base class of variable sources, such as a KV prefix or a service."""
 
     query: SourceQuery
 
@@ -43,9 +43,10 @@ class Source:
 
 
 class Prefix(Source):
-    """All keys under a path, matched by whole segments unless ``raw`` is set.
+    """A source with one variable for each key under a KV path.
 
-    With ``tree``, a JSON object or array value gives one variable per leaf.
+    The path matches whole segments unless ``raw`` is set. With ``tree``, a JSON object
+    or array value gives one variable per leaf.
     """
 
     def __init__(

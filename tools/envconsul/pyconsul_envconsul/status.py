@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 
 def fetch(address: str) -> str:
-    """Fetch and format the status of the instance at ``address``, without any values.
+    """Fetch and format the status of the instance at ``address``.
 
-    Raises ToolError (14) if no instance responds.
+    The output has no variable values. Raises ToolError (exit status 14) if no instance
+    responds.
     """
     found: Any = ask(address)
     try:

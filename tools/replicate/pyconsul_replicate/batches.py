@@ -31,7 +31,9 @@ class UnconditionalWrite(msgspec.Struct, frozen=True):
 
 
 class Fence(msgspec.Struct, frozen=True):
-    """A lock that this instance must still hold for a transaction to commit."""
+    """The leader lock's key and session, which a transaction checks before it
+    commits.
+    """
 
     key: str
     session: str
@@ -91,7 +93,10 @@ def too_large(operation: Operation) -> bool:
 def batches(
     operations: Iterable[Operation], most: int = MAX_OPERATIONS
 ) -> Iterator[list[Operation]]:
-    """Group operations into transactions; no operation can be ``too_large``."""
+    """Split operations into batches that each fit into one transaction.
+
+    The caller must first remove the operations that are ``too_large``.
+    """
     batch: list[Operation] = []
     size = 0
     for operation in operations:
@@ -108,7 +113,9 @@ def batches(
 def fits(
     batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
 ) -> bool:
-    """Return whether the status write also fits into the transaction."""
+    """Return whether the status key write ``mark`` fits in one transaction with
+    ``batch``.
+    """
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY
 
@@ -118,7 +125,11 @@ def encode(
     mark: UnconditionalWrite | None = None,
     fence: Fence | None = None,
 ) -> bytes:
-    """Return the body of ``PUT /v1/txn``; the fence is its last operation."""
+    """Return the body of ``PUT /v1/txn`` for a batch of operations.
+
+    The status key write ``mark`` and the leader lock check ``fence`` are appended, in
+    that order, if they are given.
+    """
     ops = [_Op(_kv(operation)) for operation in batch]
     if mark is not None:
         ops.append(_Op(_kv(mark)))

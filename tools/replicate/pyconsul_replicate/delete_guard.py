@@ -24,7 +24,9 @@ of a tree is also caught.
 
 
 class PassContext(msgspec.Struct, frozen=True):
-    """The state of both sides that ``DeleteGuard`` needs to check a pass's deletes."""
+    """The facts about the source and destination that ``DeleteGuard`` checks deletes
+    with.
+    """
 
     source_keys: int
     """The number of source keys that are replicated."""
@@ -72,10 +74,10 @@ class DeleteGuard:
         return min((at for at in times if at > self._checked_at), default=float("inf"))
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
-        """Return the deletes whose grace period is over.
+        """Return the deletes whose grace period (``delete_after``) is over.
 
-        ``whole`` means that ``deletes`` is complete, so other pending deletes are
-        dropped.
+        ``whole`` means that ``deletes`` comes from a full comparison, so any other
+        pending delete is cancelled.
         """
         grace = self._rules.delete_after
         if not grace:
@@ -93,16 +95,17 @@ class DeleteGuard:
         self._missing.pop(key, None)
 
     def record_deletes(self, count: int) -> None:
-        """Record ``count`` completed deletes toward the limit."""
+        """Count completed deletes toward the limit on recent deletes."""
         if count:
             self._recent.append((self._clock(), count))
 
     async def confirm(
         self, deletes: list[Delete], context: PassContext
     ) -> tuple[list[Delete], str]:
-        """Confirm deletes with consistent reads of the source, and apply the limits.
+        """Check deletes against consistent reads of the source and the delete limits.
 
-        Returns the confirmed deletes and ``""``, or no deletes and the reason.
+        Returns the confirmed deletes and ``""``. If the deletes are blocked, it returns
+        an empty list and the reason.
         """
         if not deletes:
             return [], ""

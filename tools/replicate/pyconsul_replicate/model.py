@@ -68,7 +68,7 @@ class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
     datacenter: str = ""
     only_key: bool = False
     written: tuple[str, str] = ("", "")
-    """Source and destination as the user gave them, for the status key."""
+    """The source and destination as the user wrote them, which name the status key."""
 
     @property
     def status_name(self) -> str:
@@ -111,8 +111,10 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     ``LEADER_DIR``.
     """
     locks: str = "skip"
-    """The policy for lock and semaphore keys: ``skip`` or copy them with a warning
-    (``warn``), or ``copy`` them silently. Sessions are never copied.
+    """How keys that belong to locks or semaphores are replicated.
+
+    ``skip`` omits them with a warning, ``warn`` copies them with a warning, and
+    ``copy`` copies them silently. Sessions are never copied.
     """
     select: str = ""
     """A filter expression that entries must match to be written or deleted."""
@@ -121,7 +123,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     origin: bool = False
     """Whether copies are tagged with their source datacenter."""
     delete_after: float = 0.0
-    """Seconds a key must be gone before it is deleted."""
+    """Seconds for which a key must be missing at the source before its copy is
+    deleted.
+    """
     max_deletes: int | None = None
     allow_mass_delete: bool = False
     delete: bool = True
@@ -134,8 +138,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compile_patterns(patterns: Sequence[str]) -> Callable[[str], bool] | None:
-    """Compile patterns to a predicate anchored at the start; ``None`` if there are
-    none.
+    """Compile exclude patterns to a predicate on keys; ``None`` if there are none.
+
+    Each pattern is anchored at the start of the key.
     """
     tests: list[Callable[[str], object]] = []
     for pattern in patterns:

@@ -18,8 +18,9 @@ _TAKEN = {0, LOCK_FLAG >> SHIFT, SEMAPHORE_FLAG >> SHIFT}
 
 
 def origin_tag(datacenter: str) -> int:
-    """Return a datacenter's tag: 1 to 65535, avoiding the values that lock flags
-    use.
+    """Return a datacenter's origin tag, a hash of its name from 1 to 65535.
+
+    The values that the flags of lock keys use are skipped.
     """
     digest = hashlib.md5(datacenter.lower().encode(), usedforsecurity=False).digest()
     mark = int.from_bytes(digest[:2], "big")
@@ -29,8 +30,9 @@ def origin_tag(datacenter: str) -> int:
 
 
 class Origin:
-    """Tags copies from one source; raises ValueError if both datacenters get one
-    tag.
+    """Adds and recognizes the origin tag of one source datacenter in KV flags.
+
+    The constructor raises ValueError if the source and destination have the same tag.
     """
 
     def __init__(self, source: str, destination: str) -> None:

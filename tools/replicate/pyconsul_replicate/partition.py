@@ -1,4 +1,4 @@
-"""Partition a large tree into pieces that are watched separately.
+"""Partition a large KV tree into pieces that are watched separately.
 
 A blocking query returns every key that it covers. With pieces of a few hundred keys,
 one changed key costs a few hundred rows instead of the whole tree. Pieces are string

@@ -28,7 +28,9 @@ FREE_SHARE = 0.1
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """One key to write at the destination if it is still at ``index`` (0: absent)."""
+    """A check-and-set write at the destination; an ``index`` of 0 requires a new
+    key.
+    """
 
     key: str
     value: str
@@ -39,14 +41,18 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delete(msgspec.Struct, frozen=True, gc=False):
-    """One key to delete at the destination if it is still at ``index``."""
+    """A delete at the destination, which applies only if ``index`` is the
+    ModifyIndex.
+    """
 
     key: str
     index: int
 
 
 class Plan(msgspec.Struct, kw_only=True):
-    """The outcome of planning one pass."""
+    """The writes and deletes that one replication pass needs, and the keys that it
+    skips.
+    """
 
     writes: list[Write] = []
     deletes: list[Delete] = []
@@ -108,12 +114,14 @@ class KeyFilter:
         return self._matches is None or not self._matches(key)
 
     def manages(self, key: str) -> bool:
-        """Return whether a destination key's name allows writing or deleting it."""
+        """Return whether a destination key maps to a source key that is replicated."""
         pair = self._pair
         return pair.covers_destination(key) and self.includes(pair.to_source(key))
 
     def selects_destination(self, there: Entry) -> bool:
-        """Return whether a destination entry that has no source passes the filter."""
+        """Return whether a destination entry with no source key passes the
+        ``filter``.
+        """
         content = self.content
         if not content.has_filter:
             return True
@@ -138,8 +146,9 @@ def plan(
     destination: Mapping[str, Entry],
     accept: KeyFilter | None = None,
 ) -> Plan:
-    """Return the plan that makes ``destination`` (all keys of the tree) match the
-    source.
+    """Return the writes and deletes that make the destination match the source.
+
+    ``destination`` must hold all keys of the destination tree.
     """
     accept = accept or KeyFilter(pair, rules)
     found = Plan()
@@ -183,7 +192,9 @@ def plan_changes(
     destination: Mapping[str, DestinationKey],
     accept: KeyFilter,
 ) -> Plan:
-    """Return the plan for incremental changes; ``removed`` holds source keys."""
+    """Return the writes and deletes for the source keys that were changed or
+    removed.
+    """
     found = Plan()
     for given in changed:
         if not accept.includes(given.key):
@@ -212,7 +223,7 @@ def plan_changes(
 
 
 def delete_limit(rules: Rules, there: int) -> int:
-    """Return the maximum deletes per pass for a destination with ``there`` keys."""
+    """Return the maximum deletes per pass; ``there`` is the destination's key count."""
     if rules.max_deletes is not None:
         return rules.max_deletes
     return max(FREE_DELETES, int(there * FREE_SHARE))

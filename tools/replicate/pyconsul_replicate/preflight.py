@@ -1,6 +1,4 @@
-"""Preflight checks: the two sides must be different clusters and must not form a
-loop.
-"""
+"""Check that source and destination are different clusters and do not form a loop."""
 
 from __future__ import annotations
 
@@ -18,9 +16,10 @@ LOCAL = "local datacenter cannot be the source datacenter"
 async def check_sides(
     pair: PrefixMapping, source: Store, destination: Store, *, addressed: bool
 ) -> tuple[str, str]:
-    """Return both sides' datacenters; raise SetupError if they are the same cluster.
+    """Return the datacenter names of the source and the destination.
 
-    ``addressed`` means that the source uses a different agent than the destination.
+    Raises SetupError if they are the same cluster. ``addressed`` means that the source
+    uses a different agent than the destination.
     """
     into = destination.agent.datacenter or await _datacenter(destination)
     given = pair.datacenter

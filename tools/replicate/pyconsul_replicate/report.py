@@ -55,7 +55,9 @@ class Counters(msgspec.Struct, kw_only=True):
 
     @property
     def lag_index(self) -> int:
-        """The replication lag, in source indexes."""
+        """The replication lag: the latest source index minus the last replicated
+        index.
+        """
         return max(0, self.seen_index - self.done_index)
 
     @property
@@ -95,7 +97,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Warner:
-    """Logs one warning for each key that is skipped or needs special handling."""
+    """Logs a warning, once per key, about keys that are skipped or belong to locks."""
 
     def __init__(self, journal: ToolLogger, rules: Rules) -> None:
         self._journal = journal
@@ -103,7 +105,9 @@ class Warner:
         self._warned: set[str] = set()
 
     def __call__(self, found: Plan) -> None:
-        """Warn about the keys that a plan skips or treats specially."""
+        """Warn about a plan's locked and skipped keys, except those already
+        reported.
+        """
         for keys, text in (
             (found.locked, "is locked at the destination: skipped"),
             (found.locks, f"belongs to a lock or semaphore: {self._copied}"),
@@ -128,7 +132,10 @@ def size(value: str | None) -> int:
 
 
 def differences(found: Plan, held: Mapping[str, Entry]) -> list[str]:
-    """Return a line for each key to add (``+``), change (``~``) or delete (``-``)."""
+    """Return a line for each key to add (``+``), change (``~``) or delete (``-``).
+
+    ``held`` holds the destination's current entries by key.
+    """
     lines = [
         (d.key, f"- {d.key} ({size(held[d.key].value)} bytes)") for d in found.deletes
     ]

@@ -35,7 +35,7 @@ class _Row(msgspec.Struct):
 def fetch(address: str) -> str:
     """Fetch and format the status of the instance at ``address``.
 
-    Raises ToolError (14) if no instance responds.
+    Raises ToolError (exit status 14) if no instance responds.
     """
     try:
         rows = msgspec.convert(ask(address), list[_Row])

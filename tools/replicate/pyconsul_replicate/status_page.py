@@ -16,7 +16,10 @@ from .twoway.sync import TwoWayJob
 PREFIX = "pyconsul_replicate_"
 """The prefix of Prometheus metric names."""
 MAX_AGE_S = 300.0
-"""Minimum number of seconds without a successful pass that makes a job unhealthy."""
+"""Seconds without a successful pass after which a job is unhealthy.
+
+Twice the job's reconcile interval applies instead if that is longer.
+"""
 METRICS = (
     ("passes", "counter", "Full comparisons performed."),
     ("changes", "counter", "Source key changes seen by watches."),

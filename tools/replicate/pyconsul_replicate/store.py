@@ -1,4 +1,4 @@
-"""Access to one side's KV store: listings, watches and conditional writes."""
+"""Access to the source's or destination's KV store: reads, watches and writes."""
 
 from __future__ import annotations
 
@@ -61,12 +61,13 @@ _STATUS = msgspec.json.Decoder(Status)
 
 
 def path_of(key: str) -> str:
-    """Return the request target of a key."""
+    """Return the URL path of a key in the KV API."""
     return "/v1/kv/" + quote(key, safe="/-._~")
 
 
 class Store:
-    """The KV store of one side; failures raise TransportError or ApiError.
+    """The source's or destination's KV store; failures raise TransportError or
+    ApiError.
 
     ``max_stale`` lets any server respond to listings and watches. Reads that decide on
     deletes always use the ``consistent`` mode.
@@ -80,13 +81,19 @@ class Store:
 
     @property
     def max_operations(self) -> int:
-        """The maximum number of operations in a transaction, excluding the fence."""
+        """The maximum operations in a transaction, not counting the leader lock
+        check.
+        """
         return MAX_OPERATIONS - (self.fence is not None)
 
     async def tree(
         self, pair: PrefixMapping, *, source: bool, consistent: bool = False
     ) -> Listing:
-        """Return all entries of one side of the pair."""
+        """Return all entries in the mapping's source tree, or else its destination
+        tree.
+
+        ``source`` selects which of the two is read.
+        """
         root = pair.source if source else pair.destination
         if pair.only_key:
             return await self.entries(root, exact=True, consistent=consistent)
@@ -106,7 +113,9 @@ class Store:
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
     ) -> Listing:
-        """Return one key if ``exact``, or else all keys with the string prefix."""
+        """Return the entries whose keys start with ``prefix``, or equal it if
+        ``exact``.
+        """
         params = [] if exact else ["recurse"]
         params += ["consistent"] if consistent else self._mode()
         return listing(await self._read(prefix, params))
@@ -151,9 +160,11 @@ class Store:
         batch: Sequence[Operation | UnconditionalWrite],
         mark: UnconditionalWrite | None,
     ) -> tuple[dict[str, int], dict[int, str]]:
-        """Commit a transaction; return the new indexes by key and errors by operation.
+        """Commit ``batch`` and the status key write ``mark`` in one transaction.
 
-        Raises LeadLostError if the fence's lock is no longer held.
+        Returns the new index of each written key, and the error of each failed
+        operation by its position. Raises LeadershipLostError if the leader lock is no
+        longer held.
         """
         fence = self.fence
         response = await self.agent.put("/v1/txn", encode(batch, mark, fence))

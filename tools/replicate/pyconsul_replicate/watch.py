@@ -1,4 +1,4 @@
-"""Watch a source with one blocking query per piece, and apply the changes in order."""
+"""Watch a source tree with one blocking query per sub-prefix, and apply the changes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from .partition import TARGET, Piece, partition
 from .store import listing, name_list
 
 NAMES_PAUSE_S = 1.0
-"""Seconds between key name listings, each of which costs as much as a hundred
-changes.
+"""Seconds between listings of all key names.
+
+One listing costs as much as replicating a hundred changes.
 """
 EARLY_S = 0.2
 GROWN = 4
-"""The tree is partitioned again when a piece exceeds this multiple of its target
-size.
+"""The factor by which a sub-prefix can outgrow its target size before
+repartitioning.
 """
 
 
@@ -33,12 +34,15 @@ class _Repartition(Exception):
 
 class _Update(msgspec.Struct, frozen=True):
     piece: Piece | None
-    """The piece that changed, or ``None`` for the listing of key names."""
+    """The watched sub-prefix that changed, or ``None`` for the listing of key names."""
     response: Response
 
 
 class Follower:
-    """Watches one job's source; ``pieces`` is the maximum number of pieces to watch."""
+    """Watches one job's source and replicates its changes.
+
+    ``pieces`` is the maximum number of sub-prefixes that are watched separately.
+    """
 
     def __init__(self, job: Job, pieces: int) -> None:
         self._job = job

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 def joining_splits_arguments(words: Sequence[str]) -> bool:
     """Return whether joining the arguments for a shell would change their boundaries.
 
-    A quote that a later argument closes shows that the line was written to be joined. A
-    quote that is never closed makes joining impossible.
+    If one argument opens a quote and a later one closes it, the user meant them to be
+    joined. If a quote is never closed, they cannot be joined.
     """
     if len(words) < 2:
         return False

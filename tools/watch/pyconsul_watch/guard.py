@@ -28,7 +28,11 @@ def clock() -> float:
 
 
 def watch(source: int) -> bool:
-    """Read deadlines; return ``True`` on ``done``, or ``False`` on expiry or EOF."""
+    """Read lock deadlines from the file descriptor ``source`` until one passes.
+
+    Returns ``True`` if the lock holder writes ``done``, and ``False`` if a deadline
+    passes or the input ends.
+    """
     until = clock() + TICK_S * 20
     rest = b""
     while True:

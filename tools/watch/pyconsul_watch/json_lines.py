@@ -30,7 +30,9 @@ class LineWriter:
         self._waits = True
 
     async def write(self, line: str) -> None:
-        """Write a line; raises OSError, BrokenPipeError without a reader."""
+        """Write one line; raises OSError, such as BrokenPipeError if the reader has
+        exited.
+        """
         async with self._lock:
             self._pending += line.encode() + b"\n"
             while self._pending:
@@ -49,7 +51,10 @@ class LineWriter:
 
 
 class LineHandler:
-    """Prints a line of JSON: type, parameters, index and result."""
+    """A watch handler that prints each change as one line of JSON.
+
+    The line has the watch's type and parameters, the index and the result.
+    """
 
     def __init__(self, plan: WatchPlan, lines: LineWriter) -> None:
         self._start = f'{{"type":{dumps(plan.type)},"params":{dumps(plan.given)}'

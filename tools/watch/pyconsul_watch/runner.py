@@ -42,7 +42,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """
     how: WatchOptions
     timeout: float
-    """Seconds a command may run; 0: no limit."""
+    """The timeout of a handler command in seconds, or 0 for no limit."""
     named: bool = False
     """Whether messages include the name of their watch."""
     poll_interval: float = 10.0
@@ -52,7 +52,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def format_watch_error(name: str, error: ClientError, delay: float) -> str:
-    """Return the line that Consul writes when a watch cannot read."""
+    """Return the log line for a watch's failed request, in Consul's format."""
     now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3]
     return (
         f"{now}Z [ERROR] watch.watch: Watch errored: {name} "
@@ -61,7 +61,9 @@ def format_watch_error(name: str, error: ClientError, delay: float) -> str:
 
 
 class _StderrReporter:
-    """Reports to standard error, with a label if there are several watches."""
+    """Prints a watch's errors to standard error, labelled if there are several
+    watches.
+    """
 
     def __init__(self, plan: WatchPlan, named: bool, say: Say) -> None:
         self._say = say

@@ -45,8 +45,8 @@ class Slot:
         self._file.save(self.name, self.ids)
 
     def release(self) -> None:
-        """Release the slot so that another watch with the same parameters can use
-        it.
+        """Release this entry of the state file for another watch with equal
+        parameters.
         """
         self._file.release(self)
 
@@ -69,9 +69,9 @@ class SeenFile:
             raise
 
     def slot(self, given: Mapping[str, Any]) -> Slot:
-        """Claim the slot of the watch with these parameters.
+        """Claim and return the state file entry of the watch with these parameters.
 
-        Watches with identical parameters get separate slots, numbered in order.
+        Watches with identical parameters get separate entries, numbered in order.
         """
         start = json.dumps(given, sort_keys=True, separators=(",", ":"))
         name, number = start, 1
@@ -83,7 +83,7 @@ class SeenFile:
         return slot
 
     def release(self, slot: Slot) -> None:
-        """Release a slot; its event IDs stay in the file."""
+        """Release a watch's claim on its entry; the event IDs stay in the file."""
         if self._claimed.get(slot.name) is slot:
             del self._claimed[slot.name]
 

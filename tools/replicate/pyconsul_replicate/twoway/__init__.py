@@ -1,1 +1,1 @@
-"""Two-way replication: merge rules, ledger, transactions."""
+"""Two-way replication: the merge rules, the stored sync state and the transactions."""

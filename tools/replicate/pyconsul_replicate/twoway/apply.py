@@ -1,4 +1,7 @@
-"""Apply a two-way pass's copies and deletes in transactions with the status key."""
+"""Apply the copies and deletes of a two-way replication pass in transactions.
+
+Each transaction also updates the status key, which stores the sync state.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,14 @@ from .merge import (
 STATUS_BYTES = 100_000
 """Bytes of each transaction that are reserved for the status key."""
 Change = Copy | Remove
-"""A change whose operations must be in the same transaction."""
+"""A copy or delete of one key. All its operations must be in the same transaction."""
 
 
 class PassApplier:
-    """Applies one pass, and calls ``told`` with each side's committed changes."""
+    """Writes the changes of one two-way replication pass to both clusters.
+
+    After each transaction, ``told`` is called with the side and the committed changes.
+    """
 
     def __init__(
         self,
@@ -54,7 +60,9 @@ class PassApplier:
 
     @property
     def has_unsaved_facts(self) -> bool:
-        """Whether this pass settled versions that the status keys do not record yet."""
+        """Whether this pass found key versions in sync that the status keys do not
+        record.
+        """
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
             for new, old in zip(
@@ -63,7 +71,10 @@ class PassApplier:
         )
 
     async def apply(self, side: Side, units: Sequence[Change]) -> None:
-        """Apply one side's changes in batches; raises OvertakenError."""
+        """Apply changes to one side, in as many transactions as they need.
+
+        Raises ConcurrentWriterError if another instance has written the status key.
+        """
         batch: list[Change] = []
         count, room = 0, 0
         large: list[Copy] = []
@@ -88,7 +99,11 @@ class PassApplier:
             await self._write_large(copy)
 
     async def commit(self, side: Side, batch: Sequence[Change]) -> None:
-        """Commit a batch, dropping changes whose key changed; raises OvertakenError."""
+        """Commit changes in one transaction, dropping those whose key changed
+        concurrently.
+
+        Raises ConcurrentWriterError if another instance has written the status key.
+        """
         units = list(batch)
         while True:
             for unit in units:
@@ -133,10 +148,11 @@ class PassApplier:
             waiting.update(rest)
 
     async def _write_large(self, copy: Copy) -> None:
-        """Write a value too large for a transaction, after saving a conflict's loser.
+        """Write a value that is too large for a transaction.
 
-        The status key is written afterwards. A crash in between is harmless unless the
-        other side changes in that time, which then appears as a conflict.
+        If it overwrites the losing version of a conflict, that version is backed up
+        first. The status key is written afterwards. A crash in between is harmless
+        unless the other side changes in that time, which then appears as a conflict.
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:

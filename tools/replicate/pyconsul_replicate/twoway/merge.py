@@ -33,12 +33,12 @@ POLICIES = ("refuse", "source", "destination", "last")
 MAX_OPEN = 128
 MAX_OPEN_BYTES = 16 * 1024
 MAX_OWN = 256
-"""Limits on the size of a status key; facts beyond them are forgotten."""
+"""Limits on the sync state in a status key; entries beyond them are forgotten."""
 Side = Literal[0, 1]
-"""The source is 0, the destination 1."""
+"""One of the two replicated clusters: 0 is the source, and 1 is the destination."""
 SIDES: tuple[Side, Side] = (0, 1)
 Rows = tuple[dict[str, Entry], dict[str, Entry]]
-"""The entries of both sides, keyed by their source names."""
+"""The KV entries of the source and the destination, both keyed by source key name."""
 
 
 def other_side(side: Side) -> Side:
@@ -47,10 +47,11 @@ def other_side(side: Side) -> Side:
 
 
 class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """Records which versions of one side are settled.
+    """Records which key versions on one side are settled: the other side has them.
 
-    A version is settled if it precedes (``index``, ``before``) and is not in ``open``,
-    or if the replicator's own transaction wrote it.
+    A version is settled if its (ModifyIndex, key) sorts before (``index``, ``before``)
+    and it is not listed in ``open``. It is also settled if the replicator wrote it, in
+    a transaction whose index is in ``own``.
     """
 
     index: int = 0
@@ -66,22 +67,26 @@ class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_default
         return passed and self.open.get(key) != index
 
     def joined(self, other: SettledVersions) -> SettledVersions:
-        """Return the union of the settled versions of both records."""
+        """Return a record of the key versions that this record or ``other`` has as
+        settled.
+        """
         low, high = sorted((self, other), key=lambda facts: (facts.index, facts.before))
         left = {k: at for k, at in high.open.items() if not low.settled(k, at)}
         facts = msgspec.structs.replace(high, open=left)
         return facts.with_own(low.own)
 
     def with_own(self, indexes: Iterable[int]) -> SettledVersions:
-        """Return a copy that also records the replicator's transactions at
-        ``indexes``.
+        """Return a copy in which the replicator's own writes at ``indexes`` are
+        settled.
         """
         own = {*self.own, *indexes} - {0}
         return msgspec.structs.replace(self, own=tuple(sorted(own)[-MAX_OWN:]))
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """One version to write at ``side``, where the key is still at ``index``."""
+    """An entry to write to ``side``, if the key's ModifyIndex there is still
+    ``index``.
+    """
 
     side: Side
     key: str
@@ -92,7 +97,7 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """One key to delete at ``side`` if it is still at ``index``."""
+    """A key to delete on ``side``, if its ModifyIndex there is still ``index``."""
 
     side: Side
     key: str
@@ -103,18 +108,19 @@ class Merge(msgspec.Struct, kw_only=True):
     """The changes and conflicts found by comparing the two sides."""
 
     copies: tuple[list[Copy], list[Copy]]
-    """The copies by target side, in the order of the copied versions."""
+    """The entries to write to each side, sorted by their original ModifyIndex."""
     removes: tuple[list[Remove], list[Remove]]
     open: list[str] = []
     """Keys in conflict that the policy leaves unresolved."""
     held: list[str] = []
     """Keys that differ, but that a session or lock holds on one side."""
     waiting: tuple[dict[str, int], dict[str, int]]
-    """Each side's versions that stay unsettled until their change is applied, in
-    order.
+    """For each side, the ModifyIndex of each key whose change is not yet replicated.
+
+    The keys are sorted by that index.
     """
     adopted: int = 0
-    """The number of unsettled versions that already match the other side."""
+    """The number of newly changed key versions that already match the other side."""
     unchanged: int = 0
 
     @property
@@ -124,14 +130,19 @@ class Merge(msgspec.Struct, kw_only=True):
 
 
 class FirstSeen:
-    """Tracks in which comparison each unsettled version was first seen."""
+    """Tracks when each unreplicated key version was first seen.
+
+    The conflict policy ``last`` uses this order to choose the winner.
+    """
 
     def __init__(self) -> None:
         self._seen: tuple[dict[str, tuple[int, int]], ...] = ({}, {})
         self._clock = count(1)
 
     def observe(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
-        """Record the currently unsettled versions and forget all others."""
+        """Record the key versions that are currently unreplicated, and forget all
+        others.
+        """
         now = next(self._clock)
         self._seen = tuple(
             {
@@ -260,10 +271,10 @@ def _sorted(versions: Mapping[str, int]) -> dict[str, int]:
 def advance_facts(
     facts: SettledVersions, newest: int, waiting: Mapping[str, int]
 ) -> SettledVersions:
-    """Return a side's facts after a comparison that left ``waiting`` unsettled.
+    """Return the updated record of one side's settled key versions after a comparison.
 
-    ``newest`` is the highest index compared, and ``waiting`` is in version order. Facts
-    that exceed the size limits are forgotten.
+    All versions up to the index ``newest`` become settled, except those in ``waiting``,
+    which must be sorted by index. Entries that exceed the size limits are forgotten.
     """
     still: dict[str, int] = {}
     top, before, room = 0, "", MAX_OPEN_BYTES

@@ -87,7 +87,7 @@ class TwoWayJob:
 
     @property
     def name(self) -> str:
-        """The job's two sides, for messages."""
+        """A description of the job's source and destination, for log messages."""
         return f"{self._side_name(0)} and {self._side_name(1)}"
 
     def _side_name(self, side: Side) -> str:
@@ -124,8 +124,9 @@ class TwoWayJob:
     # -- verify and dry run -----------------------------------------------
 
     async def verify(self) -> bool:
-        """Compare with consistent reads, print the differences, and return whether
-        equal.
+        """Print how the two sides differ; return ``True`` if they are equal.
+
+        The comparison uses consistent reads.
         """
         rows, found = await self._compare()
         self._print_merge(found)
@@ -172,8 +173,10 @@ class TwoWayJob:
     # -- a pass -----------------------------------------------------------
 
     async def sync(self) -> None:
-        """Make both sides equal; raise RefusedError for blocked deletes or open
-        conflicts.
+        """Make the source and the destination equal.
+
+        Raises IncompletePassError if deletes were blocked or conflicts remain
+        unresolved.
         """
         self._listings = None
         await self._sync_until_stable()
@@ -186,7 +189,10 @@ class TwoWayJob:
         raise ApiError(500, f"{self.name}: both sides keep changing")
 
     async def _pass(self) -> bool:
-        """Run one pass; return ``False`` if a concurrent change requires another."""
+        """Compare both sides and apply the differences.
+
+        Returns ``False`` if a concurrent change makes another pass necessary.
+        """
         ledger, counters = self._ledger, self.counters
         before = ledger.status_indexes
         if why := await ledger.load():
@@ -254,8 +260,10 @@ class TwoWayJob:
     async def _removes(
         self, side: Side, rows: Rows, found: Merge
     ) -> tuple[list[Remove], str, int]:
-        """Return a side's confirmed deletes, and the reason and count if they are
-        blocked.
+        """Check the planned deletes on ``side`` with the delete guard.
+
+        Returns the confirmed deletes, the reason if deletes are blocked, and the number
+        of blocked deletes.
         """
         guard, across = self._guards[side], other_side(side)
         names = {name_at(self.pair, side, r.key): r for r in found.removes[side]}
@@ -354,8 +362,10 @@ class TwoWayJob:
             await asyncio.gather(*watches, return_exceptions=True)
 
     async def _wait_for_updates(self, updates: UpdateQueue) -> None:
-        """Wait for watch updates, and briefly for them to include this job's own
-        writes.
+        """Wait for a change on either side, and store the new listings for the next
+        pass.
+
+        If the listings lack this job's own latest writes, this waits briefly for them.
         """
         held = [*(self._listings or await self._read())]
         older = False
