@@ -54,7 +54,9 @@ class RejectedOutputError(OutputError):
     """An output check rejected the new content, so the existing file stays."""
 
     def __init__(self, text: str, *, is_blank: bool) -> None:
-        """``is_blank`` means that the content was rejected because it is empty."""
+        """Create the error; ``is_blank`` means that the content was rejected as
+        empty.
+        """
         super().__init__(text)
         self.is_blank = is_blank
 

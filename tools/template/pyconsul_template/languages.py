@@ -33,7 +33,10 @@ def is_go(source: TemplateSource) -> bool:
 
 
 def is_detected(source: TemplateSource) -> bool:
-    """Return whether the text selects the language, because nothing else does."""
+    """Return whether the template's language must be detected from its text.
+
+    That is the case if neither ``syntax`` nor the file suffix selects a language.
+    """
     is_known = _suffix(source) in GO_SUFFIXES | JINJA_SUFFIXES
     return SYNTAXES[source.syntax] is None and not is_known
 

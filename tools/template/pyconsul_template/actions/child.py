@@ -37,8 +37,9 @@ class Child(Supervised):
     """A supervised child process; ``done`` resolves to the tool's exit status."""
 
     def __init__(self, plan: ChildPlan, consul: Mapping[str, str]) -> None:
-        """``consul`` holds the environment variables that point the child to the
-        agent.
+        """Prepare the child without starting it.
+
+        ``consul`` holds the environment variables that point the child to the agent.
         """
         self.plan = plan
         self.done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -69,7 +70,9 @@ class Child(Supervised):
         self._reloader: asyncio.Task[None] | None = None
         self._is_reloading = False
         self._progress = asyncio.Event()
-        """Set after each supervision step, to wake ``wait_settled``."""
+        """An event that wakes ``wait_settled`` whenever the supervisor has handled an
+        event.
+        """
 
     @property
     def is_started(self) -> bool:
@@ -95,8 +98,9 @@ class Child(Supervised):
     def set_variables(self, variables: Mapping[str, str], action: str) -> str:
         """Set extra environment variables for the child's next start.
 
-        Return the action to perform in place of ``action``. Changed variables require a
-        restart, because the environment of a running process cannot be changed.
+        ``action`` is the pending child action (``none``, ``reload`` or ``restart``).
+        Returns the action to perform instead: changed variables require a restart,
+        because the environment of a running process cannot be changed.
         """
         if variables == self._variables:
             return action

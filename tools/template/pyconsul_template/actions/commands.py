@@ -44,9 +44,10 @@ class Change(Struct, frozen=True):
     plan: TemplatePlan
     target: Target
     undo: Callable[[], None]
-    """Restores the previous file, or all files of a set. It is idempotent.
+    """A function that restores the previous file, or all files of an ``atomic_dir``.
 
-    It works only if the plan rolls back; otherwise the previous content is not saved.
+    It is idempotent. It works only if the template is configured to roll back;
+    otherwise the previous content is not saved.
     """
     is_new: bool = False
     """Whether the file did not exist before."""
@@ -113,8 +114,8 @@ class Commands:
     async def run(self, *, at_end: bool = False) -> None:
         """Run the commands that are due; raise ``RunError`` if a failure is fatal.
 
-        Commands stay scheduled while the health gate is closed, unless ``at_end`` is
-        set.
+        While the last reloaded service is not yet healthy, the commands stay scheduled,
+        unless ``at_end`` is set.
         """
         now = anyio.current_time()
         for command, retry in list(self._retries.items()):
@@ -143,7 +144,10 @@ class Commands:
         return min((retry.at for retry in self._retries.values()), default=None)
 
     async def _may_run(self, at_end: bool) -> bool:
-        """Return whether the health gate lets a command run; once mode waits for it."""
+        """Return whether a command can run now, or must wait for a service's health.
+
+        In once mode, this waits for the service and then returns ``True``.
+        """
         if at_end or not self.gate.is_closed:
             return True
         if self._once:

@@ -35,7 +35,10 @@ class Timers(Protocol):
 
 
 class _Deferred(Struct):
-    """A group's deferred changes by path, with the times of the first and last."""
+    """The file changes whose commands a notify group has deferred, by path.
+
+    It also holds the times of the first and the last change.
+    """
 
     first_at: float
     last_at: float
@@ -46,7 +49,7 @@ class Groups:
     """Defers the commands of all notify groups. Times are monotonic seconds."""
 
     def __init__(self, plans: Sequence[GroupPlan], *, once: bool) -> None:
-        """With ``once`` no command waits for a window."""
+        """Set up the notify groups; with ``once``, commands skip the quiet period."""
         self._plans = {plan.name: plan for plan in plans}
         self._once = once
         self._held: dict[str, _Deferred] = {}
@@ -73,7 +76,7 @@ class Groups:
         return name in self._held
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Return the changes whose commands are due."""
+        """Remove and return the deferred file changes whose commands are due."""
         found: list[Change] = []
         for name in list(self._held):
             at = self._release_at(name, timers)

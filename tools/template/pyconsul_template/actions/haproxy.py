@@ -36,10 +36,10 @@ class Server(Struct, frozen=True):
     address: str
     port: int
     weight: int | None = None
-    """``None`` if the line sets no weight."""
+    """The server's weight, or ``None`` if the line sets none."""
     disabled: bool = False
     params: tuple[str, ...] = ()
-    """The remaining words of the line."""
+    """The other parameters on the ``server`` line."""
 
 
 class ServerState(Struct, frozen=True):
@@ -87,10 +87,12 @@ class Backend(Struct, frozen=True):
         return [name for name in self.old if name not in self.new]
 
     def keeps_order(self, *, counts: bool) -> bool:
-        """Return whether the order-sensitive servers keep their order, with none added.
+        """Return whether the update neither adds nor reorders servers whose order
+        matters.
 
-        With ``counts``, all servers are order-sensitive. Otherwise only the ``backup``
-        servers are, because HAProxy uses only the first of them.
+        ``counts`` means that the order of all servers matters. Otherwise, only the
+        order of the ``backup`` servers does, because HAProxy uses only the first of
+        them.
         """
         before, after = (
             [name for name in one if counts or "backup" in one[name].params]
@@ -147,8 +149,9 @@ def _makes_order_matter(words: list[str]) -> bool:
 def commands_for(
     backend: Backend, running: Mapping[str, ServerState]
 ) -> list[str] | None:
-    """Return a backend's update commands, or ``None`` if HAProxy lacks its old servers.
+    """Return the stats socket commands that update a backend's servers.
 
+    Returns ``None`` if the ``running`` servers do not match the old configuration.
     Additions precede removals, so that a server is always available.
     """
     for name, server in backend.old.items():
@@ -308,7 +311,10 @@ def _parse_config(content: bytes) -> _Config | None:
 
 
 def _words(line: str) -> list[str]:
-    """Split a line into words without its comment; quoted arguments stay unsplit."""
+    """Split a configuration line into words, without its comment.
+
+    If the line contains quoting, only its first word is split off.
+    """
     line = line.strip()
     if line.startswith("#"):
         return []

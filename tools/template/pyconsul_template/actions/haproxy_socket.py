@@ -22,7 +22,7 @@ RELOAD_S = 10.0
 POLL_S = 0.02
 """Seconds between polls for the new worker process."""
 LINE_BYTES_MAX = 8000
-"""HAProxy reads a line into a buffer of 16 kB."""
+"""The maximum bytes per command line, which fits into HAProxy's 16 kB buffer."""
 RESPONSE_BYTES_MAX = 32 * 1024 * 1024
 
 
@@ -40,7 +40,11 @@ class Haproxy:
 
     @contextlib.asynccontextmanager
     async def reload(self) -> AsyncGenerator[None]:
-        """Wrap a reload command, which might return before the reload completes."""
+        """A context manager to enter while the command that reloads HAProxy runs.
+
+        The command might return before the reload completes. This records the old
+        worker's PID, so that the next update can wait for the new worker.
+        """
         with contextlib.suppress(HaproxyError):
             await self._wait_for_reload()
         worker = await self._worker()
@@ -50,8 +54,8 @@ class Haproxy:
     async def apply(self, update: Update) -> int:
         """Apply a runtime update and return the number of commands sent.
 
-        Raises ``HaproxyError`` unless HAProxy ran the old servers before and runs the
-        new ones now.
+        Raises ``HaproxyError`` if HAProxy's servers did not match the old configuration
+        before the update, or do not match the new configuration after it.
         """
         if not update:
             return 0

@@ -88,20 +88,28 @@ class HealthGate:
     """Blocks further reloads until the service that was last reloaded is healthy."""
 
     def __init__(self, consul: Options) -> None:
-        """Callers can set ``on_open``, which is called each time the gate opens."""
+        """Start with reloads allowed.
+
+        Callers can set ``on_open``, which is called whenever reloads are allowed again.
+        """
         self._consul = consul
         self._task: asyncio.Task[bool] | None = None
         self.on_open: Callable[[], None] = lambda: None
         self.waits_for = ""
-        """The service or check being waited for; empty while the gate is open."""
+        """The service or check that reloads are waiting for, or ``""`` if there is
+        none.
+        """
 
     @property
     def is_closed(self) -> bool:
-        """Whether a reload has to wait."""
+        """Whether reloads must wait for a service or check to become healthy."""
         return self._task is not None
 
     def close(self, plan: HealthPlan | None) -> None:
-        """Close the gate until the plan's service is healthy; ``None`` does nothing."""
+        """Block reloads until the service or check in ``plan`` is healthy.
+
+        This does nothing if ``plan`` is ``None`` or reloads are already blocked.
+        """
         if plan is None or self._task is not None:
             return
         self.waits_for = plan.name
@@ -116,7 +124,7 @@ class HealthGate:
             self.on_open()
 
     async def wait_open(self) -> None:
-        """Wait until the gate is open."""
+        """Wait until reloads are allowed again."""
         if self._task is not None:
             await asyncio.wait({self._task})
 

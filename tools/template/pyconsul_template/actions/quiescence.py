@@ -9,14 +9,18 @@ from pyconsul_template.actions.groups import Timers
 WINDOW_S = 0.05
 """Seconds without a change after which the pending changes are applied."""
 WINDOWS_MAX = 20
-"""Number of windows after the first change at which changes are applied regardless."""
+"""The maximum delay of a change, as a multiple of the quiet period."""
 
 
 class Quiescence:
     """A debounce timer shared by several templates. Times are monotonic seconds."""
 
     def __init__(self, members: Iterable[int], window_s: float, limit_s: float) -> None:
-        """``members`` are the indexes of the templates in the configuration."""
+        """Create a timer for the templates whose configuration indexes are ``members``.
+
+        ``window_s`` is the quiet period, and ``limit_s`` is the maximum delay of a
+        change.
+        """
         self._members = tuple(members)
         self._window_s = window_s
         self._limit_s = limit_s
@@ -50,5 +54,9 @@ class Quiescence:
 
 
 def limit_s(window_s: float, waits: Iterable[float]) -> float:
-    """Return the maximum delay of a change; ``waits`` are the templates' wait times."""
+    """Return the maximum seconds by which debouncing can delay a change.
+
+    ``window_s`` is the quiet period, and ``waits`` holds each template's maximum
+    ``wait``.
+    """
     return max([window_s * WINDOWS_MAX, *(wait + window_s for wait in waits)])

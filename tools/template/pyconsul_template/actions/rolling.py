@@ -22,7 +22,9 @@ class RollingReloader:
     """A queue that reloads children one at a time."""
 
     def __init__(self, consul: Callable[[], Options]) -> None:
-        """``consul`` returns the current agent options, which a config reload can
+        """Create an empty queue.
+
+        ``consul`` returns the current agent options, which a configuration reload can
         change.
         """
         self._consul = consul

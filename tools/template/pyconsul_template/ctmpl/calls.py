@@ -95,7 +95,10 @@ class Function(Struct, frozen=True):
 
 
 def checked_call(function: Function, count: int) -> Callable[..., Any]:
-    """Wrap a function to type-check ``count`` arguments and propagate ``PENDING``."""
+    """Return a wrapper that type-checks a template function's ``count`` arguments.
+
+    The wrapper returns ``PENDING`` if an argument's data has not arrived yet.
+    """
     kinds = [function.kind(number) for number in range(count)]
     classes = [_CLASSES[kind] for kind in kinds]
     exact = tuple(found[0] for found in classes)
@@ -103,8 +106,9 @@ def checked_call(function: Function, count: int) -> Callable[..., Any]:
     is_any = all(kind == "a" for kind in kinds)
 
     def checked(args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the arguments with nil converted; raise ``CallError`` on a wrong
-        type.
+        """Return the arguments, with each nil replaced by its parameter's zero value.
+
+        Raises ``CallError`` if an argument has the wrong type.
         """
         found: list[Any] = []
         for value, kind, accepted in zip(args, kinds, classes, strict=True):

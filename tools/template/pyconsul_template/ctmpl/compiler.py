@@ -89,7 +89,9 @@ class Program(Struct, frozen=True):
     calls: Mapping[str, tuple[str, int]]
     """Maps each generated name to a template function's name and argument count."""
     bodies: Mapping[str, str]
-    """Python name of each definition; ``""`` is the template itself."""
+    """Maps each ``define`` name to its Python function's name; ``""`` is the main
+    body.
+    """
     positions: Mapping[str, Mapping[int, Position]]
     """Template positions by the code object's synthetic filename and line number."""
     loops: tuple[str, ...]
@@ -233,7 +235,9 @@ class _Compiler:
             self._emit("pass")
 
     def _emit_separate(self, piece: Piece, dot: str) -> None:
-        """Compile a piece as a separate function and emit a call to it."""
+        """Compile a run of statements as a separate Python function, and emit a call to
+        it.
+        """
         name = self._new("p")
         variables = [f"v{slot}" for slot in sorted(piece.slots)]
         params = list(dict.fromkeys(["d0", dot, "o", self._extend, *variables]))
@@ -499,7 +503,11 @@ class _Compiler:
         mark: str,
         given: Mapping[int, str] = NOTHING,
     ) -> str:
-        """Return a call expression; ``given`` names the already evaluated arguments."""
+        """Return the Python expression that calls the template function ``name``.
+
+        ``final`` is the expression of the piped value, if any. ``given`` maps the
+        positions of already evaluated arguments to their Python names.
+        """
         function = self._functions[name]
         count = len(nodes) + (final is not None)
         problem = function.arity_error(name, count)

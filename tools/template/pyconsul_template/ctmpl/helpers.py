@@ -54,8 +54,9 @@ def _number(name: str, value: Any) -> int | float:
 def _arithmetic(
     name: str, compute: Callable[[Any, Any], Any]
 ) -> Callable[[Any, Any], Any]:
-    """Return a template function that takes its operands in reverse order, for
-    pipes.
+    """Return an arithmetic template function that computes ``compute(a, b)``.
+
+    The function takes ``(b, a)``, so that a piped value becomes the left operand.
     """
 
     def apply(b: Any, a: Any) -> Any:
@@ -289,8 +290,8 @@ def _single_char(char: str, changed: str) -> str:
 
 
 def loop(first: Any, stop: Any = None) -> Loop:
-    """Return the integers from 0 or ``first`` up to, but excluding, the last
-    argument.
+    """Return a range of integers: ``loop N`` is 0 to N-1, and ``loop A B`` is A to
+    B-1.
     """
     start, end = (0, first) if stop is None else (first, stop)
     low, high = _loop_bound(start), _loop_bound(end)
@@ -320,12 +321,12 @@ def contains(value: Any, values: Any) -> bool:
 
 
 def contains_all(needles: list[Any], values: Any) -> bool:
-    """Return whether all needles are in the list."""
+    """Return whether every item of ``needles`` is in ``values``."""
     return all(contains(needle, values) for needle in needles)
 
 
 def contains_any(needles: list[Any], values: Any) -> bool:
-    """Return whether any needle is in the list."""
+    """Return whether any item of ``needles`` is in ``values``."""
     return any(contains(needle, values) for needle in needles)
 
 
@@ -387,7 +388,7 @@ def explode_map(flat: dict[str, Any]) -> dict[str, Any]:
 
 
 def replace_all(old: str, new: str, text: str) -> str:
-    """Return the text with every ``old`` replaced."""
+    """Return the text with every occurrence of ``old`` replaced by ``new``."""
     return check_length(text.replace(old, new))
 
 

@@ -68,5 +68,5 @@ class GoLookups(AllLookups):
         return self.env(name, self.tool_environment.get(name, default))
 
     def go_services(self, where: str = "") -> Any:
-        """Return the catalog's services by name."""
+        """Return the catalog's services, sorted by name."""
         return self.services(where)

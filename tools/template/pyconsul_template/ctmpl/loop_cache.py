@@ -47,7 +47,9 @@ PURE_FUNCTIONS = frozenset(
 """Pure functions, whose result depends only on their arguments."""
 
 LoopOutputs = dict[Any, tuple[Any, str, int]]
-"""A loop's cache: lookup arguments to the list, the output and the iteration count of
+"""The cache of one loop, keyed by the arguments of the lookup that it iterates over.
+
+Each entry holds the lookup's list, the loop's output, and the number of iterations of
 nested loops.
 """
 ENTRIES_MAX = 16_384
@@ -109,8 +111,9 @@ def jumps_of(nodes: list[Node]) -> set[str]:
 
 
 def _nodes(nodes: list[Node], own: set[int]) -> bool:
-    """Return whether a block uses only its dot and ``own``; add its variables to
-    ``own``.
+    """Return whether a block reads only its dot and the variables in ``own``.
+
+    The variables that the block declares are added to ``own``.
     """
     return all(_node(node, own) for node in nodes)
 

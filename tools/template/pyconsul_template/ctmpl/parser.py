@@ -71,7 +71,7 @@ class _Parser:
         self._scope: list[Variable] = []
         self._definitions: dict[str, list[Node]] = {}
         self._non_empty: set[str] = set()
-        """Definitions that are not empty."""
+        """The names of the ``define`` blocks whose body is not empty."""
         self._blocks = 0
         self._ranges = 0
         self._parens = 0
@@ -124,7 +124,8 @@ class _Parser:
     # Structure
 
     def _list(self, ends: tuple[str, ...]) -> tuple[list[Node], Token | None]:
-        """Return the nodes up to ``{{end}}`` or ``{{else}}``, and that keyword.
+        """Parse up to ``{{end}}`` or ``{{else}}``; return the nodes and the keyword's
+        token.
 
         If ``ends`` is empty, the end of the text also ends the list.
         """
@@ -301,7 +302,11 @@ class _Parser:
         return pipe
 
     def _declarations(self, context: str, names: list[Token]) -> bool:
-        """Consume ``$a, $b :=``; return whether the variables are newly declared."""
+        """Parse a pipeline's leading ``$a, $b :=``, and append the variables to
+        ``names``.
+
+        Returns ``False`` if they are assigned with ``=`` instead of declared.
+        """
         while True:
             start = self._next
             variable = self._peek()

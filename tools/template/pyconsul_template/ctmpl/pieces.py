@@ -24,7 +24,7 @@ from pyconsul_template.ctmpl.nodes import (
 )
 
 PIECE_NODES = 256
-"""Maximum number of statements in one piece."""
+"""The maximum number of statements in one separately compiled function."""
 
 
 class Piece(Struct):
@@ -38,7 +38,10 @@ class Piece(Struct):
 
 
 def pieces(nodes: list[Node]) -> Iterator[Piece]:
-    """Split statements into pieces, in order; a short list is one inline piece."""
+    """Split statements into consecutive runs that can be compiled separately.
+
+    A short list stays a single run, which is compiled inline.
+    """
     if len(nodes) <= 2 * PIECE_NODES:
         yield Piece(nodes, is_separate=False)
         return

@@ -63,7 +63,9 @@ def _block(items: list[str], depth: int) -> str:
 
 
 def to_stdout(formatter: Callable[..., str]) -> Callable[..., str]:
-    """Return a function that prints the formatter's text instead of rendering it."""
+    """Wrap ``formatter`` so that its text goes to stdout, not into the template's
+    output.
+    """
 
     def write(*values: Any) -> str:
         sys.stdout.buffer.write(go_bytes(formatter(*values)))

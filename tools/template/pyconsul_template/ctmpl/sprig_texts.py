@@ -42,7 +42,10 @@ def abbrev(width: Any, text: str) -> str:
 
 
 def abbrev_both(left: Any, right: Any, text: str) -> str:
-    """Return ``right`` characters from offset ``left``, marking cuts with ``...``."""
+    """Abbreviate a string to ``right`` characters, starting near the offset ``left``.
+
+    Removed text at either end is replaced by ``...``.
+    """
     offset, size = to_int(left), to_int(right)
     if size < 4 or (offset > 0 and size < 7) or len(text) <= size:
         return text
@@ -309,5 +312,5 @@ def url_join(found: Any) -> str:
 
 
 def hello() -> str:
-    """Return a greeting."""
+    """Return a fixed greeting, as sprig's ``hello`` test function does."""
     return "Hello!"

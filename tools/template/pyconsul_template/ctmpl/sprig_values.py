@@ -103,8 +103,8 @@ def octal(value: Any) -> Long:
 
 
 def slice_of(values: Any, *bounds: Any) -> list[Any]:
-    """Return the list elements from the first bound up to, but excluding, the
-    second.
+    """Return ``values[start:end]``, where ``bounds`` holds the optional start and
+    end.
     """
     found = list_of(values)
     numbers = [to_int(bound) for bound in bounds]
@@ -291,7 +291,9 @@ _UNITS = (
 
 
 def duration_rounded(value: Any) -> str:
-    """Return a duration, or the time since a moment, in its largest unit."""
+    """Format a duration, or the time since a moment, rounded down to its largest
+    unit.
+    """
     if isinstance(value, datetime):
         seconds = abs((datetime.now(UTC) - to_datetime(value)).total_seconds())
     elif isinstance(value, str):

@@ -178,9 +178,7 @@ class GoTemplate:
         return self._lookups.files
 
     def key_timeouts(self) -> Mapping[Entry, float]:
-        """Return the key timeouts, which are empty because Go templates cannot set
-        them.
-        """
+        """Return no timeouts for missing keys, because Go templates cannot set them."""
         return self._lookups.key_timeouts
 
     def source_files(self) -> frozenset[Path]:

@@ -60,7 +60,9 @@ class StringMap(dict[str, Any]):
 
 
 class Labelled(dict[str, Any]):
-    """A Go struct, stored as a map of fields, that prints as ``label``."""
+    """A Go struct that is stored as a map of fields and prints as the string
+    ``label``.
+    """
 
     __slots__ = ("label",)
 
@@ -102,7 +104,9 @@ class NodeNotFound(msgspec.Struct, frozen=True):
 
 
 class CheckDefinition(msgspec.Struct, frozen=True, rename="pascal"):
-    """A check's ``Definition``; Go shows the fields that the agent omits, too."""
+    """A health check's ``Definition``, with defaults for the fields that the agent
+    omits.
+    """
 
     interval: Any = "0s"
     timeout: Any = "0s"
@@ -190,7 +194,7 @@ _MAP_FIELDS = frozenset(
 )
 """Fields of records that are ``map[string]string``."""
 _UNSIGNED_FIELDS = frozenset(("create_index", "modify_index", "lock_index", "flags"))
-"""Fields of pairs that are ``uint64``."""
+"""The fields of a KV pair whose Go type is ``uint64``."""
 FIELD_ORDER: dict[type, tuple[str, ...]] = {
     Pair: (
         "path",
@@ -223,7 +227,10 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 
 
 class FieldGetters(dict[type, Getter]):
-    """A cache of the getters for one field name, keyed by the value's class."""
+    """Maps each value class to the function that reads one named field from its values.
+
+    The functions are created on first use.
+    """
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:
         super().__init__()

@@ -167,8 +167,9 @@ class AllLookups(VaultLookups, NomadLookups):
         return self._read_path(path, convert, "", given, is_polled=True)
 
     def query(self, name: str, *, dc: str = "", near: str = "", limit: int = 0) -> Any:
-        """Return the instances that a prepared query finds, in its order. It is
-        polled.
+        """Return the instances that a prepared query finds, in the order of its result.
+
+        Prepared queries cannot block, so the query is polled.
         """
         if not name:
             return empty_result(name, [])

@@ -98,7 +98,9 @@ class FileData:
     """Serves queries from a data file, with the same data for every datacenter."""
 
     def __init__(self, given: _DataFile, kv: dict[str, bytes]) -> None:
-        """``kv`` maps full keys to their values."""
+        """Build the catalog from the parsed file; ``kv`` maps full keys to their
+        values.
+        """
         self._datacenters = given.datacenters
         self._pairs = {
             key: KVPair(key=key, value=value or None, create_index=1, modify_index=1)
@@ -150,7 +152,7 @@ class FileData:
         return StaticResult(self._resolve(query))
 
     def keep(self, queries: set[Query]) -> None:
-        """Do nothing, because the data is static and there are no views to stop."""
+        """Do nothing, because static data has no running queries to stop."""
 
     def _resolve(self, query: Query) -> Any:
         name = query.path.removeprefix("/v1/").partition("/")[2]

@@ -29,7 +29,7 @@ INTERVAL = "interval"
 
 
 class UrlProvider(PollingProvider):
-    """The ``Provider`` of URL queries."""
+    """Polls the URLs that templates read with ``http_json``."""
 
     def _interval(self, query: Query) -> float:
         return float(dict(query.params)[INTERVAL])

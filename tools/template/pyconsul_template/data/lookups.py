@@ -87,8 +87,9 @@ def strip_scope(text: str) -> str:
 
 
 def empty_result(name: Any, value: Any) -> Any:
-    """Return ``value`` as the result for an empty name, or ``PENDING`` if it is
-    pending.
+    """Return the result of a lookup that was given an empty or pending ``name``.
+
+    The result is ``PENDING`` if the name is pending, and otherwise ``value``.
     """
     return name if name is PENDING else value
 
@@ -111,8 +112,10 @@ class Lookups:
         self.tool_environment: Mapping[str, str] = {}
         """The ``CONSUL_*`` variables that describe the tool's own settings."""
         self.reads_secrets = False
-        """Set by a lookup of secret data; errors, diffs and ``/render`` then hide
-        values."""
+        """Whether the template has read a secret.
+
+        If so, errors, diffs and ``/render`` hide the template's values.
+        """
         self._source = source
         self._file_root = file_root
         self._queries = Queries()
@@ -398,7 +401,7 @@ class Lookups:
         return _ServiceCall(entry, convert, statuses, dotted, dc, near)
 
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
-        """Return the catalog's services by name; each prints as its name."""
+        """Return the catalog's services, sorted by name; each prints as its name."""
         query = self._queries.services(dc or strip_scope(where).lstrip("@"))
         query = _scoped(query, self._scope("services", where))
         found: list[ServiceName] | Any = self._read(
@@ -434,7 +437,9 @@ class Lookups:
         return self._read(self._source.entry(query), node_detail)
 
     def nodes(self, where: str = "", *, dc: str = "", near: str = "") -> Any:
-        """Return the nodes by name, or by distance from ``near``."""
+        """Return the catalog's nodes, sorted by name, or by round-trip time from
+        ``near``.
+        """
         found = self._parsed("nodes", _NODE, where)
         near = near or found["near"] or ""
         query = self._queries.nodes(dc or found["dc"] or "", near)
@@ -493,7 +498,9 @@ class Lookups:
     # Query tracking
 
     def _key_entry(self, path: str, dc: str) -> Entry | None:
-        """Return a key's entry, ``None`` for an empty name."""
+        """Return the tracked query for a KV key, or ``None`` if the key's name is
+        empty.
+        """
         scope = () if dc else self._scope("key", path)
         name, dc = self._split_datacenter("key", path, dc)
         if not name:
@@ -564,7 +571,7 @@ class _ServiceCall(Struct):
     dc: str = ""
     near: str = ""
     data: Any = None
-    """The view data from which ``found`` was computed."""
+    """The query result from which ``found`` was computed."""
     found: list[Instance] | None = None
 
 

@@ -44,7 +44,9 @@ class PollingProvider(ABC):
         self._tasks: dict[Query, asyncio.Task[None]] = {}
 
     def get(self, query: Query) -> QueryResult:
-        """Return the view of a query, starting it on first use."""
+        """Return the object that holds a query's latest result; start polling if it is
+        new.
+        """
         found = self._found.get(query)
         if found is None:
             found = self._found[query] = PolledResult()
@@ -52,7 +54,7 @@ class PollingProvider(ABC):
         return found
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
+        """Stop polling every query that is not in ``queries``."""
         for query in self._found.keys() - queries:
             del self._found[query]
             self._tasks.pop(query).cancel()
@@ -63,7 +65,7 @@ class PollingProvider(ABC):
         self.keep(set())
 
     async def aclose(self) -> None:
-        """Stop all views."""
+        """Stop polling all queries."""
         tasks = list(self._tasks.values())
         self.keep(set())
         await asyncio.gather(*tasks, return_exceptions=True)

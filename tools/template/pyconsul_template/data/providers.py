@@ -27,37 +27,38 @@ the settings and a ``Listener``."""
 
 
 class Listener(Protocol):
-    """Receives the events of a provider's views."""
+    """Receives the new results and the errors of a data source's queries."""
 
     def changed(self, query: Query) -> None:
-        """Handle the first result of a view, or a new one."""
+        """Handle a query's first result, or a change of its result."""
         ...
 
     def failed(
         self, query: Query, error: Exception, attempts: int | None = None
     ) -> None:
-        """Handle a failed request.
+        """Handle a failed request for a query.
 
-        ``attempts`` consecutive failures before the first render stop the run, and 0
-        means no limit. ``None`` applies Consul's retry settings.
+        ``attempts`` is the number of consecutive failures that stop the run if they
+        occur before the first render. 0 means no limit, and ``None`` applies Consul's
+        retry settings.
         """
         ...
 
 
 class Provider(ViewsLike, Protocol):
-    """The views of one data source."""
+    """A data source other than Consul, which keeps its queries' results up to date."""
 
     def reload(self, settings: Settings) -> None:
         """Apply reloaded settings."""
         ...
 
     async def aclose(self) -> None:
-        """Stop all views; the process is about to exit."""
+        """Stop all queries, because the process is about to exit."""
         ...
 
 
 class Providers:
-    """Routes each query to its provider, or else to Consul's views."""
+    """Routes each query to the data source for its scheme, or else to Consul."""
 
     def __init__(self, settings: Settings, listener: Listener) -> None:
         self._settings = settings
@@ -67,7 +68,9 @@ class Providers:
         """The providers in use, by scheme."""
 
     def start_run(self, settings: Settings, consul: ViewsLike) -> None:
-        """Use the settings and Consul views of the first run, or of a reload."""
+        """Switch to the settings and Consul connection of the first run or of a
+        reload.
+        """
         self._consul = consul
         if settings is not self._settings:
             self._settings = settings
@@ -77,14 +80,16 @@ class Providers:
             self._provider("vault")  # The token is renewed even without a secret.
 
     def get(self, query: Query) -> QueryResult:
-        """Return the view of a query, starting it on first use."""
+        """Return the object that holds a query's latest result; start the query if
+        new.
+        """
         assert self._consul is not None
         scheme = query.path.partition(":")[0]
         views = self._provider(scheme) if scheme in PROVIDERS else self._consul
         return views.get(query)
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
+        """Stop every query that is not in ``queries``, in all data sources."""
         assert self._consul is not None
         for scheme, provider in self.started.items():
             prefix = f"{scheme}:"

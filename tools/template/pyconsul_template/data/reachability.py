@@ -20,7 +20,10 @@ PROBES_MAX = 16
 
 
 class ReachabilityProvider(PollingProvider):
-    """Yields those of a query's ``dc`` parameters that serve a consistent read."""
+    """Polls which datacenters are reachable, that is, can serve a consistent read.
+
+    A query lists the datacenters to probe in its ``dc`` parameters.
+    """
 
     def _interval(self, query: Query) -> float:
         return INTERVAL_S

@@ -23,7 +23,7 @@ _WITHOUT_VALUES = re.compile(
 )
 """Messages that quote only the template's own text, type names and file names."""
 _ARGUMENT = re.compile(r"""(["`][\w.\-]+\s*=)(?:\\.|[^"`\\])*""")
-"""A ``"name=value"`` literal in the action that a Go error quotes."""
+"""Matches a ``"name=value"`` argument in the template action that an error quotes."""
 _CALL = re.compile(r"error calling \w+: ")
 
 

@@ -29,7 +29,9 @@ class Written(Struct, frozen=True):
     old: bytes | None
     """The previous content, or ``None`` if the file did not exist."""
     is_appended: bool
-    """Whether the write appended, in which case ``old`` lacks the previous content."""
+    """Whether the write appended to the file; if so, ``old`` does not hold its
+    content.
+    """
 
 
 class Rendered(Struct, frozen=True):
@@ -48,7 +50,7 @@ class Outcome(Struct, Generic[Q], frozen=True):
     waiting: frozenset[Q]
     """Queries that have no result yet."""
     missing: frozenset[Q]
-    """Queries with an empty result that the template requires, such as missing keys."""
+    """Required queries whose result is empty, such as a key that does not exist."""
     failed: bool = False
     """Whether the render raised an error; it is retried only when its data changes."""
     has_secrets: bool = False

@@ -30,13 +30,18 @@ Function = Literal["secret", "secrets", "pkiCert"]
 
 
 class VaultQuery(Query, frozen=True, kw_only=True):
-    """One way of calling a Vault function; several can share a request."""
+    """The query for one Vault function call in a template: a request and its options.
+
+    Queries that differ only in their options share one request to Vault.
+    """
 
     request: Request
     refresh_s: float | None = None
     is_optional: bool = False
     certificate_file: str | None = None
-    """For ``pkiCert``, the destination that can hold a certificate to reuse."""
+    """For ``pkiCert``, the template's output file, which might hold a reusable
+    certificate.
+    """
 
 
 class VaultCallError(BadLookupError):
@@ -46,7 +51,9 @@ class VaultCallError(BadLookupError):
 
 
 class VaultLookups(Lookups):
-    """``secret`` and the related functions."""
+    """The template functions that read from Vault, such as ``secret`` and
+    ``pkiCert``.
+    """
 
     _convert_secret = staticmethod(python_secret)
 
@@ -86,7 +93,10 @@ class VaultLookups(Lookups):
         return secret if secret is PENDING else secret is not None
 
     def secret_or_default(self, path: str, *rest: Any) -> Any:
-        """Return a secret or a default, or with ``FIELD DEFAULT`` one of its fields."""
+        """Return a secret or one of its fields, or a default if it does not exist.
+
+        The arguments after ``path`` are ``DEFAULT`` or ``FIELD DEFAULT``.
+        """
         if len(rest) not in (1, 2):
             raise VaultCallError("secretOrDefault: expected PATH [FIELD] DEFAULT")
         secret = self.secret(path, optional=True)
@@ -107,7 +117,10 @@ class VaultLookups(Lookups):
         return PENDING if entry is None else entry.converted(secret_names)
 
     def pki_cert(self, path: str, /, *words: str, **arguments: Any) -> Any:
-        """Return a certificate, reusing a matching one from the destination."""
+        """Return a certificate from Vault's PKI engine.
+
+        A matching certificate in the template's output file is reused.
+        """
         entry = self._vault_entry("pkiCert", path, words or ("",), arguments)
         if entry is None:
             return PENDING
@@ -125,7 +138,10 @@ class VaultLookups(Lookups):
         *,
         optional: bool = False,
     ) -> Entry | None:
-        """Return the entry of a call, or ``None`` if the render must wait for it."""
+        """Return the tracked query for a Vault function call, once it has a result.
+
+        Returns ``None`` if the render must wait for the secret or for other data.
+        """
         self.reads_secrets = True
         if any(value is PENDING for value in (path, *words, *arguments.values())):
             return None

@@ -1,4 +1,4 @@
-"""Presents the Vault client's subscriptions as views, and finds cached certificates."""
+"""Supply Vault secrets to templates as query results, reusing certificates on disk."""
 
 from __future__ import annotations
 
@@ -23,25 +23,29 @@ from pyconsul_template.settings.plans import Settings, TemplatePlan
 log = logging.getLogger("pyconsul_template")
 
 PEM_FILE_BYTES = 4 * 1024 * 1024
-"""How much of a file is searched for certificates."""
+"""The maximum number of bytes of a file that are searched for certificates."""
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING}
 _WRITTEN = re.compile(r"""(?:writeToFile|write_to_file)[\s(]+["'`]([^"'`]+)["'`]""")
 _USES_CA = re.compile(r"\.(CA|CAChain|ca|ca_chain|issuing_ca)\b")
 
 
 class VaultView:
-    """The result of one query, derived from its subscription."""
+    """The latest result of one Vault query, copied from the Vault client's
+    subscription.
+    """
 
     def __init__(self) -> None:
         self.ready = False
         self.data: Any = None
-        """The ``Secret``, ``None`` if it is missing, or an error that fails renders."""
+        """The ``Secret``, ``None`` if it does not exist, or an error that renders must
+        raise.
+        """
         self.error: Exception | None = None
         self.index = 0
 
 
 class VaultProvider:
-    """The ``Provider`` of ``vault:`` queries."""
+    """The data source for queries with the ``vault:`` scheme."""
 
     def __init__(self, settings: Settings, listener: Listener) -> None:
         self._settings = settings
@@ -57,7 +61,9 @@ class VaultProvider:
         )
 
     def get(self, query: Query) -> VaultView:
-        """Return the view of a query, starting it on first use."""
+        """Return the object that holds a query's latest result; start the query if
+        new.
+        """
         assert isinstance(query, VaultQuery)
         views = self._views.setdefault(query.request, {})
         if query not in views:
@@ -71,7 +77,7 @@ class VaultProvider:
         return views[query]
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
+        """Stop every Vault query that is not in ``queries``."""
         for request, views in list(self._views.items()):
             for query in views.keys() - queries:
                 del views[query]
@@ -82,7 +88,7 @@ class VaultProvider:
         self.manager.keep(self._views)
 
     def reload(self, settings: Settings) -> None:
-        """Apply reloaded settings; leases and certificates stay."""
+        """Apply reloaded settings, keeping the current leases and certificates."""
         self._settings = settings
         self.manager.reload(settings.vault)
 
@@ -104,7 +110,9 @@ class VaultProvider:
     def _update(
         self, view: VaultView, query: VaultQuery, subscription: Subscription
     ) -> bool:
-        """Copy a subscription's state to a view; return whether its data changed."""
+        """Copy a subscription's secret and error to ``view``; return whether its data
+        changed.
+        """
         data, error = subscription.secret, subscription.error
         is_missing = isinstance(error, MissingSecretError)
         view.error = None if is_missing and query.is_optional else error
@@ -130,7 +138,10 @@ def _shortest_interval(queries: Iterable[VaultQuery]) -> float | None:
 def _cached_certificate(
     query: VaultQuery, plans: Iterable[TemplatePlan]
 ) -> SavedSecret | None:
-    """Search the files that the templates have written. This blocks."""
+    """Search the templates' output files for a certificate that satisfies ``query``.
+
+    Returns ``None`` if there is none. This does blocking file I/O.
+    """
     from pyconsul_client.vault.certificates import PemFiles, find_certificate
 
     own: list[str] = []

@@ -21,7 +21,10 @@ class Number(str):
 
 
 class VersionedData(dict[str, Any]):
-    """The ``Data`` of a KV version 2 secret; warns about a forgotten ``.data``."""
+    """The ``Data`` map of a KV version 2 secret.
+
+    It logs a warning if a template reads ``.Data.name`` instead of ``.Data.data.name``.
+    """
 
     __slots__ = ("has_warned",)
 
@@ -111,12 +114,12 @@ def python_secret(secret: Secret) -> SecretRecord:
 
 
 def secret_names(secret: Secret) -> list[str]:
-    """Return the sorted names of a list response."""
+    """Return the sorted secret names in Vault's response to a list request."""
     return sorted(map(str, secret.fields().get("keys") or ()))
 
 
 def certificate(secret: Secret) -> Certificate:
-    """Return the certificate in a PKI response; its fields are empty without one."""
+    """Convert Vault's PKI response to a certificate record; missing parts are empty."""
     fields = secret.fields()
 
     def pem(text: object) -> str:

@@ -48,7 +48,9 @@ class _Template(Struct, Generic[Q]):
     causes: dict[Q, None] = field(default_factory=dict[Q, None])
 
     def due_at(self) -> float | None:
-        """Return when to render; ``None`` while there is nothing to do."""
+        """Return when this template's next render is due, or ``None`` if none is
+        needed.
+        """
         if not self.is_changed or self.waiting:
             return None
         if self.wait is None or not self.is_rendered or self.first_change is None:
@@ -59,7 +61,9 @@ class _Template(Struct, Generic[Q]):
 
 
 class Engine(Generic[Q]):
-    """The state of all templates, addressed by their index in the configuration."""
+    """Schedules the renders of all templates, which it identifies by configuration
+    index.
+    """
 
     def __init__(self, waits: Sequence[Wait | None], now: float) -> None:
         self._templates = [_Template[Q](wait, blocked_since=now) for wait in waits]
@@ -69,7 +73,10 @@ class Engine(Generic[Q]):
         self._changed = set(range(len(waits)))
         self._unrendered = len(waits)
         self.has_dropped = False
-        """Whether ``wanted`` has shrunk. The caller resets this flag."""
+        """Whether a query has lost its last template, so that it can be stopped.
+
+        The caller resets this flag.
+        """
 
     def changed(self, query: Q, now: float) -> bool:
         """Record that ``query`` has a new result, or its first.
@@ -107,7 +114,9 @@ class Engine(Generic[Q]):
         return due
 
     def rendered(self, index: int, outcome: Outcome[Q], now: float) -> tuple[Q, ...]:
-        """Record a render; returns the queries whose change caused it."""
+        """Record the queries that a render used; return the changed queries that caused
+        it.
+        """
         template = self._templates[index]
         used = outcome.used if outcome.complete else template.used | outcome.used
         for query in template.used - used:
@@ -179,8 +188,9 @@ class Engine(Generic[Q]):
         return max((now - at for at in since), default=0.0)
 
     def reports(self, now: float) -> dict[int, frozenset[Q]]:
-        """Return the blocked templates that are due for a warning, with their
-        queries.
+        """Return the blocked templates that are due for a warning, by index.
+
+        Each value holds the queries that the template is waiting for.
         """
         due: dict[int, frozenset[Q]] = {}
         for index, template in enumerate(self._templates):

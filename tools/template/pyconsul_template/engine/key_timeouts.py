@@ -33,8 +33,11 @@ class KeyTimeouts:
         limits: Mapping[Entry, float],
         now: float,
     ) -> None:
-        """Start deadlines for a template's missing keys, and clear those of found
-        keys.
+        """Start deadlines for a template's missing keys, and clear them for keys that
+        exist.
+
+        ``index`` identifies the template, ``absent`` holds its missing keys, and
+        ``limits`` holds each key's timeout.
         """
         for key in [
             key for key in self._at if key[0] == index and key[1] not in absent

@@ -178,7 +178,10 @@ def regex_search(
     ignorecase: bool = False,
     multiline: bool = False,
 ) -> str | list[str | None] | None:
-    r"""Return the first match, a list of its ``groups`` (``'\1'``), or ``None``."""
+    r"""Return the text of the first match, or ``None`` if there is no match.
+
+    If ``groups`` such as ``'\1'`` are given, return a list of those groups instead.
+    """
 
     def compute() -> str | list[str | None] | None:
         regex = compile_python(pattern, _flags(ignorecase, multiline))

@@ -73,7 +73,7 @@ def to_json(value: object) -> str:
 
 
 def to_json_pretty(value: object) -> str:
-    """Return JSON indented by two, ``<>&`` escaped."""
+    """Return JSON indented by two spaces, with ``<>&`` escaped."""
     return _to_json(value, indent=2, escape=True)
 
 
@@ -249,7 +249,7 @@ def to_title(text: str) -> str:
 
 
 def replace_all(old: str, new: str, text: str) -> str:
-    """Return the text with every ``old`` replaced."""
+    """Return the text with every occurrence of ``old`` replaced by ``new``."""
     return text.replace(old, new)
 
 
@@ -287,7 +287,7 @@ def indent(spaces: int, text: str) -> str:
 
 
 def loop(start: int | str, stop: int | str | None = None) -> range:
-    """Return the numbers up to ``start``, or from ``start`` up to ``stop``."""
+    """Return a range of integers, with the same bounds as Python's ``range``."""
     first, last = (0, int(start)) if stop is None else (int(start), int(stop))
     if last - first > REPEAT_MAX:
         raise HelperError(f"loop: over {REPEAT_MAX} iterations")
@@ -300,22 +300,22 @@ def contains(value: object, values: Any) -> bool:
 
 
 def contains_all(needles: Iterable[object], values: Any) -> bool:
-    """Return whether all needles are among the values."""
+    """Return whether every item of ``needles`` is in ``values``."""
     return all(needle in values for needle in needles)
 
 
 def contains_any(needles: Iterable[object], values: Any) -> bool:
-    """Return whether any needle is among the values."""
+    """Return whether any item of ``needles`` is in ``values``."""
     return any(needle in values for needle in needles)
 
 
 def contains_none(needles: Iterable[object], values: Any) -> bool:
-    """Return whether no needle is among the values."""
+    """Return whether no item of ``needles`` is in ``values``."""
     return not contains_any(needles, values)
 
 
 def contains_not_all(needles: Iterable[object], values: Any) -> bool:
-    """Return whether at least one needle is missing from the values."""
+    """Return whether at least one item of ``needles`` is missing from ``values``."""
     return not contains_all(needles, values)
 
 

@@ -78,7 +78,11 @@ class Missing(StrictUndefined):
         return self._undefined_exception is not UndefinedError
 
     def softened(self) -> Undefined:
-        """Return a lenient undefined value, or this value if access was denied."""
+        """Return Jinja2's lenient ``Undefined`` in place of this strict undefined
+        value.
+
+        If the sandbox denied the access, this value is returned unchanged.
+        """
         if self.is_denied:
             return self
         return Undefined(
@@ -229,8 +233,9 @@ class TemplateEnvironment(SandboxedEnvironment):
     texts = _PRINTABLE_TYPES
 
     def __init__(self, left: str, right: str, **options: Any) -> None:
-        """``left`` and ``right`` delimit expressions; ``options`` are passed to
-        Jinja2.
+        """Create the environment; ``left`` and ``right`` are the expression delimiters.
+
+        ``options`` are passed to Jinja2.
         """
         super().__init__(
             variable_start_string=left,
@@ -284,8 +289,9 @@ class TemplateEnvironment(SandboxedEnvironment):
         _block_vars: Any = None,
         **kwargs: Any,
     ) -> Any:
-        """Call an object. ``_loop_vars`` and ``_block_vars`` serve context
-        functions.
+        """Call a function from a template; trusted functions skip the sandbox check.
+
+        ``_loop_vars`` and ``_block_vars`` are passed on for Jinja2's context functions.
         """
         if id(__obj) in __self.own:
             return __obj(*args, **kwargs)

@@ -31,7 +31,9 @@ ITEMS_MAX = Limit(10_000, "template_items")
 
 
 class Item(Record, frozen=True, kw_only=True):
-    """An entry of a mapping; it prints as its key."""
+    """One key and value of a map that ``for_each`` iterates over; it prints as its
+    key.
+    """
 
     key: Any
     value: Any
@@ -113,7 +115,10 @@ class ForEachTemplate:
     """A template that renders one file for each item of its ``for_each`` expression."""
 
     def __init__(self, source: TemplateSource, data: Source, body: SingleTemplate):
-        """``body`` is the template for each file. Raises ``TemplateError``."""
+        """Compile the ``for_each`` expression; raises ``TemplateError``.
+
+        ``body`` is the template that renders each file.
+        """
         self.source = source
         self.body = body
         self._names = _Destinations(source, data)

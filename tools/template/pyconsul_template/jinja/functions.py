@@ -80,7 +80,10 @@ def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
 
 @lru_cache(16)
 def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
-    """Return the functions and filters that are independent of any one template."""
+    """Return the functions and filters that all Jinja2 templates share.
+
+    Those whose names match ``denied`` raise an error when they are called.
+    """
     helpers = {name: propagate_pending(helper) for name, helper in HELPERS.items()}
     more = {name: propagate_pending(helper) for name, helper in FUNCTIONS.items()}
     filters = {

@@ -83,11 +83,11 @@ class Scratch:
         return key in self._values
 
     def Get(self, key: str) -> Any:
-        """Return a value, ``None`` when there is none."""
+        """Return the value stored under ``key``, or ``None`` if there is none."""
         return self._values.get(key)
 
     def Set(self, key: str, value: Any) -> str:
-        """Set a value."""
+        """Store ``value`` under ``key``."""
         self._values[key] = value
         return ""
 
@@ -97,7 +97,7 @@ class Scratch:
         return ""
 
     def MapSet(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map."""
+        """Set ``name`` to ``value`` in the map that is stored under ``key``."""
         self._values.setdefault(key, {})[name] = value
         return ""
 
@@ -116,7 +116,9 @@ class Writes:
     """Queues ``writeToFile`` calls until a render is complete."""
 
     def __init__(self, root: Path | None) -> None:
-        """Files must be under ``root``, unless it is ``None``."""
+        """Start with an empty queue; files must be under ``root``, unless it is
+        ``None``.
+        """
         self._root = root
         self._writes: list[Write] = []
 

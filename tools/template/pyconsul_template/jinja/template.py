@@ -63,7 +63,9 @@ class _Loader(BaseLoader):
     """A template loader that records the files that it reads."""
 
     def __init__(self, directories: Sequence[Path], use: Callable[[str], None]) -> None:
-        """``use`` is called with each template text before it is compiled."""
+        """Create the loader; ``use`` is called with each template's text before
+        compiling.
+        """
         self._directories = directories
         self.read: set[Path] = set()
         self._use = use

@@ -57,8 +57,10 @@ class AtomicDirs:
     def __init__(
         self, settings: Settings, states: Sequence[TemplateState], commands: Commands
     ) -> None:
-        """``states`` has each template's status; ``commands`` gives checks their
-        environment.
+        """Set up one file set for each ``atomic_dir`` block.
+
+        ``states`` holds each template's status. ``commands`` supplies the environment
+        for check commands.
         """
         self._states = states
         self._commands = commands
@@ -128,9 +130,11 @@ class AtomicDirs:
         return min(times, default=None)
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Switch the sets that are quiescent; return the changes, to schedule commands.
+        """Switch each ``atomic_dir`` whose files have stopped changing to its new
+        files.
 
-        Raises ``RunError`` on a fatal failure.
+        Returns the changes, whose commands the caller schedules. Raises ``RunError`` on
+        a fatal failure.
         """
         changes: list[Change] = []
         for file_set in self._sets.values():

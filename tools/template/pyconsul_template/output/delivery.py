@@ -43,13 +43,16 @@ class OutputBuffer(Protocol[T]):
     """Buffers related outputs or changes until they are quiescent."""
 
     def accept(self, one: T, now: float, /) -> bool:
-        """Buffer the latest item; return ``False`` if this holder does not handle
-        it.
+        """Buffer a rendered output or a change; return ``False`` if it does not belong
+        here.
         """
         ...
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Apply the quiescent items and return the changes whose commands are due."""
+        """Apply the buffered items whose quiet period is over.
+
+        Returns the file changes whose commands are due.
+        """
         ...
 
     def next_timer(self, timers: Timers) -> float | None:
@@ -66,7 +69,9 @@ class Delivery:
         states: Sequence[TemplateState],
         print_dry: Callable[[str], None],
     ) -> None:
-        """``states`` holds each template's status, in configuration order."""
+        """Set up the outputs; ``states`` holds each template's status, in config
+        order.
+        """
         self._settings = settings
         self._states = states
         self._print_dry = print_dry
@@ -82,7 +87,9 @@ class Delivery:
         )
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
-        """The action that the pending changes require of the children."""
+        """What the pending changes require of the children: none, a reload or a
+        restart.
+        """
         waits = [plan.wait.max_s for plan in settings.templates if plan.wait]
         members = range(len(settings.templates))
         self._child_quiescence = Quiescence(members, WINDOW_S, limit_s(WINDOW_S, waits))
@@ -197,7 +204,9 @@ class Delivery:
         return True
 
     async def release(self, timers: Timers) -> None:
-        """Apply the quiescent output and run the commands that are due."""
+        """Apply buffered output whose quiet period is over, and run the commands that
+        are due.
+        """
         for holder in self._holders:
             for change in await holder.release(timers, anyio.current_time()):
                 self._queue_child_action(change)
@@ -213,10 +222,11 @@ class Delivery:
         return min((at for at in times if at is not None), default=None)
 
     def pop_child_action(self, timers: Timers) -> str | None:
-        """Return and reset the action that the changed files require of the children.
+        """Return and reset what the changed files require of the child processes.
 
-        Returns ``None`` while a variable is withheld or related files might still
-        change.
+        The action is ``none``, ``reload`` or ``restart``. Returns ``None`` while an
+        ``env_template`` variable is not yet published, or while related files might
+        still change.
         """
         is_preview = self._settings.dry or self._settings.explain
         if not (is_preview or self.variables.is_published):

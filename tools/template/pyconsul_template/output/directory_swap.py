@@ -196,7 +196,7 @@ def discard(swap: Swap) -> None:
 
 
 def remove_old_versions(path: Path, keep: int) -> None:
-    """Remove the directories of earlier sets, except the newest ``keep``.
+    """Remove old version directories of an ``atomic_dir``, keeping the ``keep`` newest.
 
     Only directories that match this module's naming pattern are removed, and never the
     link's current target.

@@ -137,9 +137,10 @@ class Ledger:
 
 
 def remove(target: Target, *, keeps_bytes: bool) -> tuple[bool, bytes | None]:
-    """Remove a deleted item's file, or rename it to ``.bak`` if backups are enabled.
+    """Remove the file of a ``for_each`` item that no longer exists.
 
-    Returns whether the file existed and, with ``keeps_bytes``, its content.
+    If backups are enabled, the file is renamed to ``.bak`` instead. Returns whether the
+    file existed, and its content if ``keeps_bytes`` is set.
     """
     path = target.path
     real = Path(os.path.realpath(path.parent))

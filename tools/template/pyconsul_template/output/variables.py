@@ -36,7 +36,9 @@ class Variables:
     """The values of a run's ``env_template`` variables. Times are monotonic seconds."""
 
     def __init__(self, settings: Settings, states: Sequence[TemplateState]) -> None:
-        """``states`` holds each template's status, in configuration order."""
+        """Start without values; ``states`` holds each template's status, in config
+        order.
+        """
         plans = enumerate(settings.templates)
         self._plans = {index: plan for index, plan in plans if plan.variable}
         self._states = states

@@ -84,7 +84,9 @@ class Writer:
         commands: Commands,
         print_dry: Callable[[str], None],
     ) -> None:
-        """``commands`` supplies the environment for check commands."""
+        """Set up the writer; ``commands`` supplies the environment for check
+        commands.
+        """
         self._settings = settings
         self._commands = commands
         self._print_dry = print_dry

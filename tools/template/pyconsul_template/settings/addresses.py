@@ -20,10 +20,11 @@ def normalize_address(address: str) -> str:
 
 
 def render_visibility(address: str, wanted: bool | None) -> str:
-    """Return the visibility of rendered output: ``NO``, ``LOCAL`` or ``ALL``.
+    """Return which clients can read ``/render``: ``NO``, ``LOCAL`` or ``ALL``.
 
-    The output might contain secrets. By default it is served only on loopback addresses
-    and Unix sockets.
+    ``wanted`` is the user's setting, or ``None`` if it is not set. The output might
+    contain secrets, so by default it is served only if ``address`` is a loopback
+    address or a Unix socket.
     """
     if not address or wanted is False:
         return NO

@@ -212,9 +212,10 @@ def _stop_signals(file: FileConfig, *, given: bool) -> dict[int, int]:
 def _expanded(
     file: FileConfig,
 ) -> tuple[list[tuple[str, TemplateBlock]], tuple[DirectoryPlan, ...]]:
-    """Return the template blocks with their config paths, and the source directories.
+    """Return all template blocks, and the plans of the template directories.
 
-    A block whose source is a directory is expanded to one block per file.
+    Each block comes with its location for error messages, such as ``template[0]``. A
+    block whose source is a directory is expanded to one block per file.
     """
     found: list[tuple[str, TemplateBlock]] = []
     folders: list[DirectoryPlan] = []

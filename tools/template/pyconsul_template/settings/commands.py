@@ -35,7 +35,7 @@ _SHELL_WORDS = frozenset((
 """Shell builtins and keywords, which require a shell as the first word."""
 
 WINDOWS_MAX = 20
-"""Number of windows after which a group runs its commands even if writes continue."""
+"""The maximum delay of a notify group's commands, as a multiple of its quiet period."""
 
 
 def children(file: FileConfig) -> tuple[ChildPlan, ...]:

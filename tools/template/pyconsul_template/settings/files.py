@@ -89,7 +89,10 @@ def _blocks(value: object) -> list[Values]:
 
 
 def _write_octal(values: Values, decimals: set[str]) -> None:
-    """Replace numeric ``perms`` with octal text; ``decimals`` lacked a leading 0."""
+    """Replace each numeric ``perms`` value with its octal digits, in place.
+
+    ``decimals`` holds the numbers that were written without a leading 0.
+    """
     sets = _blocks(values.get("atomic_dir"))
     named = [
         block for one in sets for inner in one.values() for block in _blocks(inner)

@@ -38,7 +38,10 @@ class _WrongValueError(ToolUsageError):
 
 
 class _Value(Kind):
-    """A flag type whose parse errors are configuration errors, except for numbers."""
+    """A flag type that reports an invalid value as a configuration error.
+
+    An invalid integer is reported as a usage error instead.
+    """
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None

@@ -23,8 +23,9 @@ SYNTAXES = {
     **dict.fromkeys(("jinja2", "jinja"), False),
     **dict.fromkeys(("gotemplate", "go", "ctmpl"), True),
 }
-"""Maps each ``syntax`` value to whether it means Go; ``None`` decides by file
-suffix, or else by the text.
+"""Maps each ``syntax`` value to whether it selects Go templates.
+
+``None`` means that the file suffix decides, or else the template's text.
 """
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -43,7 +44,9 @@ class Target(Struct, frozen=True, kw_only=True):
 
     path: Path
     mode: int | None = None
-    """Permission bits; ``None`` keeps the file's, 0644 for a new one."""
+    """The permission bits; ``None`` keeps an existing file's, and uses 0644 for a new
+    file.
+    """
     user_id: int | None = None
     group_id: int | None = None
     keep_backup: bool = False
@@ -61,7 +64,9 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """A template's file or inline text, and the options for compiling it."""
 
     path: Path | None = None
-    """The file; ``None`` when ``contents`` has the text."""
+    """The template file, or ``None`` for an inline template, whose text is
+    ``contents``.
+    """
     contents: str = ""
     name: str = ""
     """The name of an inline template in error messages."""
@@ -190,7 +195,9 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
 
     source: TemplateSource
     target: Target | None
-    """The destination file; ``None`` for a variable, or possibly in a dry run."""
+    """The destination file; ``None`` for an ``env_template``, and optional in a dry
+    run.
+    """
     wait: Wait | None
     command: Command | None
     check: Command | None
@@ -219,7 +226,9 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """The template's file, or the name of its ``contents``."""
+        """The template's name for messages: its file, or the name of an inline
+        template.
+        """
         return str(self.source.path) if self.source.path else self.source.name
 
     @property
@@ -283,7 +292,7 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     """The signal that reloads the child; 0 restarts it instead."""
     splay_s: float
     timeout_s: float
-    """After this long the child is stopped; 0 for never."""
+    """Seconds after which the child is stopped, or 0 for no limit."""
     pristine: bool = False
     custom: tuple[str, ...] = ()
     allowed: tuple[str, ...] = ()
@@ -297,7 +306,9 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
 
 
 class DedupPlan(Struct, frozen=True, kw_only=True):
-    """De-duplication among instances with the same templates."""
+    """The settings for sharing query results among instances with the same
+    templates.
+    """
 
     prefix: str
     ttl_s: float

@@ -37,7 +37,7 @@ _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
 
 
 class Decimal(str):
-    """The octal digits of permissions that were given as a decimal number."""
+    """A ``perms`` value as octal digits, marked as written in decimal in the file."""
 
 
 class DecimalMode(int):

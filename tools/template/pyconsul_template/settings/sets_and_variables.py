@@ -24,7 +24,10 @@ _SET_LEVEL_KEYS = (
     *("on_command_error", "healthy", "run_at_start"),
     *("backup", "atomic", "symlinks", "create_dest_dirs"),
 )
-"""Template keys that belong in the ``atomic_dir`` block or do not apply to a set."""
+"""The ``template`` keys that are not allowed for a member of an ``atomic_dir``.
+
+They either belong in the ``atomic_dir`` block or do not apply to it.
+"""
 _DEFAULTS = TemplateBlock()
 Check = Callable[[str | list[str], float], Command | None]
 

@@ -23,7 +23,7 @@ PREFIX = "pyconsul_template_"
 
 
 class RenderedOutput(Struct, frozen=True):
-    """The rendered output that ``/render`` serves, and its visibility."""
+    """The rendered output that ``/render`` serves, and which clients can read it."""
 
     shown: str = NO
     """Which clients can read the output: ``no``, ``local`` or ``all``."""

@@ -15,8 +15,9 @@ _INVALID_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
-    """Format the metrics for statsd; counters are deltas from ``last``, which is
-    updated.
+    """Format the metrics as statsd lines.
+
+    Counters are sent as the increase since the values in ``last``, which this updates.
     """
     lines: list[str] = []
     for name, kind, _, value, pairs, _ in metrics(status):
