@@ -90,7 +90,7 @@ class Query(msgspec.Struct, frozen=True, cache_hash=True):
 _NEWER_LISTS = frozenset(
     ("/v1/peerings", "/v1/partitions", "/v1/exported-services", "/v1/imported-services")
 )
-"""Lists that are empty on an agent without the feature, which responds with 404."""
+"""List endpoints that older agents lack; their 404 counts as an empty list."""
 
 # Most names need no quoting, and checking for that is faster than quoting.
 _PLAIN = re.compile(r"[\w/.~-]*", re.ASCII).fullmatch

@@ -52,7 +52,7 @@ connection is closed."""
 WINDOW_BYTES = 1 << 20
 """The receive window of the connection and of each stream."""
 BATCH_BYTES = 1 << 18
-"""The maximum number of body bytes that one ``data_to_send`` call dequeues."""
+"""The body bytes after which one ``data_to_send`` call leaves the rest queued."""
 
 _pack_head = HEAD.pack
 _unpack_head = HEAD.unpack_from

@@ -43,8 +43,8 @@ def fetch_all(
 ) -> dict[SourceQuery, QueryResult]:
     """Fetch the result of each distinct query, retrying according to ``backoff``.
 
-    ``waits`` is called before each retry delay. Raises ToolError (14) when the retries
-    are exhausted.
+    ``waits`` is called before each retry delay. Raises ToolError (exit status 14) when
+    the retries are exhausted.
     """
     found: dict[SourceQuery, QueryResult] = {}
     for source in sources:
@@ -89,7 +89,7 @@ def fetch_one(question: SourceQuery, options: Options, max_stale: float) -> Quer
 
 
 def target(question: SourceQuery, *, stale: bool) -> str:
-    """Return the request target, percent-encoded."""
+    """Return the percent-encoded URL path and query string for a query."""
     path, params = question
     pairs = [*params, ("stale", "")] if stale else list(params)
     query = "&".join(

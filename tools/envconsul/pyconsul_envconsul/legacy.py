@@ -61,7 +61,10 @@ def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
 
 
 def upgraded(values: Values, name: str, warn: Callable[[str], object]) -> Values:
-    """Replace a file's deprecated keys; current keys override them."""
+    """Return a file's values with each deprecated key moved to its replacement.
+
+    If the file also sets the replacement, that value takes precedence.
+    """
     found = dict(values)
     moved: Values = {}
     for key, paths in _KEYS.items():

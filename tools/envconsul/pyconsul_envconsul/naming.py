@@ -1,9 +1,9 @@
 """Derive variable names from keys, with name formats and sanitizing.
 
 A format is text with ``{{ ... }}`` actions. An action is a Go pipeline of functions,
-quoted strings, parentheses and the words ``key`` and, for services, ``service``.
-Source: envconsul, observed; ``replaceKey`` replaces
-a name that is equal to its first argument.
+quoted strings, parentheses and the words ``key`` and, for services, ``service``. The
+function ``replaceKey`` replaces a name that is equal to its first argument. The
+behaviour was observed with envconsul.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def _action(text: str, words: tuple[str, ...]) -> Piece:
 
 
 def _pipeline(tokens: list[Token], words: tuple[str, ...]) -> Piece:
-    """Consume the tokens up to the end or a closing parenthesis."""
+    """Parse a pipeline from ``tokens``, up to their end or a closing parenthesis."""
     piece = _command(tokens, words, None)
     while tokens and tokens[0][0] == "|":
         del tokens[0]

@@ -33,14 +33,16 @@ if TYPE_CHECKING:
     from .watch import Watch
 
 WARN_INTERVAL = 10.0
-"""Seconds between warnings about missing variables, and before a crashed watch
-restarts.
+"""Seconds between warnings about missing required variables.
+
+This is also the delay before a crashed watch thread is restarted.
 """
 POLL = 1.0
 _RESTARTS = ("restart", "signal")
 WATCH_DELAY = 0.1
-"""Seconds before watching starts, so the child can start or a short command can
-finish.
+"""Seconds between the child's start and the start of the blocking queries.
+
+The delay lets the child start, or a short command finish, undisturbed.
 """
 
 
@@ -61,7 +63,9 @@ class Runner:
         self._environ: dict[str, str] = dict(os.environ)
         self._variables: Variables = {}
         self._from_consul: Variables | None = {}
-        """The variables from Consul; ``None`` from a reload until its results."""
+        """The variables from Consul; ``None`` after a reload until new results
+        arrive.
+        """
         self._secrets: SecretStore | None = None
         self._applied: Variables = {}
         """The variables that the child was started with or last notified of."""
@@ -93,7 +97,7 @@ class Runner:
         return self._given[1]
 
     def _next(self) -> tuple[list[str], Variables]:
-        """Return the command, and the environment it would be started with."""
+        """Return the argv and the environment with which the child would start now."""
         whole = self._full_environment(self._variables)
         return self.config.program.argv, drop_oversized(whole, self._warn_once)
 
@@ -262,7 +266,9 @@ class Runner:
             self._write_cache()
 
     def _start_secrets(self) -> SecretStore | None:
-        """Return the Vault client, and start it if the settings need it."""
+        """Return the Vault client, starting it if needed; ``None`` if Vault is not
+        used.
+        """
         config, line = self.config, self._line
         is_brief = line.replace or line.prints
         renews = config.vault.renew_token and not is_brief
@@ -284,7 +290,11 @@ class Runner:
             store.stop()
 
     def _fetch_consul(self) -> tuple[Variables, bool]:
-        """Return Consul's variables, and ``False`` if they are only a fallback."""
+        """Fetch the variables from Consul; return them and whether the fetch succeeded.
+
+        If it fails and a fallback is configured, the variables are the cached ones, or
+        none.
+        """
         config = self.config
         cached = self._cached()
         if cached is None and config.start_without_consul:
@@ -458,7 +468,11 @@ class Runner:
         self._update()
 
     def _update(self) -> None:
-        """Act on the latest variables, once both Consul and Vault have delivered."""
+        """Merge the latest Consul and Vault variables, and schedule a restart on a
+        change.
+
+        This does nothing until the results of both have arrived.
+        """
         secrets = self._secrets.results() if self._secrets else {}
         if self._from_consul is None or secrets is None:
             return
@@ -488,8 +502,10 @@ class Runner:
             self._settle()
 
     def _settle(self) -> None:
-        """Schedule the change ``min`` after the last update, at most ``max`` after the
-        first.
+        """Debounce a change of the variables according to the ``wait`` setting.
+
+        It is applied ``min`` seconds after the last update, but at most ``max`` seconds
+        after the first.
         """
         least, most = self.config.settle
         now = time.monotonic()
@@ -566,8 +582,10 @@ class Runner:
             self._settle()
 
     def _reloaded(self) -> None:
-        """Restart the child after a reload, unless ``on_reload`` skips an unchanged
-        child.
+        """Restart the child after a configuration reload.
+
+        With ``on_reload = "changed"``, the child keeps running if its command and
+        environment are unchanged.
         """
         if self.config.on_reload == "changed" and self._next() == self._given:
             self._applied = self._variables
@@ -586,8 +604,9 @@ class Runner:
         return True
 
     def _reload(self) -> None:
-        """Reload the settings and restart the watch, whose first result applies the
-        reload.
+        """Reload the settings and restart the blocking queries.
+
+        The child is updated when their first results arrive.
         """
         supervisor = self._supervisor
         assert supervisor is not None

@@ -34,9 +34,10 @@ JOIN = 2.0
 
 
 class Watch:
-    """Calls ``on_answers`` once every query has a result, and again on each change.
+    """Watches the queries of all variable sources in a separate thread.
 
-    All three callbacks run in the watch's thread.
+    ``on_answers`` is called once every query has a result, and again on each change. It
+    runs in that thread, as do ``on_error`` and ``on_crash``.
     """
 
     def __init__(

@@ -251,7 +251,7 @@ class Side(msgspec.Struct, frozen=True):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """The complete validated settings of a run."""
+    """The complete validated settings of the replicator."""
 
     values: Values
     pairs: list[PrefixMapping]
@@ -273,7 +273,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
-    """Return the settings; raises FlagError, SettingsError or OptionsError."""
+    """Load the settings from files, the environment and the command line.
+
+    Raises FlagError, SettingsError or OptionsError if they are invalid.
+    """
     values = common.load(call.many("config"), environ, _flag_values(call), KEYS)
     for layer in (values.get("source", {}), *values.get("destination", [])):
         if "ssl" in layer:

@@ -10,7 +10,10 @@ class ReplyError(ProtocolError):
 
 
 class IncompletePassError(ClientError):
-    """A pass left blocked deletes or open conflicts; the message gives the reason."""
+    """A replication pass left deletes blocked or conflicts unresolved.
+
+    The message gives the reason.
+    """
 
 
 class LeadershipLostError(ClientError):

@@ -1,8 +1,9 @@
-"""One-way replication of one tree to one destination.
+"""One-way replication of one KV tree to one destination.
 
-A full pass reads both sides and compares their content. After that, blocking queries
-watch pieces of the tree (``partition.py``), and only the changes are written. Every
-write is conditional, and anything unexpected triggers another full pass.
+A full pass reads the source and the destination and compares their content. After that,
+blocking queries watch sub-prefixes of the tree (``partition.py``), and only the changes
+are written. Every write is conditional, and anything unexpected triggers another full
+pass.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class Job:
 
     @property
     def name(self) -> str:
-        """The job's source and destination, for messages."""
+        """A description of the job's source and destination, for log messages."""
         datacenter = self._datacenters[0]
         left = (self.pair.source or "/") + (f"@{datacenter}" if datacenter else "")
         right = f"{self.destination.agent.name} {self.pair.destination or '/'}"
@@ -124,8 +125,10 @@ class Job:
             )  # fmt: skip
 
     async def verify(self) -> bool:
-        """Compare with consistent reads, print the differences, and return whether
+        """Print how the source and destination differ; return ``True`` if they are
         equal.
+
+        The comparison uses consistent reads.
         """
         source_listing, there, found = await self._compare(consistent=True)
         held = {entry.key: entry for entry in there.entries}
@@ -154,8 +157,9 @@ class Job:
         return not self._changes(found)
 
     async def sync(self) -> None:
-        """Sync the destination with the source; raise RefusedError for blocked
-        deletes.
+        """Make the destination match the source, with as many full passes as needed.
+
+        Raises IncompletePassError if deletes were blocked.
         """
         for _ in range(MAX_PASSES):
             if await self._pass():
@@ -163,8 +167,9 @@ class Job:
         raise ApiError(500, f"{self.name}: the destination keeps changing")
 
     async def _pass(self) -> bool:
-        """Run one full pass; return ``False`` if destination keys changed
-        concurrently.
+        """Compare the whole tree and write the differences to the destination.
+
+        Returns ``False`` if destination keys changed concurrently.
         """
         (source_listing, there, found), status, index = await asyncio.gather(
             self._compare(),
@@ -243,7 +248,9 @@ class Job:
     async def _compare(
         self, *, consistent: bool = False
     ) -> tuple[Listing, Listing, Plan]:
-        """Read both sides; return their listings and the plan that makes them equal."""
+        """Read the source and destination; return both listings and the planned
+        changes.
+        """
         pair = self.pair
         source_listing, there = await asyncio.gather(
             self.source.tree(pair, source=True, consistent=consistent),
@@ -334,8 +341,10 @@ class Job:
     async def _commit(
         self, group: list[Operation], mark: UnconditionalWrite | None
     ) -> bool:
-        """Commit a transaction, dropping conflicting operations; return whether none
-        did.
+        """Commit a transaction, retrying it without any operations whose CAS check
+        fails.
+
+        Returns ``True`` if no operation had to be dropped.
         """
         clean, deleted = True, 0
         while group or mark:

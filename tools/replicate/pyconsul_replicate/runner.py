@@ -33,7 +33,7 @@ CONNECTIONS = 144
 """The connection budget for all jobs' watches; a server allows 200 per address."""
 PROGRESS_S = 0.1
 DIFFERENT = 2
-"""Exit status of a comparison that found differences."""
+"""The exit status if a comparison finds that source and destination differ."""
 
 
 class Progress:
@@ -131,7 +131,11 @@ class Runner:
                 await asyncio.sleep(pause)
 
     async def _run_job(self, job: Job | TwoWayJob, pieces: int) -> int:
-        """Run one job with retries and return its exit status."""
+        """Run one job with retries and return its exit status.
+
+        ``pieces`` is the maximum number of sub-prefixes that the job watches
+        separately.
+        """
         once = self._config.once
         retries = self._backoff()
         while True:
@@ -235,7 +239,7 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
 
 
 def summary(jobs: Sequence[Job | TwoWayJob]) -> str:
-    """Return one line about the state of all jobs."""
+    """Return a one-line summary of the state of all jobs."""
     counters = [job.counters for job in jobs]
     if not all(one.leading for one in counters):
         return "standing by"

@@ -68,9 +68,10 @@ class Service:
         load: Callable[[], Settings],
         given: ViewsLike | None = None,
     ) -> None:
-        """``load`` rereads the configuration, raising ConfigError or TemplateError.
+        """Set up the service.
 
-        ``given`` supplies the data if no agent is used.
+        ``load`` rereads the configuration, raising ConfigError or TemplateError.
+        ``given`` supplies the template data if no agent is used.
         """
         self._static_data = given
         self._settings = settings
@@ -162,7 +163,9 @@ class Service:
         return respond(path, host, self.status, self._texts)
 
     def _texts(self) -> RenderedOutput:
-        """Return the rendered output and its visibility setting, for ``/render``."""
+        """Return the rendered files for ``/render``, and which clients can read
+        them.
+        """
         runner = self._runner
         if runner is None:
             return RenderedOutput(self._settings.render_visibility)
@@ -228,8 +231,9 @@ class Service:
     async def _wait_for_end(
         self, work: asyncio.Task[int], reload: asyncio.Task[Settings]
     ) -> int | None:
-        """Wait until this configuration ends; return the exit status, or None to
-        reload.
+        """Wait until the process must exit or the configuration has been reloaded.
+
+        Returns the exit status, or ``None`` for a reload.
         """
         while True:
             waited: set[asyncio.Future[int] | asyncio.Task[Settings]]
@@ -297,7 +301,11 @@ class Service:
         ]
 
     async def _stop_children(self, status: int) -> int:
-        """Stop every child and return the exit status; a sole child determines it."""
+        """Stop every child and return the tool's exit status.
+
+        That is ``status``, unless there is exactly one child, whose result is used
+        instead.
+        """
         children = [child for child in self._children if not child.done.done()]
         ended = await asyncio.gather(*(child.stop(status) for child in children))
         for child in children:
@@ -390,7 +398,7 @@ class Service:
             self._runner.failed(query, error, attempts)
 
     def changed(self, query: Query) -> None:
-        """Pass a view's change on to the current runner."""
+        """Tell the current runner that a query's result has changed."""
         if self._runner is not None:
             self._runner.changed(query)
 

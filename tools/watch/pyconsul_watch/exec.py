@@ -191,8 +191,9 @@ class _Execution:
         return self._gather(session, foreign=wanted != datacenter)
 
     def _find_expected_nodes(self, updates: queue.SimpleQueue[_Update]) -> None:
-        """Put the set of nodes expected to respond on the queue, if it can be
-        determined.
+        """Work out which nodes should respond, and put their names on ``updates``.
+
+        Nothing is queued if the nodes cannot be determined.
         """
         try:
             names = self._agent.alive_members()
@@ -222,8 +223,10 @@ class _Execution:
         )
 
     def _gather(self, session: Session, *, foreign: bool) -> int:
-        """Print responses until all nodes finish or the wait expires; return the
-        status.
+        """Print responses until all nodes finish or ``-wait`` expires.
+
+        Returns the exit status. ``foreign`` means that the job runs in another
+        datacenter.
         """
         results = Results()
         expected: frozenset[str] | None = None

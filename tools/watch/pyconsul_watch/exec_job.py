@@ -48,7 +48,9 @@ class Job:
         self.members = members
 
     def encode(self, wait: float) -> bytes:
-        """Return the value of the job's key; ``wait`` in seconds."""
+        """Return the job as the JSON to store in the KV store; ``wait`` is in
+        seconds.
+        """
         return json.dumps(self.members | {"Wait": int(wait * 1e9)}).encode()
 
 
@@ -67,7 +69,9 @@ def make_job(words: Sequence[str], shell: bool, stdin: BinaryIO) -> Job:
 
 
 class Agent:
-    """The agent's HTTP API as far as a job needs it; raises ClientError."""
+    """The agent's HTTP endpoints that ``pyconsul exec`` uses; calls raise
+    ClientError.
+    """
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -83,7 +87,8 @@ class Agent:
     def alive_members(self) -> list[str]:
         """Return the names of the LAN members that are alive.
 
-        Empty when the cluster has ACLs: the token may hide some of them.
+        The list is empty if the cluster has ACLs, because the token might not see all
+        members.
         """
         members = self._list(self.request("GET", "/v1/agent/members", local=True))
         objects = [self._object(one) for one in members]
@@ -128,8 +133,9 @@ class Agent:
         local: bool = False,
         missing: bool = False,
     ) -> Any:
-        """Send a request and return its decoded JSON; ``None`` for a 404 with
-        ``missing``.
+        """Send a request and return the decoded JSON response.
+
+        If ``missing`` is set, a 404 returns ``None`` instead of raising an error.
         """
         found = self.raw(method, path, params, body, local=local, missing=missing)
         if found is None:
@@ -149,8 +155,10 @@ class Agent:
         local: bool = False,
         missing: bool = False,
     ) -> tuple[bytes, int] | None:
-        """Send a request and return its body and index; a 404 with ``missing`` is
-        null.
+        """Send a request and return the response's body and index.
+
+        If ``missing`` is set, a 404 returns the body ``null`` instead of raising an
+        error.
         """
         words = dict(params or {})
         if self._options.datacenter and not local:
@@ -226,7 +234,10 @@ class Session:
     def follow(
         self, updates: queue.SimpleQueue[NodeResponse | ClientError], wait: float
     ) -> None:
-        """Put each new response key on the queue, until the session is cleaned up."""
+        """Watch the job's keys, and put each new node response on ``updates``.
+
+        This runs until the session is cleaned up.
+        """
         seen = {f"{self.key_prefix}job"}
         index = failures = 0
         while not self._cleaned_up.is_set():

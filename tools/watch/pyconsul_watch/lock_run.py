@@ -32,7 +32,7 @@ GUARD = os.path.join(os.path.dirname(__file__), "guard.py")
 
 
 async def run(settings: Settings) -> int:
-    """Run the child of a command line under its lock; return the exit status."""
+    """Acquire the lock, run the child command under it, and return the exit status."""
     rules = LockRules(retries=settings.retries)
     with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with (

@@ -1,9 +1,11 @@
 """The two-way ledger, which stores the sync state in a status key on each side.
 
-Every transaction includes a check-and-set of its side's status key. The recorded facts
-are therefore as recent as the data, and one of two concurrent instances must compare
-again. The contents of the two keys are merged on load. If the facts become invalid (a
-side was restored, or the exclusions changed), a higher ``Epoch`` starts without facts.
+The state records which key versions are settled, that is, known to the other side (see
+``merge.py``). Every transaction includes a check-and-set of its side's status key. The
+state is therefore as recent as the data, and one of two concurrent instances must
+compare again. The contents of the two keys are merged on load. If the state becomes
+invalid (a side was restored, or the exclusions changed), a higher ``Epoch`` starts with
+no settled versions.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ if TYPE_CHECKING:
 
 
 class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """The recorded state of one side: its settled versions, index and identity."""
+    """The sync state of one cluster: its replicated key versions, KV index and
+    identity.
+    """
 
     facts: SettledVersions = SettledVersions()
     index: int = 0
@@ -38,7 +42,9 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
     """The side's trust domain, or ``""`` if it is unknown."""
 
     def joined(self, other: SideState) -> SideState:
-        """Merge one side's states from two status keys of the same epoch."""
+        """Merge two copies of one side's state, read from status keys of the same
+        epoch.
+        """
         return SideState(
             self.facts.joined(other.facts),
             max(self.index, other.index),
@@ -51,13 +57,16 @@ class LedgerState(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=T
 
     epoch: int = 0
     rules: str = ""
-    """A digest of the exclusion rules; facts recorded under other rules are invalid."""
+    """A digest of the exclusion rules. The sync state is discarded if they change."""
     mine: SideState = SideState()
     other: SideState = SideState()
 
 
 class _Key(msgspec.Struct, rename="pascal"):
-    """A status key; its other fields are used only for loop detection."""
+    """The part of a status key's JSON that holds the two-way sync state.
+
+    The key's other fields are used only for loop detection.
+    """
 
     two_way: LedgerState
 
@@ -87,7 +96,9 @@ class Ledger:
         parts = (*sorted(rules.excludes), "", *sorted(rules.patterns))
         self._rules = _digest("\n".join((*parts, str(pair.only_key))))
         self._status_indexes = [0, 0]
-        """The indexes of the status keys."""
+        """The ModifyIndex of the status key on each side, or 0 if the key is
+        missing.
+        """
         self._known = [SideState(), SideState()]
         self._written = [0, 0]
         self._epoch = 0
@@ -95,7 +106,11 @@ class Ledger:
         """Whether a status key is missing or belongs to an older epoch."""
 
     async def load(self) -> str:
-        """Read both status keys; return why their facts are invalid, or ``""``."""
+        """Load the sync state from both sides' status keys.
+
+        Returns the reason if the stored state is invalid and was discarded, or else
+        ``""``.
+        """
         ends, indexes = await asyncio.gather(
             asyncio.gather(
                 *(
@@ -148,7 +163,9 @@ class Ledger:
         return self._written[side]
 
     def facts(self, side: Side) -> SettledVersions:
-        """Return the record of which versions of a side are settled."""
+        """Return the record of which key versions on ``side`` the other side already
+        has.
+        """
         return self._known[side].facts
 
     def state(self, side: Side) -> SideState:
@@ -172,9 +189,11 @@ class Ledger:
         operations: Sequence[Operation | UnconditionalWrite],
         facts: tuple[SettledVersions, SettledVersions],
     ) -> dict[int, str]:
-        """Commit operations with a side's status key; return the errors by operation.
+        """Commit operations in one transaction that also updates ``side``'s status key.
 
-        Raises OvertakenError if another instance has written the status key.
+        ``facts`` is the sync state to store. Returns the error of each failed operation
+        by its position. Raises ConcurrentWriterError if another instance has written
+        the status key.
         """
         known = [
             msgspec.structs.replace(known, facts=fact)

@@ -56,7 +56,7 @@ class GoLookups(AllLookups):
         return found if found is PENDING else Strings(found)
 
     def go_ca_leaf(self, service: str) -> Any:
-        """Return a leaf certificate whose validity fields are times."""
+        """Return a service's leaf certificate, with its validity fields as times."""
         leaf = self.ca_leaf(service)
         if leaf is PENDING or not leaf:
             return leaf
@@ -64,7 +64,10 @@ class GoLookups(AllLookups):
         return leaf | {name: datetime.fromisoformat(leaf[name]) for name in fields}
 
     def go_env(self, name: str, default: str = "") -> str:
-        """Return a variable; unset connection variables show the tool's settings."""
+        """Return an environment variable, or ``default`` if it is unset.
+
+        An unset ``CONSUL_*`` connection variable gives the tool's own setting instead.
+        """
         return self.env(name, self.tool_environment.get(name, default))
 
     def go_services(self, where: str = "") -> Any:

@@ -26,10 +26,10 @@ _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
 def connection_key(settings: Settings) -> tuple[Any, ...]:
-    """Return a key that is equal for two settings that can share a connection.
+    """Return a key that is equal for two configurations that can share a connection.
 
-    The key includes the certificate files' stamps, so a reload picks up new
-    certificates.
+    The key includes each certificate file's mtime, size and inode, so a reload picks up
+    new certificates.
     """
     names = [name for name in Options.__slots__ if name != "ca_data"]
     options = settings.consul
@@ -71,7 +71,11 @@ class Connection:
         on_change: Callable[[Query], None],
         on_error: Callable[[Query, Exception], None],
     ) -> None:
-        """``on_change`` and ``on_error`` are called for every view."""
+        """Create the Consul client and start the task that runs its blocking queries.
+
+        ``on_change`` is called with any query whose result changes, and ``on_error``
+        with any query that fails and its error.
+        """
         self.key = connection_key(settings)
         self.transport = HttpTransport(settings.consul, _lanes(settings))
         self.client = Client(options=settings.consul, transport=self.transport)
@@ -84,7 +88,9 @@ class Connection:
             patient=settings.dedup is None,
         )
         self.is_new = True
-        """Whether no run has received all its data yet."""
+        """Whether this connection has yet to deliver all the data that the templates
+        need.
+        """
         self._opened = asyncio.Event()
         self._closing = asyncio.Event()
         # Use a separate task, because the task that enters the views must exit them.
@@ -100,12 +106,10 @@ class Connection:
             self._opened.set()
 
     async def wait_open(self) -> None:
-        """Wait until the views can be used."""
+        """Wait until the connection is ready to start queries."""
         await self._opened.wait()
 
     async def aclose(self) -> None:
-        """Stop every view. Errors from the views are raised only by awaiting
-        ``task``.
-        """
+        """Stop all queries. To see an error that they raised, await ``task``."""
         self._closing.set()
         await asyncio.gather(self.task, return_exceptions=True)

@@ -29,7 +29,7 @@ from pyconsul_template.settings.plans import DedupPlan, Settings
 log = logging.getLogger("pyconsul_template")
 
 VERSION = 1
-"""Data of another version is ignored."""
+"""The format version of the shared data; data with another version is ignored."""
 PIECE_BYTES = 256 * 1024
 """Bytes per KV value, well under the server's limit of 512 KiB."""
 DATA_BYTES_MAX = 256 * 1024 * 1024
@@ -41,7 +41,7 @@ Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """The content of ``data/head``, which readers use to validate the pieces."""
+    """The content of ``data/head``, with which followers validate the data's chunks."""
 
     version: int
     pieces: int
@@ -61,7 +61,10 @@ class _Shared(msgspec.Struct, frozen=True):
 
 
 def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
-    """Encode query results as KV values by name; ``head`` must be written last."""
+    """Compress query results and split them into KV values, keyed by key name.
+
+    The caller must write the key ``head`` last.
+    """
     packed = zlib.compress(msgspec.json.encode(list(shared)), 1)
     pieces = [
         packed[at : at + PIECE_BYTES] for at in range(0, len(packed), PIECE_BYTES)
@@ -106,7 +109,7 @@ class SharedResult:
     def __init__(self, query: Query, inner: QueryResult | None) -> None:
         self._query = query
         self.inner = inner
-        """This instance's own view, or ``None`` while it is a follower."""
+        """This instance's own blocking query, or ``None`` while it is a follower."""
         self._is_shared = False
         self._data: Any = None
         self._index = 0
@@ -154,7 +157,10 @@ class SharedResult:
         return is_new
 
     def follow(self) -> None:
-        """Detach this instance's own view and keep its last data."""
+        """Switch from this instance's own query to the leader's results.
+
+        The last data stays in use until the leader publishes a result.
+        """
         inner, self.inner = self.inner, None
         if inner is not None and inner.ready:
             self._is_shared = True
@@ -185,7 +191,7 @@ class DedupViews:
         self._published: dict[str, bytes] = {}
 
     def get(self, query: Query) -> SharedResult:
-        """Return the view of a query without blocking."""
+        """Return the object that holds a query's latest result; this never blocks."""
         answer = self._results.get(query)
         if answer is not None:
             return answer
@@ -199,7 +205,7 @@ class DedupViews:
         return answer
 
     def keep(self, queries: set[Query]) -> None:
-        """Drop the views of all queries except ``queries``."""
+        """Stop tracking every query that is not in ``queries``."""
         self._results = {q: a for q, a in self._results.items() if q in queries}
         self._keep_views()
 
@@ -208,7 +214,7 @@ class DedupViews:
         self._views.keep(own | {self._data_query})
 
     def changed(self, query: Query) -> None:
-        """Handle a change in one of this instance's own views."""
+        """Handle a new result of a query that this instance sends to Consul itself."""
         if query == self._data_query:
             self._read_bundle()
             return
@@ -216,8 +222,10 @@ class DedupViews:
         self._on_change(query)
 
     async def run(self, note: Callable[[bool], None]) -> None:
-        """Run as follower or leader until cancelled; ``note`` gets each leadership
-        change.
+        """Take part in the leader election until cancelled, as follower or as leader.
+
+        ``note`` is called with whether this instance is the leader, whenever that
+        changes.
         """
         note(False)
         self._views.get(self._data_query)

@@ -147,7 +147,7 @@ class AllLookups(VaultLookups, NomadLookups):
         return self._read(self._source.entry(_PEERINGS), or_empty_list)
 
     def partitions(self) -> Any:
-        """Return the admin partitions by name."""
+        """Return the admin partitions, sorted by name."""
         return self._read_path("/v1/partitions", _partitions, "", is_polled=True)
 
     def exported_services(self, partition: str = "") -> Any:

@@ -40,11 +40,15 @@ _SYNTAX = {
         rf"/*{_PATH}(?:@(?P<namespace>[\w\-]+|\*)(?:\.{_REGION})?)?",
     ),
 }
-"""The form of each function's argument, for users and as a regular expression."""
+"""Maps each Nomad function to its argument's syntax, as help text and as a regex."""
 
 
 class NomadQuery(Query, frozen=True, kw_only=True):
-    """A Nomad lookup. ``path`` describes it, and ``endpoint`` is the URL path."""
+    """The query for one Nomad function call in a template.
+
+    ``path`` is a description for messages, and ``endpoint`` is the URL path in Nomad's
+    API.
+    """
 
     endpoint: str
 
@@ -101,7 +105,7 @@ class NomadLookups(Lookups):
         return [one for one in found if tag in one.tags] if tag else found
 
     def nomad_var(self, path: str) -> Any:
-        """Return a variable's items; a missing variable blocks rendering."""
+        """Return a Nomad variable's items; a missing variable blocks rendering."""
         self.reads_secrets = True
         if not path:
             return empty_result(path, None)
@@ -144,7 +148,9 @@ class NomadLookups(Lookups):
     def _nomad_entry(
         self, function: str, endpoint: str, parts: Mapping[str, str], **params: str
     ) -> Entry | None:
-        """Return the entry of a call, or ``None`` if the render must wait for it."""
+        """Return the tracked query for a Nomad call, or ``None`` until it has a
+        result.
+        """
         scope = {key: parts[key] for key in ("namespace", "region") if parts.get(key)}
         words = [function, parts.get("name"), *(f"({k} {v})" for k, v in scope.items())]
         query = NomadQuery(

@@ -1,4 +1,4 @@
-"""Keeps Nomad lookups up to date with the shared client's views."""
+"""Keep the results of Nomad lookups up to date with blocking queries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ class _Request(Query, frozen=True):
 
 
 class _Unusable:
-    """The result of every lookup while the settings are invalid; it fails renders."""
+    """The result of any Nomad lookup while the ``nomad`` settings are invalid.
+
+    Its data is the settings error, which makes the render fail.
+    """
 
     ready = True
     index = 0
@@ -43,7 +46,7 @@ class _Unusable:
 
 
 class NomadProvider:
-    """The ``Provider`` of ``nomad:`` queries."""
+    """The data source for queries with the ``nomad:`` scheme."""
 
     def __init__(self, settings: Settings, listener: Listener) -> None:
         self._settings = settings
@@ -55,7 +58,7 @@ class NomadProvider:
         self._random = random.Random()
 
     def get(self, query: Query) -> QueryResult:
-        """Return the view of a query, starting it on first use."""
+        """Return the object that holds a query's latest result; start it if new."""
         assert isinstance(query, NomadQuery)
         if query in self._views:
             return self._views[query]
@@ -78,7 +81,7 @@ class NomadProvider:
         return view
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
+        """Stop every Nomad query that is not in ``queries``."""
         for query in self._views.keys() - queries:
             self._views.pop(query).stop()
 
@@ -90,7 +93,7 @@ class NomadProvider:
             self._disconnect()
 
     async def aclose(self) -> None:
-        """Stop all views and close their connections."""
+        """Stop all Nomad queries and close their connections."""
         self._disconnect()
         await asyncio.gather(*self._tasks)
 
@@ -124,7 +127,7 @@ def _rules(settings: Settings) -> Rules:
 
 
 def _connection_key(settings: Settings) -> tuple[object, ...]:
-    """Return a key that changes with the settings and the certificate files."""
+    """Return a value that changes if the Nomad settings or certificate files change."""
     tls = settings.nomad.ssl
     paths = filter(None, (tls.ca_cert, tls.ca_path, tls.cert, tls.key))
     stamps = [stamp(Path(path)) for path in paths]

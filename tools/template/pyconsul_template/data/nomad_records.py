@@ -26,7 +26,7 @@ class NomadService(Record, frozen=True, kw_only=True):
 
 
 class VariableMetadata(Record, frozen=True, kw_only=True):
-    """A variable without its items; it prints as its path."""
+    """The metadata of a Nomad variable, without its items; it prints as its path."""
 
     namespace: str
     path: str
@@ -40,7 +40,7 @@ class VariableMetadata(Record, frozen=True, kw_only=True):
 
 
 class Variable(VariableMetadata, frozen=True, kw_only=True):
-    """A variable with its items."""
+    """A Nomad variable, with its metadata and its key/value items."""
 
     items: dict[str, str]
 
@@ -53,7 +53,10 @@ class ItemTuple(Record, frozen=True, kw_only=True):
 
 
 class Item(str):
-    """An item's value in a Go template, where it also has ``Key`` and ``Value``."""
+    """The value of a Nomad variable's item in a Go template.
+
+    It is a string that also has the fields ``Key`` and ``Value``.
+    """
 
     GO_METHODS = frozenset(("Key", "Value"))
     Key = ""

@@ -45,7 +45,9 @@ class NomadApiError(ApiError):
 
 
 def _setting(*keys: str) -> str:
-    """Name settings for an error, each with its environment variable."""
+    """Format ``nomad`` setting names, with their environment variables, for an
+    error.
+    """
     return " and ".join(
         f"nomad.{key} ({VARIABLES[key]})" if key in VARIABLES else f"nomad.{key}"
         for key in keys
@@ -93,10 +95,17 @@ def connection_options(nomad: NomadSettings) -> Options:
 
 
 class NomadTransport(HttpTransport):
-    """A transport whose responses look like Consul's and whose errors name settings."""
+    """The HTTP transport for Nomad's API.
+
+    It renames Nomad's blocking-query headers to Consul's, and adds the setting to check
+    to each error.
+    """
 
     def __init__(self, nomad: NomadSettings, *, blocks: bool) -> None:
-        """Without ``blocks``, views poll. Raises ``OptionsError``."""
+        """Create the transport; raise ``OptionsError`` if the settings are invalid.
+
+        If ``blocks`` is false, queries are polled instead of blocking.
+        """
         options = connection_options(nomad)
         lanes = nomad.transport.max_conns_per_host or DEFAULT_CONNECTIONS
         super().__init__(
@@ -113,7 +122,10 @@ class NomadTransport(HttpTransport):
         target: str,
         within: float,
     ) -> Response:
-        """Send a ``GET`` and return a result; raise ``ClientError`` otherwise."""
+        """Send a ``GET`` and return the response, with Consul's header names.
+
+        Raises ``ClientError`` unless Nomad responds with status 200 or 404.
+        """
         try:
             response = await super().follow(get, target, within)
         except ConnectionRefusedByLimitError:

@@ -58,10 +58,12 @@ class QueryResult(Protocol):
 
 
 class Reader(Protocol):
-    """Provides the view of a query without blocking."""
+    """The interface through which templates get query results, without blocking."""
 
     def get(self, query: Query) -> QueryResult:
-        """Return the view of a query, starting it on first use."""
+        """Return the object that holds a query's latest result; start the query if
+        new.
+        """
         ...
 
 
@@ -74,13 +76,16 @@ class NoData:
     index = 0
 
     def get(self, query: Query) -> QueryResult:
-        """Return a view that is never ready."""
+        """Return a query result that never becomes ready."""
         del query
         return self
 
 
 class Entry:
-    """A query with its view. Entries compare by identity, so sets of them are cheap."""
+    """A query that templates use, together with its latest result (``view``).
+
+    Entries compare by identity, so sets of them are cheap.
+    """
 
     __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
 
@@ -88,7 +93,7 @@ class Entry:
         self.query = query
         self.view = view
         self.is_live = True
-        """Whether the view is still kept up to date."""
+        """Whether the query is still running, so that its result is up to date."""
         self.changed_at = time.monotonic() if view.ready else None
         """The monotonic time at which the data last changed or was first seen."""
         self._cache: dict[Callable[[Any], Any], tuple[Any, Any]] = {}
@@ -97,7 +102,9 @@ class Entry:
         return f"<Entry {describe(self.query)}>"
 
     def converted(self, convert: Callable[[Any], T]) -> T:
-        """Return ``convert(data)``, cached until the view's data changes."""
+        """Return the query's data converted by ``convert``, cached until the data
+        changes.
+        """
         data = self.view.data
         cached = self._cache.get(convert)
         if cached is not None and cached[0] is data:
@@ -115,7 +122,7 @@ class Source:
         self._entries: dict[Query, Entry] = {}
 
     def entry(self, query: Query) -> Entry:
-        """Return the query's entry, starting its view on first use."""
+        """Return the ``Entry`` that tracks a query, starting the query on first use."""
         entry = self._entries.get(query)
         if entry is None:
             entry = self._entries[query] = Entry(query, self._reader.get(query))
@@ -126,7 +133,9 @@ class Source:
         return self._entries.get(query)
 
     def keep(self, wanted: set[Entry]) -> set[Query]:
-        """Drop all entries except ``wanted``; return the remaining queries."""
+        """Stop tracking all entries except ``wanted``; return the queries that
+        remain.
+        """
         for query, entry in list(self._entries.items()):
             if entry not in wanted:
                 entry.is_live = False
@@ -135,7 +144,7 @@ class Source:
 
 
 def text_of(pair: KVPair) -> str:
-    """Return a value as text that encodes back to the same bytes."""
+    """Return a KV pair's value as text that encodes back to the same bytes."""
     return pair.raw.decode("utf-8", "surrogateescape")
 
 
@@ -160,9 +169,9 @@ def whole_pair(pair: KVPair) -> Pair:
 
 @lru_cache(256)
 def relative_to(length: int) -> Callable[[list[KVPair] | None], list[Pair]]:
-    """Return a converter that strips a ``length``-character prefix from KV pairs' keys.
+    """Return a function that converts KV pairs to records with prefix-relative keys.
 
-    The converter skips keys that end with a slash.
+    ``length`` is the length of the prefix. Keys that end with a slash are skipped.
     """
 
     def convert(found: list[KVPair] | None) -> list[Pair]:
@@ -326,5 +335,5 @@ class ViewsLike(Reader, Protocol):
     """The part of ``pyconsul_client``'s ``Views`` interface that the runner uses."""
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
+        """Stop every query that is not in ``queries``."""
         ...

@@ -48,7 +48,7 @@ REST_MAX_S = 0.05
 
 
 class Runner:
-    """Keeps the files of ``settings`` up to date until cancelled."""
+    """Keeps the configured templates' output files up to date until cancelled."""
 
     def __init__(
         self,
@@ -81,8 +81,11 @@ class Runner:
         self._files = WatchedFiles()
         self._changed_files: set[Path] = set()
         self._coupled: set[int] = set()
-        """Templates with a newly issued secret. They are rendered in one pass whatever
-        their ``wait``, so that no command sees a new certificate with the old key."""
+        """The indexes of the templates that use a newly issued Vault secret.
+
+        They are rendered together regardless of their ``wait``, so that no command sees
+        a new certificate with the old key.
+        """
         self._outage = False
         self._rest_s = 0.0
         self._checks_at = 0.0
@@ -99,8 +102,8 @@ class Runner:
         return self._settings
 
     def changed(self, query: Query) -> None:
-        """Record a view's change and wake the runner in the same event loop
-        iteration.
+        """Record that a query's result changed, and wake the render loop without
+        delay.
         """
         entry = None if self._source is None else self._source.find(query)
         if entry is None:
@@ -116,7 +119,8 @@ class Runner:
     ) -> None:
         """Record a failed request; too many consecutive failures abort the run.
 
-        ``attempts`` is a provider's own limit. It applies only until the files exist.
+        ``attempts`` is the failure limit of a data source other than Consul. That limit
+        applies only until all templates have been rendered.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
         if attempts is None:
@@ -168,7 +172,7 @@ class Runner:
         self._checks_at = now + OUTAGE_CHECK_S
 
     def forget_unused(self) -> None:
-        """Stop all views that no template uses."""
+        """Stop all queries that no template uses."""
         assert self._views is not None
         assert self._source is not None
         self._views.keep(self._source.keep(self.engine.wanted()))

@@ -1,4 +1,4 @@
-"""Keep the results of random functions, so that a new render changes no file."""
+"""Cache the results of random template functions, so that output stays stable."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 RESULTS_MAX = 50_000
-"""Maximum number of results for one template; the least recently used is dropped."""
+"""The maximum cached results per template; the least recently used is dropped."""
 
 
 class GeneratedValues:
-    """The generated values of one template.
+    """The cached results of one template's calls to random functions.
 
     A call is identified by its function, its arguments and the number of equal calls
     before it in the render, so two calls give two values.

@@ -232,4 +232,4 @@ METHODS: dict[str, tuple[type, Callable[[datetime, Any], object]]] = {
     "After": (datetime, operator.gt),
     "Equal": (datetime, operator.eq),
 }
-"""The methods that have one argument, with the argument's type."""
+"""The methods of Go's ``time.Time`` that have one argument, with its type."""

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 NOMAD_GROUP = "Nomad Options"
 DEFAULT_ADDRESS = "127.0.0.1:4646"
 DEFAULT_CONNECTIONS = 50
-"""Half of the connections that a Nomad agent allows per client address by default."""
+"""The default maximum number of connections for blocking queries to Nomad.
+
+It is half of a Nomad agent's default limit per client address.
+"""
 
 VARIABLES = {
     "address": "NOMAD_ADDR",
@@ -37,7 +40,7 @@ VARIABLES = {
 
 
 class NomadRetry(common.Retry):
-    """``nomad { retry }``."""
+    """The ``nomad { retry }`` block: backoff for failed requests to Nomad."""
 
     enabled = field(boolean, True, "Retry failed Nomad requests.", flag="nomad-retry")
     attempts = maybe(

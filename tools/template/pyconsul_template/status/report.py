@@ -34,7 +34,7 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     writes: int
     written_at: float
     runtime_updates: int = 0
-    """How often HAProxy's servers were set without a reload."""
+    """The number of times that HAProxy's servers were updated without a reload."""
     missing: list[str]
     """The dependencies that the template is waiting for."""
     error: str
@@ -68,9 +68,7 @@ class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How the queries are watched for changes, with the number of queries per
-    method.
-    """
+    """How many queries the templates use, and whether they block or are polled."""
 
     tier: str
     """``long polls`` if all queries block, or ``polls`` if some must be polled."""
@@ -82,7 +80,10 @@ class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def watches_of(questions: int, long_polls: int, polled: int) -> WatchStatus:
-    """Build the watch status; ``polled`` counts blockable queries that are polled."""
+    """Build a ``WatchStatus`` from the numbers of all queries and of blocking queries.
+
+    ``polled`` is the number of queries that support blocking but have to be polled.
+    """
     tier = "polls" if polled > 0 else "long polls"
     return WatchStatus(tier=tier, questions=questions, long_polls=long_polls)
 
@@ -116,7 +117,7 @@ def status_of(
     watches: WatchStatus | None = None,
     providers: Providers | None = None,
 ) -> Status:
-    """Return the state of a run; ``started_at`` is monotonic time."""
+    """Return the status of a run; ``started_at`` is its monotonic start time."""
     now = anyio.current_time()
     plans, engine = runner.settings.templates, runner.engine
     missing = engine.missing()
@@ -181,7 +182,9 @@ def _vault_status(providers: Providers | None) -> VaultStatus | None:
 
 
 def summary(status: Status | None) -> str:
-    """Return the state in a line: how many templates are rendered, wait or fail."""
+    """Return a one-line summary of how many templates are rendered, waiting or
+    failed.
+    """
     if status is None:
         return "starting"
     templates = status.templates
@@ -197,7 +200,7 @@ def summary(status: Status | None) -> str:
 
 
 def metrics(status: Status) -> list[Metric]:
-    """Return all metrics, with the samples of each name adjacent."""
+    """Return the Prometheus samples for a run's status, grouped by metric name."""
     failing = sum(1 for dependency in status.dependencies if dependency.error)
     found = [
         Metric("ready", "gauge", "Every template was rendered once.", status.ready),
