@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import anyio
 
 from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
-from .blocking.driver import OnChange, OnError, View
+from .blocking.driver import OnChange, OnError, OnOmission, View
 from .errors import ClientError
 from .queries import Query
 
@@ -75,7 +75,8 @@ class Views:
     Leaving the block stops every view and closes its connections. ``on_change`` is
     called with the query when a view gets its first result and after each change.
     ``on_error`` is called with the query, the error and the seconds until the retry.
-    Neither callback is allowed to block.
+    ``on_omission`` is called with the query and the result of ``advice.omission`` when
+    ACLs start to hide results. No callback is allowed to block.
 
     With ``patient``, views delay their first blocking query until ``begin`` is called,
     or until five seconds have passed and no more initial results arrive. The queries
@@ -89,12 +90,15 @@ class Views:
         on_change: OnChange,
         *,
         on_error: OnError | None = None,
+        on_omission: OnOmission | None = None,
         rules: Rules | None = None,
         patient: bool = False,
     ) -> None:
         self._client = client
         self._on_change = on_change
         self._on_error = on_error
+        self._on_omission = on_omission
+        self._inherited: dict[Query, Any] = {}
         self._rules = rules or Rules()
         self._views: dict[Query, View] = {}
         self._group: TaskGroup | None = None
@@ -146,10 +150,30 @@ class Views:
                 blocking=query.blocking,
                 monotonic=query.monotonic,
             )
-            view = View(query, core, self._on_change, self._on_error)
+            view = View(
+                query,
+                core,
+                self._on_change,
+                self._on_error,
+                self._on_omission,
+                self._client.options,
+            )
+            if query in self._inherited:
+                view.ready, view.data = True, self._inherited.pop(query)
             self._views[query] = view
             self._start(view)
         return view
+
+    def results(self) -> dict[Query, Any]:
+        """Return the data of every view that is ready."""
+        return {query: view.data for query, view in self._views.items() if view.ready}
+
+    def inherit(self, results: dict[Query, Any]) -> None:
+        """Start the views created before ``begin`` with the ``results`` of other views.
+
+        A view serves inherited data until it receives its own result or a 403.
+        """
+        self._inherited = dict(results)
 
     def _soon(self, request: FetchRequest) -> bool:
         """Queue a request with the transport's worker pool; ``False`` if it has
@@ -185,6 +209,7 @@ class Views:
 
     def begin(self) -> None:
         """Start the blocking queries that ``patient`` has been delaying."""
+        self._inherited.clear()
         waiting, self._patient = self._patient, None
         for view in waiting or ():
             if not view.is_stopped:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from ..advice import is_denied, is_single_key, omission
 from ..errors import ApiError, ClientError, ConnectionRefusedByLimitError
 from ..http.responses import error_of, freshness_of
 from ..queries import Query, decode
@@ -19,10 +20,12 @@ from .core import Ask, Verdict, ViewCore
 
 if TYPE_CHECKING:
     from ..http.responses import Response
+    from ..options import Options
     from ..transport import Lane, Transport
 
 OnChange = Callable[[Query], None]
 OnError = Callable[[Query, ClientError, float], None]
+OnOmission = Callable[[Query, str], None]
 
 
 class View:
@@ -31,12 +34,15 @@ class View:
     __slots__ = (
         "_on_change",
         "_on_error",
+        "_on_omission",
+        "_options",
         "_scope",
         "_stopped",
         "_waiters",
         "core",
         "data",
         "error",
+        "omission",
         "query",
         "ready",
     )
@@ -47,6 +53,8 @@ class View:
         core: ViewCore,
         on_change: OnChange,
         on_error: OnError | None = None,
+        on_omission: OnOmission | None = None,
+        options: Options | None = None,
     ) -> None:
         self.query = query
         self.core = core
@@ -58,6 +66,10 @@ class View:
         """Whether the first result has arrived, even if it is "not found"."""
         self.data: Any = core.data
         """The decoded result, whose type depends on ``Kind``; ``None`` if missing."""
+        self.omission = ""
+        """Why the last response lacked results (see ``advice.omission``), or ``""``."""
+        self._on_omission = on_omission
+        self._options = options
         self._on_change = on_change
         self._on_error = on_error
         self._scope: anyio.CancelScope | None = None
@@ -159,11 +171,25 @@ class View:
             return
         self.error = None
         core = self.core
-        self.ready, self.data = core.ready, core.data
+        if core.ready:  # Otherwise, the view keeps any inherited data.
+            self.ready, self.data = True, core.data
+        if verdict is not Verdict.DISTRUSTED:
+            self._note_omission(response)
         if verdict is Verdict.CHANGED:
             for waiter in self._waiters:
                 waiter.set()
             self._on_change(self.query)
+
+    def _note_omission(self, response: Response) -> None:
+        has_token = self._options is None or bool(self._options.token)
+        is_key = is_single_key(self.query.path, self.query.params)
+        kind = omission(
+            response.headers, response.body, has_token=has_token, is_key=is_key
+        )
+        if kind != self.omission:
+            self.omission = kind
+            if kind and self._on_omission is not None:
+                self._on_omission(self.query, kind)
 
     def fail(self, error: ClientError) -> None:
         """Record a failed request, start the backoff and call the error callback."""
@@ -176,6 +202,10 @@ class View:
             retryable=error.retryable,
             retry_after=error.retry_after if isinstance(error, ApiError) else None,
         )
+        if self.ready and not self.core.ready and is_denied(error):
+            # This token may not read the data that the view inherited.
+            self.ready, self.data = False, None
+            self._on_change(self.query)
         if self._on_error is not None:
             self._on_error(self.query, error, delay)
 

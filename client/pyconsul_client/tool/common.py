@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 
+from ..advice import TOOL_SETTINGS, advice_for
 from ..backoff import Backoff
 from ..errors import OptionsError, SettingsError
 from ..formats.govalues import parse_bool
@@ -383,10 +384,10 @@ def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Value
     return merged
 
 
-def connection(values: Values) -> Options:
+def connection(values: Values, settings: Mapping[str, str] = TOOL_SETTINGS) -> Options:
     """Build the agent connection options from the configuration.
 
-    Raises OptionsError if they are invalid.
+    Raises OptionsError if they are invalid; ``settings`` names them in its message.
     """
     consul = Consul(values.get("consul"))
     tls, auth = consul.ssl, consul.auth
@@ -396,17 +397,22 @@ def connection(values: Values) -> Options:
     }
     if auth and auth.enabled and auth.username:
         environ["CONSUL_HTTP_AUTH"] = f"{auth.username}:{auth.password}"
-    options = resolve(
-        environ,
-        address=consul.address,
-        token=consul.token,
-        token_file=consul.token_file,
-        ca_file=tls.ca_cert,
-        ca_path=tls.ca_path,
-        client_cert=tls.cert,
-        client_key=tls.key or tls.cert,
-        server_name=tls.server_name,
-    )
+    try:
+        options = resolve(
+            environ,
+            address=consul.address,
+            token=consul.token,
+            token_file=consul.token_file,
+            ca_file=tls.ca_cert,
+            ca_path=tls.ca_path,
+            client_cert=tls.cert,
+            client_key=tls.key or tls.cert,
+            server_name=tls.server_name,
+        )
+    except OptionsError as error:
+        raise OptionsError(
+            f"{error}; {advice_for(error, settings=settings)}"
+        ) from error
     if not (consul.namespace.isascii() and consul.namespace.isprintable()):
         raise OptionsError(f"invalid namespace {consul.namespace!r}")
     # Only Consul Enterprise accepts a namespace, even the default one.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import anyio
 import msgspec
 
+from ..advice import OmissionWarnings, is_denied, read_permission
 from ..errors import ends_single_read
 from ..limits import Limit
 from ..queries import Kind, Query
@@ -158,6 +159,7 @@ class Watcher:
         self._idle = anyio.Event()
         self._idle.set()
         self._stopping = False
+        self._has_named_permission = False
 
     async def watch(self, client: Client, *, stale: bool = False) -> bool:
         """Run the watch until it is cancelled or ``WatchOptions`` makes it stop.
@@ -165,7 +167,14 @@ class Watcher:
         Returns whether it succeeded. Raises OSError if writing the output fails.
         """
         rules = msgspec.structs.replace(self._rules, stale=stale or self._rules.stale)
-        views = Views(client, self._on_change, on_error=self._report, rules=rules)
+        warnings = OmissionWarnings(self._reports.wrong)
+        views = Views(
+            client,
+            self._on_change,
+            on_error=self._report,
+            on_omission=lambda query, kind: warnings.note(kind, query.path),
+            rules=rules,
+        )
         async with views:
             self._view = views.get(self._query)
             try:
@@ -318,6 +327,10 @@ class Watcher:
             self._reports.wrong(f"Error saving the IDs of handled events: {error}")
 
     def _report(self, query: Query, error: ClientError, delay: float) -> None:
+        lacks_rule = is_denied(error) and "ACL not found" not in str(error)
+        if lacks_rule and not self._has_named_permission:
+            self._has_named_permission = True
+            self._reports.wrong(f"The ACL token needs {read_permission(query.path)}")
         if self._options.once and ends_single_read(error):
             self._fatal_error = error
             self._changed.set()

@@ -88,8 +88,11 @@ class ConfiguredWatches:
 
     async def _watch(self, plan: WatchPlan, watcher: Watcher) -> None:
         http = LocalTransport(self._app, lambda: plan.token or self._default_token())
+        options = Options()
+        # The transport sends the token; the watcher only checks that there is one.
+        options.token = plan.token or self._default_token()
         try:
-            await watcher.watch(Client(options=Options(), transport=http))
+            await watcher.watch(Client(options=options, transport=http))
         except Exception:  # One failing watch must not stop the others.
             log.exception("watch failed: type=%s", plan.type)
 

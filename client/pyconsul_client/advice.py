@@ -1,0 +1,210 @@
+"""Explain failed and ACL-filtered requests by naming the permission or the setting.
+
+This module has no heavy imports, because envconsul loads it at startup.
+"""
+
+from __future__ import annotations
+
+from .errors import ApiError, OptionsError, TransportError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+FILTERED = "filtered"
+"""The agent reported that ACLs removed results."""
+ANONYMOUS = "anonymous"
+"""An anonymous request got nothing. The agent never tells such callers of filtering."""
+WARNINGS_MAX = 5
+"""Paths to warn about; one missing rule can affect thousands of lookups."""
+
+TOOL_SETTINGS = {
+    "address": "-consul-addr, consul.address or CONSUL_HTTP_ADDR",
+    "token": "-consul-token-file, consul.token or CONSUL_HTTP_TOKEN",
+    "token_file": "-consul-token-file, consul.token_file or CONSUL_HTTP_TOKEN_FILE",
+    "auth": "-consul-auth, consul.auth or CONSUL_HTTP_AUTH",
+    "ca": "-consul-ssl-ca-cert, -consul-ssl-ca-path, consul.ssl or CONSUL_CACERT",
+    "cert": "-consul-ssl-cert and -consul-ssl-key, consul.ssl or CONSUL_CLIENT_CERT",
+    "name": "-consul-ssl-server-name, consul.ssl.server_name or CONSUL_TLS_SERVER_NAME",
+}
+"""The names of the connection settings in the tools with a ``consul`` block."""
+CLI_SETTINGS = {
+    "address": "-http-addr or CONSUL_HTTP_ADDR",
+    "token": "-token-file, -token or CONSUL_HTTP_TOKEN",
+    "token_file": "-token-file or CONSUL_HTTP_TOKEN_FILE",
+    "auth": "CONSUL_HTTP_AUTH",
+    "ca": "-ca-file, -ca-path or CONSUL_CACERT",
+    "cert": "-client-cert and -client-key, or CONSUL_CLIENT_CERT",
+    "name": "-tls-server-name or CONSUL_TLS_SERVER_NAME",
+}
+
+
+def block_settings(block: str, flag: str) -> dict[str, str]:
+    """Return the names of the settings in another connection block, such as ``source``.
+
+    ``flag`` is the flag for its address.
+    """
+    return {
+        "address": f"{flag} or {block}.address",
+        "token": f"{block}.token or {block}.token_file",
+        "token_file": f"{block}.token_file",
+        "auth": f"{block}.auth",
+        "ca": f"{block}.ssl.ca_cert",
+        "cert": f"{block}.ssl.cert and {block}.ssl.key",
+        "name": f"{block}.ssl.server_name",
+    }
+
+
+_INSTANCES = 'service:read on "{}" and node:read on its nodes'
+_PERMISSIONS = {
+    "/v1/kv/": 'key:read on "{}"',
+    "/v1/health/service/": _INSTANCES,
+    "/v1/health/connect/": _INSTANCES,
+    "/v1/health/checks/": _INSTANCES,
+    "/v1/catalog/service/": _INSTANCES,
+    "/v1/catalog/connect/": _INSTANCES,
+    "/v1/health/": "node:read and service:read",
+    "/v1/catalog/services": "service:read on every service",
+    "/v1/catalog/nodes": "node:read on every node",
+    "/v1/catalog/node/": 'node:read on "{}" and service:read on its services',
+    "/v1/coordinate/": "node:read",
+    "/v1/agent/connect/ca/leaf/": 'service:write on "{}"',
+    "/v1/agent/self": "agent:read on the agent's node",
+    "/v1/event/list": "event:read",
+    "/v1/session/": "session:read",
+    "/v1/query/": "service:read and node:read on the query's results",
+    "/v1/connect/intentions": "intention:read",
+    "/v1/config/": "service:read",
+}
+"""The permission that a read needs, by path prefix. The first match applies."""
+
+_INVALID_OPTIONS = (
+    (("Error loading token file",), "token_file"),
+    (("the token contains",), "token"),
+    (("both client cert", "open ", "TLS: cannot load the client"), "cert"),
+    (("Error loading CA File", "TLS: ", "lstat "), "ca"),
+)
+_FAILED_CONNECTIONS = (
+    (("remote error: tls", " alert "), "check {cert}"),
+    (("mismatch", "not valid for"), "check {name}"),
+    (
+        ("verify", "issuer", "self-signed", "self signed", "expired", "signature"),
+        "check {ca}",
+    ),
+    (
+        ("wrong version number", "record layer failure", "response to https"),
+        "the port does not use TLS; check {address}",
+    ),
+    (
+        ("eof", "reset by peer", "broken pipe", "malformed http"),
+        "if the port uses TLS, check for https:// in {address}, and check {cert}",
+    ),
+    (("dial ", "connect: ", "connecting timed out"), "check {address}"),
+)
+
+
+def read_permission(path: str) -> str:
+    """Return the ACL permission that reading an API path needs."""
+    for prefix, permission in _PERMISSIONS.items():
+        if path.startswith(prefix):
+            return permission.format(path[len(prefix) :])
+    return "read access"
+
+
+def is_denied(error: BaseException | None) -> bool:
+    """Return whether the agent rejected a request because of its ACL token."""
+    return isinstance(error, ApiError) and error.status == 403
+
+
+def advice_for(
+    error: BaseException,
+    permission: str = "",
+    settings: Mapping[str, str] = TOOL_SETTINGS,
+) -> str:
+    """Return advice for an error, or ``""`` if no setting is a likely cause.
+
+    ``permission`` is the ACL permission that the request needs, if it is known.
+    """
+    return _advice(error).format(
+        permission=permission or "more permissions", **settings
+    )
+
+
+def explained(
+    error: BaseException, path: str, settings: Mapping[str, str] = TOOL_SETTINGS
+) -> str:
+    """Return the message of a failed read of ``path``, followed by any advice."""
+    advice = advice_for(error, read_permission(path), settings)
+    return f"{error}; {advice}" if advice else str(error)
+
+
+def _advice(error: BaseException) -> str:
+    text = str(error)
+    if isinstance(error, ApiError):
+        if error.status == 403 and "ACL not found" in text:
+            return "the ACL token does not exist or has expired; check {token}"
+        if error.status == 403:
+            return "the ACL token needs {permission}; check its policies and {token}"
+        if error.status == 401:
+            return "check {auth}"
+        is_wrong_url = error.status == 404 or "to an HTTPS server" in text
+        return "check {address}" if is_wrong_url else ""
+    if isinstance(error, OptionsError):
+        for beginnings, setting in _INVALID_OPTIONS:
+            if text.startswith(beginnings):
+                return f"check {{{setting}}}"
+        return "check {token_file}" if "no token in it" in text else "check {address}"
+    if isinstance(error, TransportError):
+        # The quoted URL can contain any word.
+        reason = text.rpartition('": ')[2].lower().replace("_", " ")
+        for words, advice in _FAILED_CONNECTIONS:
+            if any(word in reason for word in words):
+                return advice
+    return ""
+
+
+def is_single_key(path: str, params: Iterable[tuple[str, str]]) -> bool:
+    """Return whether a request reads one KV key instead of a list."""
+    return path.startswith("/v1/kv/") and not any(
+        name in ("recurse", "keys") for name, _ in params
+    )
+
+
+def omission(
+    headers: Mapping[str, str], body: bytes, *, has_token: bool, is_key: bool
+) -> str:
+    """Return ``FILTERED`` or ``ANONYMOUS`` if a response lacks results, or ``""``."""
+    if headers.get("x-consul-results-filtered-by-acls") == "true":
+        return FILTERED
+    # An unreadable key is denied, so an empty result means that it does not exist.
+    if has_token or is_key or headers.get("x-consul-default-acl-policy") != "deny":
+        return ""
+    is_empty = len(body) < 8 and body.strip() in (b"", b"[]", b"{}", b"null")
+    return ANONYMOUS if is_empty else ""
+
+
+def describe_omission(kind: str, path: str) -> str:
+    """Describe a result of ``omission`` and name the likely missing permission."""
+    permission = read_permission(path)
+    if kind == FILTERED:
+        return f"ACLs filtered the results; the token probably lacks {permission}"
+    return (
+        "the result is empty and no ACL token is set; ACLs hide results unless the "
+        f"agent's default token or the anonymous token has {permission}"
+    )
+
+
+class OmissionWarnings:
+    """Warns once per path about missing results, up to ``WARNINGS_MAX`` times."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._causes: set[str] = set()
+
+    def note(self, kind: str, path: str, label: str = "") -> None:
+        """Handle a result of ``omission``; ``label`` replaces the path in the text."""
+        # A missing token is one problem, however many paths it affects.
+        cause = ANONYMOUS if kind == ANONYMOUS else path
+        if kind and cause not in self._causes and len(self._causes) < WARNINGS_MAX:
+            self._causes.add(cause)
+            self._warn(f"{label or path}: {describe_omission(kind, path)}")
