@@ -382,11 +382,15 @@ class Service:
     async def _connection_for(self, settings: Settings) -> Connection:
         """Return the current connection, or a new one if its settings changed."""
         conn = self._connection
+        results: dict[Query, object] = {}
         if conn is not None and conn.key != connection_key(settings):
+            # An unreachable datacenter must not block the other lookups' changes.
+            results = conn.results_for(settings.consul)
             await conn.aclose()
             conn = None
         if conn is None:
             conn = self._connection = Connection(settings, self._changed, self.failed)
+            conn.views.inherit(results)
             await conn.wait_open()
         return conn
 

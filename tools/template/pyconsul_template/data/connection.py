@@ -1,23 +1,29 @@
 """The Consul client and its views, which survive a configuration reload.
 
 If a reload leaves the connection settings unchanged, all data is reused. Nothing is
-fetched again, so the reload succeeds even while the agent is unreachable.
+fetched again, so the reload succeeds even while the agent is unreachable. If only the
+credentials change, the previous results are used until new ones arrive.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.client import Client
 from pyconsul_client.options import Options
 from pyconsul_client.queries import Query
 from pyconsul_client.system.file_watcher import stamp
 from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Rules, Views
+from pyconsul_template.data.source import describe
 from pyconsul_template.settings.plans import Settings
+
+log = logging.getLogger("pyconsul_template")
 
 ONCE_POLL_S = 1.0
 POLL_S = 10.0
@@ -79,10 +85,14 @@ class Connection:
         self.key = connection_key(settings)
         self.transport = HttpTransport(settings.consul, _lanes(settings))
         self.client = Client(options=settings.consul, transport=self.transport)
+        warnings = OmissionWarnings(lambda text: log.warning("%s", text))
         self.views = Views(
             self.client,
             on_change,
             on_error=lambda query, error, _: on_error(query, error),
+            on_omission=lambda query, kind: warnings.note(
+                kind, query.path, describe(query)
+            ),
             rules=view_rules(settings),
             # Deduplication followers need a blocking query for the leader's data.
             patient=settings.dedup is None,
@@ -95,6 +105,12 @@ class Connection:
         self._closing = asyncio.Event()
         # Use a separate task, because the task that enters the views must exit them.
         self.task = asyncio.create_task(self._hold())
+
+    def results_for(self, options: Options) -> dict[Query, Any]:
+        """Return the current results if ``options`` are for the same agent."""
+        own = self.client.options
+        is_same = (own.url, own.socket_path) == (options.url, options.socket_path)
+        return self.views.results() if is_same else {}
 
     async def _hold(self) -> None:
         try:

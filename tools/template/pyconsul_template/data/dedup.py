@@ -132,6 +132,11 @@ class SharedResult:
         return None if self.inner is None else self.inner.error
 
     @property
+    def omission(self) -> str:
+        """Why this instance's last response lacked results, or ``""``."""
+        return getattr(self.inner, "omission", "")
+
+    @property
     def index(self) -> int:
         """The Consul index of the result."""
         if self.inner is not None and self.inner.ready:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar
 
+from pyconsul_client.advice import describe_omission, explained
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
     CatalogNode,
@@ -329,6 +330,25 @@ def describe(query: Query) -> str:
     name = _PATH.sub("", query.path, count=1)
     text = f"{label} {name}" if name else label
     return f"{text} ({', '.join(detail)})" if detail else text
+
+
+def is_consul(query: Query) -> bool:
+    """Return whether a query goes to the agent instead of a provider."""
+    return query.path.startswith("/")
+
+
+def describe_error(query: Query, error: Exception | None) -> str:
+    """Describe a query's error, with the permission or setting to check."""
+    if error is None:
+        return ""
+    return explained(error, query.path) if is_consul(query) else str(error)
+
+
+def acl_warning(entry: Entry) -> str:
+    """Describe the results that ACLs hide from a query, if there are any."""
+    # Only the views of Consul queries have this attribute.
+    kind: str = getattr(entry.view, "omission", "")
+    return describe_omission(kind, entry.query.path) if kind else ""
 
 
 class ViewsLike(Reader, Protocol):

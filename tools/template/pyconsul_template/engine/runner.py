@@ -14,10 +14,19 @@ from pathlib import Path
 
 import anyio
 
+from pyconsul_client.advice import WARNINGS_MAX, is_denied
+from pyconsul_client.errors import OptionsError
 from pyconsul_client.queries import Query
 from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_template.data.result import Rendered, TemplateLike
-from pyconsul_template.data.source import Entry, Source, ViewsLike, describe
+from pyconsul_template.data.source import (
+    Entry,
+    Source,
+    ViewsLike,
+    describe,
+    describe_error,
+    is_consul,
+)
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine.core import Engine
 from pyconsul_template.engine.key_timeouts import KeyTimeouts, describe_entries
@@ -45,6 +54,11 @@ A response needs several event loop iterations to reach the engine. Without the 
 render would run between each two of them whenever changes are frequent.
 """
 REST_MAX_S = 0.05
+
+
+def _is_rejected(query: Query, error: Exception | None) -> bool:
+    """Return whether a Consul query fails until a token or a TLS file is corrected."""
+    return is_consul(query) and (is_denied(error) or isinstance(error, OptionsError))
 
 
 class Runner:
@@ -90,6 +104,8 @@ class Runner:
         self._rest_s = 0.0
         self._checks_at = 0.0
         self._failures: dict[Query, int] = {}
+        self._rejected: set[Query] = set()
+        """The queries whose rejection has been logged since they last succeeded."""
         self._fatal_error: str | None = None
         self.has_previous_output = False
         """Whether the files were already rendered by a run before the last reload."""
@@ -123,17 +139,34 @@ class Runner:
         applies only until all templates have been rendered.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
+        if _is_rejected(query, error):
+            self._report_rejection(query, error)
         if attempts is None:
             attempts = self._settings.attempts
         elif self.has_previous_output or self.engine.all_rendered():
             return
         if attempts and failures >= attempts:
-            self._fatal_error = (
-                f"{describe(query)}: gave up after {failures} attempts: {error}"
+            reason = describe_error(query, error)
+            self._abort(
+                f"{describe(query)}: gave up after {failures} attempts: {reason}"
             )
-            if self._views is not None:
-                self._views.keep(set())  # Prevent any further request.
+
+    def _report_rejection(self, query: Query, error: Exception) -> None:
+        """Report a 403 or an invalid TLS file immediately, and end a ``-once`` run."""
+        text = f"{describe(query)}: {describe_error(query, error)}"
+        if self._settings.explain:
             self._wake.set()
+        elif self._settings.once:
+            self._abort(text)
+        elif query not in self._rejected and len(self._rejected) < WARNINGS_MAX:
+            self._rejected.add(query)
+            log.error("%s", text)
+
+    def _abort(self, reason: str) -> None:
+        self._fatal_error = self._fatal_error or reason
+        if self._views is not None:
+            self._views.keep(set())  # Prevent any further request.
+        self._wake.set()
 
     def failures(self, query: Query) -> int:
         """Return the current number of consecutive failures of a query."""
@@ -220,7 +253,7 @@ class Runner:
                     self._on_pass(action)
                 if self._settings.once:
                     return
-            if self._settings.explain and self.engine.all_fetched():
+            if self._settings.explain and self._is_explained():
                 return
             self._give_up_on_missing()
             if self.engine.all_fetched():
@@ -232,6 +265,15 @@ class Runner:
                 with anyio.move_on_after(delay):
                     await self._wake.wait()
             self._housekeeping()
+
+    def _is_explained(self) -> bool:
+        """Return whether every query has a result or has been rejected."""
+        if self.engine.all_fetched():
+            return True
+        pending = [entry for entry in self.engine.wanted() if not entry.view.ready]
+        return bool(pending) and all(
+            _is_rejected(entry.query, entry.view.error) for entry in pending
+        )
 
     # One pass
 
@@ -357,14 +399,17 @@ class Runner:
 
     def _report_outage(self) -> None:
         wanted = self.engine.wanted()
-        errors = [e.view.error for e in wanted if e.view.error is not None]
+        errors = [e for e in wanted if e.view.error is not None]
         failing = {e.query for e in wanted if e.view.error is not None}
         self._failures = {q: n for q, n in self._failures.items() if q in failing}
+        self._rejected &= failing
         if errors and not self._outage:
             log.warning(
                 "%d of %d queries are failing, output files are not updated; first "
                 "error: %s",
-                *(len(errors), len(wanted), errors[0]),
+                len(errors),
+                len(wanted),
+                describe_error(errors[0].query, errors[0].view.error),
             )
         elif self._outage and not errors:
             log.warning("all queries succeed again")

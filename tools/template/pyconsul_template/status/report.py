@@ -14,7 +14,7 @@ from pyconsul_client.tool.prometheus import Metric
 from pyconsul_client.vault.status import VaultStatus, vault_metrics
 from pyconsul_template.actions.child import Child
 from pyconsul_template.data.providers import Providers
-from pyconsul_template.data.source import describe
+from pyconsul_template.data.source import acl_warning, describe, describe_error
 from pyconsul_template.engine.runner import Runner
 
 if TYPE_CHECKING:
@@ -57,6 +57,8 @@ class DependencyStatus(msgspec.Struct, frozen=True, kw_only=True):
     retries: int = 0
     """The current number of consecutive failures."""
     templates: list[str]
+    warning: str = ""
+    """Names the likely missing permission if ACLs hide results."""
 
 
 class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,7 +152,8 @@ def status_of(
             ready=entry.view.ready,
             index=entry.view.index,
             age=None if entry.changed_at is None else round(now - entry.changed_at, 3),
-            error=str(entry.view.error or ""),
+            error=describe_error(entry.query, entry.view.error),
+            warning=acl_warning(entry),
             retries=runner.failures(entry.query),
             templates=[plans[index].name for index in sorted(engine.users(entry))],
         )
@@ -302,9 +305,9 @@ def explanation(status: Status) -> str:
             lines.append(f"{template.source}: {template.error}")
     lines += [f"reloads wait for {name}" for name in status.reloads_wait_for]
     lines += [
-        f"{dependency.name}: {dependency.error}"
+        f"{dependency.name}: {dependency.error or dependency.warning}"
         for dependency in status.dependencies
-        if dependency.error
+        if dependency.error or dependency.warning
     ]
     return "\n".join([*_table(rows), *map(printable, lines)]) + "\n"
 
