@@ -10,6 +10,7 @@ import json
 import time
 from binascii import a2b_base64
 
+from pyconsul_client.advice import explained, is_denied, is_single_key, omission
 from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.oneshot import request
 from pyconsul_client.tool import exits
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Any
 
+    from pyconsul_client.advice import OmissionWarnings
     from pyconsul_client.backoff import Backoff
     from pyconsul_client.options import Options
     from pyconsul_client.tool.logger import ToolLogger
@@ -40,41 +42,59 @@ def fetch_all(
     backoff: Backoff,
     journal: ToolLogger,
     waits: Callable[[], None],
+    omissions: OmissionWarnings | None = None,
+    *,
+    once: bool = False,
 ) -> dict[SourceQuery, QueryResult]:
     """Fetch the result of each distinct query, retrying according to ``backoff``.
 
     ``waits`` is called before each retry delay. Raises ToolError (exit status 14) when
-    the retries are exhausted.
+    the retries are exhausted or, with ``once``, when the token is denied.
     """
     found: dict[SourceQuery, QueryResult] = {}
     for source in sources:
         question = source.query
         while question not in found:
             try:
-                found[question] = fetch_one(question, options, max_stale)
+                found[question] = fetch_one(question, options, max_stale, omissions)
                 backoff.reset()
             except OptionsError as error:
-                raise ToolError(exits.BAD_CONFIG, str(error)) from error
+                raise ToolError(
+                    exits.BAD_CONFIG, explained(error, question[0])
+                ) from error
             except ClientError as error:
                 pause = backoff.next_delay()
-                if backoff.exhausted:
-                    text = f"{question[0]}: {error}"
+                text = f"{question[0]}: {explained(error, question[0])}"
+                if backoff.exhausted or (once and is_denied(error)):
                     raise ToolError(exits.FAILED, text) from error
-                journal.warn(f"{question[0]}: {error} (retry in {pause:.3g}s)")
+                journal.warn(f"{text} (retry in {pause:.3g}s)")
                 waits()
                 time.sleep(pause)
     return found
 
 
-def fetch_one(question: SourceQuery, options: Options, max_stale: float) -> QueryResult:
+def fetch_one(
+    question: SourceQuery,
+    options: Options,
+    max_stale: float,
+    omissions: OmissionWarnings | None = None,
+) -> QueryResult:
     """Fetch the result of one query; raises ClientError.
 
     A stale result older than ``max_stale`` is fetched again from the leader.
     """
     status, headers, body = _get(question, options, stale=max_stale > 0)
     if max_stale > 0 and not _fresh(headers, max_stale):
-        status, _, body = _get(question, options, stale=False)
+        status, headers, body = _get(question, options, stale=False)
     is_key = question[0].startswith("/v1/kv/")
+    if omissions is not None and status in (200, 404):
+        kind = omission(
+            headers,
+            body,
+            has_token=bool(options.token),
+            is_key=is_single_key(*question),
+        )
+        omissions.note(kind, question[0])
     if status == 404 and is_key:
         return []
     if status != 200:

@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import ExitStack
 
+from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.tool import common, exits, schema
 from pyconsul_client.tool.environ import inherited_environment
@@ -79,6 +80,7 @@ class Runner:
         self._counts = {"changes": 0, "errors": 0, "reloads": 0}
         self._status: StatusServer | None = None
         self._warned: set[str] = set()
+        self._omissions = OmissionWarnings(self._warn_once)
         self._notifier: Notifier | None = None
         if config.notify:
             from pyconsul_client.tool.notify import NAMES, Notifier
@@ -312,6 +314,8 @@ class Runner:
                 backoff,
                 config.logger,
                 self._wait_for_consul,
+                self._omissions,
+                once=config.once or self._line.replace or self._line.prints,
             )
         except ToolError as error:
             if cached is None or error.status == exits.BAD_CONFIG:
@@ -448,7 +452,7 @@ class Runner:
         def on_error() -> None:
             self._counts["errors"] += 1
 
-        watch = Watch(self.config, on_results, on_error, on_crash)
+        watch = Watch(self.config, on_results, on_error, on_crash, self._omissions)
         self._watch = watch
         watch.start()
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 import threading
 
+from pyconsul_client.advice import OmissionWarnings, explained
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import asyncio
@@ -46,7 +48,9 @@ class Watch:
         on_answers: OnAnswers,
         on_error: Callable[[], None],
         on_crash: Callable[[str], None],
+        omissions: OmissionWarnings | None = None,
     ) -> None:
+        self._omissions = omissions or OmissionWarnings(config.logger.warn)
         self._on_error = on_error
         self._on_crash = on_crash
         self._config = config
@@ -108,7 +112,13 @@ class Watch:
                 self._loop, self._scope = asyncio.get_running_loop(), scope
             transport = HttpTransport(config.options, warn=config.logger.warn)
             async with Client(options=config.options, transport=transport) as client:
-                views = Views(client, self._changed, on_error=self._failed, rules=rules)
+                views = Views(
+                    client,
+                    self._changed,
+                    on_error=self._failed,
+                    on_omission=self._omitted,
+                    rules=rules,
+                )
                 async with views:
                     self._views = views
                     for query in self._queries:
@@ -133,9 +143,13 @@ class Watch:
             }
         )
 
+    def _omitted(self, query: Query, kind: str) -> None:
+        self._omissions.note(kind, query.path)
+
     def _failed(self, query: Query, error: ClientError, delay: float) -> None:
         self._on_error()
-        self._config.logger.warn(f"{query.path}: {error} (retry in {delay:.3g}s)")
+        text = explained(error, query.path)
+        self._config.logger.warn(f"{query.path}: {text} (retry in {delay:.3g}s)")
 
 
 def query_of(question: SourceQuery) -> Query:

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from pyconsul_client.errors import TransportError
+from collections.abc import Mapping
+from urllib.parse import unquote
+
+from pyconsul_client.advice import (
+    TOOL_SETTINGS,
+    OmissionWarnings,
+    advice_for,
+    omission,
+    read_permission,
+)
+from pyconsul_client.errors import ApiError, OptionsError, TransportError
 from pyconsul_client.http.asyncio_connection import (
     FastConnection,
     connector,
@@ -15,10 +25,24 @@ RESPONSE_TIMEOUT_S = 60.0
 MAX_IDLE = 64
 
 
+def _path_of(target: str) -> str:
+    return unquote(target.partition("?")[0])
+
+
 class Agent:
     """Sends requests to one agent, all for the same datacenter."""
 
-    def __init__(self, options: Options, datacenter: str = "") -> None:
+    def __init__(
+        self,
+        options: Options,
+        datacenter: str = "",
+        *,
+        settings: Mapping[str, str] = TOOL_SETTINGS,
+        omissions: OmissionWarnings | None = None,
+    ) -> None:
+        """``settings`` are the names by which errors refer to ``options``."""
+        self._settings = settings
+        self._omissions = omissions
         self._options = options
         self.datacenter = datacenter
         """Sent as ``dc`` with every request; ``""`` means the agent's own
@@ -45,7 +69,15 @@ class Agent:
         """
         response = await self.request("GET", target, within=within)
         if response.status not in (200, 404):
-            raise error_of(response)
+            raise self._error(response, read_permission(_path_of(target)))
+        # A single key is denied rather than filtered, and may well be missing.
+        if self._omissions is not None and "?recurse" in target:
+            has_token = bool(self._options.token)
+            kind = omission(
+                response.headers, response.body, has_token=has_token, is_key=False
+            )
+            path = _path_of(target)
+            self._omissions.note(kind, path, f"{self.name}: {path}")
         return response
 
     async def put(self, target: str, body: bytes) -> Response:
@@ -54,8 +86,15 @@ class Agent:
         """
         response = await self.request("PUT", target, body)
         if response.status not in (200, 409):
-            raise error_of(response)
+            key = _path_of(target).partition("/v1/kv/")[2]
+            raise self._error(response, f'key:write on "{key}"' if key else "key:write")
         return response
+
+    def _error(self, response: Response, permission: str) -> ApiError:
+        error = error_of(response)
+        if advice := advice_for(error, permission, self._settings):
+            return ApiError(error.status, f"{error.text}; {advice}")
+        return error
 
     async def request(
         self,
@@ -79,8 +118,10 @@ class Agent:
         try:
             path = self._options.prefix + target
             return await connection.ask(method, path, within, body)
-        except TransportError as error:
-            raise type(error)(f"{self.name}: {error}") from error
+        except (TransportError, OptionsError) as error:
+            advice = advice_for(error, settings=self._settings)
+            text = f"{self.name}: {error}"
+            raise type(error)(f"{text}; {advice}" if advice else text) from error
         finally:
             if self._closed or len(self._idle) >= MAX_IDLE:
                 connection.close()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from pyconsul_client.advice import TOOL_SETTINGS, block_settings
 from pyconsul_client.commandline import BOOL, KEY, Flag
 from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_client.options import Options
@@ -207,6 +208,8 @@ class Keys(common.Common, group=GROUP):
 
 
 KEYS = Keys.keys
+_SOURCE = block_settings("source", "-source-addr")
+_DESTINATION = block_settings("destination", "-dest-addr")
 _LISTS = {
     "exclude": ("exclude", "source"),
     "exclude-match": ("exclude_matches", "pattern"),
@@ -248,6 +251,8 @@ class Side(msgspec.Struct, frozen=True):
 
     options: Options
     datacenter: str = ""
+    settings: Mapping[str, str] = msgspec.field(default_factory=lambda: TOOL_SETTINGS)
+    """The names by which errors refer to ``options``."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -318,7 +323,7 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     source = None
     if addressed:
         of_source = values.get("consul", {}) if given.push else values["source"]
-        source = Side(_connect(of_source))
+        source = _side(of_source, _SOURCE)
     once = copies or dry_run or verify
     compare_only = dry_run or (verify and not copies)
     if once and rules.delete_after and not compare_only:
@@ -458,9 +463,10 @@ def _destinations(values: Values, *, push: bool) -> list[Side]:
         if "address" not in where or (len(blocks) == 1 and not push):
             # Inherit the ``consul`` settings for the same agent or a sole destination.
             where = schema.merge(consul, where, common.Consul.keys)
-        sides.append(Side(_connect(where), block.get("datacenter", "")))
+        names = _DESTINATION if "address" in block else TOOL_SETTINGS
+        sides.append(_side(where, names, block.get("datacenter", "")))
     return sides
 
 
-def _connect(consul: Values) -> Options:
-    return common.connection({"consul": consul})
+def _side(consul: Values, names: Mapping[str, str], datacenter: str = "") -> Side:
+    return Side(common.connection({"consul": consul}, names), datacenter, names)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_client.errors import ClientError, ProtocolError
+from pyconsul_client.errors import ApiError, ClientError, ProtocolError
 
 
 class ReplyError(ProtocolError):
@@ -28,3 +28,10 @@ class ConcurrentWriterError(ClientError):
     """Another instance of a two-way job wrote first, so the transaction wrote
     nothing.
     """
+
+
+def write_error(key: str, reason: str) -> ApiError:
+    """Return the error for a transaction that was not allowed to write a key."""
+    if "ermission denied" in reason:
+        reason += f'; the ACL token needs key:write on "{key}"'
+    return ApiError(403, f"{key}: {reason}")

@@ -27,7 +27,7 @@ from .batches import (
     too_large,
 )
 from .delete_guard import SINGLE_READS_MAX, DeleteGuard, PassContext
-from .errors import IncompletePassError, SetupError
+from .errors import IncompletePassError, SetupError, write_error
 from .model import DestinationKey, Entry, PrefixMapping, Rules
 from .origin import Origin
 from .plan import (
@@ -364,12 +364,10 @@ class Job:
                 self.counters.deleted += deleted
                 return clean
             if min(failed) >= len(group):
-                raise ApiError(
-                    403, f"{self._status_key}: {next(iter(failed.values()))}"
-                )
-            refused = next(iter(failed.values()))
-            if "ermission denied" in refused:
-                raise ApiError(403, refused)
+                raise write_error(self._status_key, next(iter(failed.values())))
+            first = min(failed)
+            if "ermission denied" in failed[first]:
+                raise write_error(group[first].key, failed[first])
             clean = False
             mark = None  # Write the status only once a pass has no work left.
             self.counters.conflicts += len(failed)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
 from pyconsul_client.system.terminal import printable
@@ -69,9 +70,14 @@ class Runner:
 
     def _job(self, number: int, side: Side, progress: Progress) -> Job | TwoWayJob:
         config, pair = self._config, self._config.pairs[number]
-        origin = config.source or Side(side.options)
-        source = Agent(origin.options, pair.datacenter)
-        destination = Agent(side.options, side.datacenter)
+        origin = config.source or side
+        source = Agent(
+            origin.options,
+            pair.datacenter,
+            settings=origin.settings,
+            omissions=OmissionWarnings(self._journal.warn),
+        )
+        destination = Agent(side.options, side.datacenter, settings=side.settings)
         self._agents += [source, destination]
         make = partial(TwoWayJob, policy=config.conflict) if config.conflict else Job
         job = make(

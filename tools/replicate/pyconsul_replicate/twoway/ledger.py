@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from pyconsul_client.errors import ApiError
 from pyconsul_replicate.batches import Operation, UnconditionalWrite
-from pyconsul_replicate.errors import ConcurrentWriterError
+from pyconsul_replicate.errors import ConcurrentWriterError, write_error
 from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Write
 
@@ -202,9 +201,11 @@ class Ledger:
         value = b64encode(self._value(side, known)).decode()
         status = Write(self.key, value, 0, self._status_indexes[side], 0)
         new, failed = await self._stores[side].commit([*operations, status], None)
-        for text in failed.values():
+        for at, text in failed.items():
             if "ermission denied" in text:
-                raise ApiError(403, text)
+                raise write_error(
+                    [*operations, status][min(at, len(operations))].key, text
+                )
         if len(operations) in failed:
             raise ConcurrentWriterError(f"{self.key}: written by another instance")
         if not failed:
