@@ -27,4 +27,5 @@ def test_an_agent_that_is_not_there(refused, main, flag):
     assert refused(main, "-http-addr=127.0.0.1:1 a b") == (
         'Error querying Consul agent: Get "http://127.0.0.1:1/v1/agent/self": '
         "dial tcp 127.0.0.1:1: connect: connection refused\n"
+        "Hint: check -http-addr or CONSUL_HTTP_ADDR\n"
     )

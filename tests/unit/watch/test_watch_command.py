@@ -49,6 +49,7 @@ def test_an_agent_that_is_not_there(capsys):
     assert err == (
         'Error querying Consul agent: Get "http://127.0.0.1:1/v1/status/leader": '
         "dial tcp 127.0.0.1:1: connect: connection refused\n"
+        "Hint: check -http-addr or CONSUL_HTTP_ADDR\n"
     )
 
 
@@ -75,6 +76,8 @@ def test_a_refusal_ends_it(agent, capsys):
     assert err == (
         "Error querying Consul agent: Unexpected response code: 403 "
         "(Permission denied)\n"
+        "Hint: the ACL token needs node:read on every node; check its policies and "
+        "-token-file, -token or CONSUL_HTTP_TOKEN\n"
     )
 
 

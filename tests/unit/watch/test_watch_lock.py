@@ -42,12 +42,17 @@ def test_an_agent_that_refuses(capfd, monkeypatch):
         monkeypatch.setenv("CONSUL_HTTP_ADDR", stub.address)
         stub.put("/v1/agent/self", b"Permission denied", status=403)
         refused = "Unexpected response code: 403 (Permission denied)\n"
-        assert run(capfd, "a", "true")[2] == f"Error querying Consul agent: {refused}"
+        hint = (
+            "Hint: the ACL token needs {} on the agent's node; check its policies and "
+            "-token-file, -token or CONSUL_HTTP_TOKEN\n"
+        )
+        failed = f"Error querying Consul agent: {refused}"
+        assert run(capfd, "a", "true")[2] == failed + hint.format("agent:read")
         stub.put("/v1/agent/self", {})
         stub.put("/v1/session/create", b"Permission denied", status=403)
         code, out, err = run(capfd, "-verbose", "/a/", "true")
         failed = f"Lock acquisition failed: failed to create session: {refused}"
-        assert (code, err) == (1, failed)
+        assert (code, err) == (1, failed + hint.format("session:write"))
         assert out == "Setting up lock at path: a/.lock\nAttempting lock acquisition\n"
 
 

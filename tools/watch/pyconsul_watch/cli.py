@@ -10,8 +10,14 @@ from __future__ import annotations
 import json
 import sys
 import time
-from urllib.parse import quote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from pyconsul_client.advice import (
+    describe_omission,
+    is_single_key,
+    omission,
+    read_permission,
+)
 from pyconsul_client.commandline import Command, Flags, WrongUsageError
 from pyconsul_client.errors import (
     ApiError,
@@ -28,7 +34,12 @@ from pyconsul_client.watches.payload import shape
 from pyconsul_client.watches.spec import Spec, make_spec
 
 from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of
-from .messages import fail, print_stderr
+from .messages import (
+    fail,
+    fail_to_connect,
+    fail_to_query,
+    print_stderr,
+)
 from .output import render
 
 TYPE_CHECKING = False
@@ -88,7 +99,7 @@ def _run_single(
     try:
         options = from_flags(flags)
     except OptionsError as error:
-        return fail(f"Error connecting to Consul agent: {error}")
+        return fail_to_connect(error)
     handled = flags.operands or flags.text("http-handler")
     try:
         _get("/v1/status/leader", options)
@@ -97,7 +108,7 @@ def _run_single(
             print(render(spec.type, _fetch_once(spec, options), output))
             return 0
     except ClientError as error:
-        return fail(f"Error querying Consul agent: {error}")
+        return fail_to_query(error, read_permission(spec.path))
     except KeyboardInterrupt:
         return 0
     return _watch(flags, options, [_plan(flags, spec, params, options.token)])
@@ -120,9 +131,9 @@ def _start_from_files(flags: Flags) -> int:
         options = from_flags(flags)
         _get("/v1/status/leader", options)
     except OptionsError as error:
-        return fail(f"Error connecting to Consul agent: {error}")
+        return fail_to_connect(error)
     except ClientError as error:
-        return fail(f"Error querying Consul agent: {error}")
+        return fail_to_query(error)
     except KeyboardInterrupt:
         return 0
     return _watch(flags, options, plans, reload=lambda: _from_files(flags))
@@ -234,7 +245,13 @@ def _fetch_once(
 
 
 def _get(target: str, options: Options) -> bytes | None:
-    status, _, body = request("GET", target, options=options)
+    status, headers, body = request("GET", target, options=options)
+    quoted, _, query = target.partition("?")
+    path = unquote(quoted)
+    is_key = is_single_key(path, parse_qsl(query, keep_blank_values=True))
+    kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
+    if kind and status in (200, 404):
+        print_stderr(f"{path}: {describe_omission(kind, path)}")
     if status == 404 and target.startswith("/v1/kv/"):
         return None
     if status != 200:

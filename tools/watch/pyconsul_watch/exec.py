@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 
+from pyconsul_client.advice import read_permission
 from pyconsul_client.commandline import (
     BOOL,
     CLIENT_FLAGS,
@@ -35,9 +36,15 @@ from pyconsul_client.formats.goregex import RegexError, compile_regex
 from pyconsul_client.options import from_flags
 from pyconsul_client.system.terminal import hint, write
 
-from .exec_job import Agent, Job, Session, make_job
+from .exec_job import EVENT, Agent, Job, Session, make_job
 from .exec_results import NodeResponse, Results
-from .messages import fail
+from .messages import (
+    fail,
+    fail_to_connect,
+    fail_to_query,
+    fail_with_advice,
+    print_stderr,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -87,7 +94,7 @@ def _run(flags: Flags) -> int:
     except ValueError as error:
         return fail(str(error))
     except OptionsError as error:
-        return fail(f"Error connecting to Consul agent: {error}")
+        return fail_to_connect(error)
     return _Execution(flags, options, patterns).run(job)
 
 
@@ -134,6 +141,8 @@ class _Execution:
         self._verbose = flags.switch("verbose")
         self._wait = max(flags.seconds("wait"), 0.01)
         self._began = time.monotonic()
+        self._permission = ""
+        """The ACL permission that the current step needs."""
 
     def run(self, job: Job) -> int:
         """Run the job, always clean up, and return the exit status."""
@@ -141,7 +150,7 @@ class _Execution:
             # Query the agent first, to distinguish connection errors from failed jobs.
             datacenter, node = self._agent.whoami()
         except ClientError as error:
-            return fail(f"Error querying Consul agent: {error}")
+            return fail_to_query(error, read_permission("/v1/agent/self"))
         session = Session(self._agent, self._flags.text("prefix"))
         previous_handlers = {
             number: signal.signal(number, _stop)
@@ -156,7 +165,7 @@ class _Execution:
                     signal.signal(number, signal.SIG_IGN)
                 session.clean()
         except ClientError as error:
-            return fail(str(error))
+            return fail_with_advice(str(error), error, self._permission)
         except _Stopped:
             return fail("Interrupted")
         finally:
@@ -169,12 +178,15 @@ class _Execution:
             if wanted != datacenter:
                 self._info("Remote exec in foreign datacenter, using Session TTL")
                 where = self._agent.any_server()
+                self._permission = f'session:write on "{where}"'
                 self._info(f"Binding session to remote node {where}@{wanted}")
                 session.create(f"Remote Exec via {node}@{datacenter}", where)
             else:
+                self._permission = f'session:write on "{node}"'
                 session.create("Remote Exec")
         except ClientError as error:
             raise ClientError(f"Failed to create session: {error}") from error
+        self._permission = f'key:write on "{self._flags.text("prefix")}/"'
         self._info(f"Created remote execution session: {session.id}")
         try:
             session.upload(job.encode(self._wait))
@@ -182,6 +194,7 @@ class _Execution:
             raise ClientError(f"Failed to upload remote exec spec: {error}") from error
         self._info("Uploaded remote execution spec")
         time.sleep(max(self._flags.seconds("wait-repl"), 0.0))
+        self._permission = f'event:write on "{EVENT}"'
         filters = {name: self._flags.text(name) for name in self._patterns}
         try:
             event = session.fire(filters)
@@ -266,10 +279,22 @@ class _Execution:
             self._show(one)
         done, acked = len(results.exited), len(results.acked)
         _print(f"{done} / {acked} node(s) completed / acknowledged")
-        if reason := self._no_response_hint(expected, results.acked):
+        # With ACLs, an agent that may not read the job fails without a trace here.
+        is_unreached = self._agent.has_acls and not results.acked
+        if is_unreached:
+            print_stderr(self._unreached_message())
+        elif reason := self._no_response_hint(expected, results.acked):
             (_print if self._verbose else hint)(reason)
         self._info(f"Completed in {time.monotonic() - self._began:0.2f} seconds")
-        return NODE_FAILED if results.failed else 0
+        return NODE_FAILED if results.failed or is_unreached else 0
+
+    def _unreached_message(self) -> str:
+        prefix = self._flags.text("prefix")
+        return (
+            "No node ran the command. Check that a live node matches the filters, that "
+            "its configuration sets disable_remote_exec = false, and that its agent "
+            f'token (acl.tokens.agent) has key:write on "{prefix}/".'
+        )
 
     def _no_response_hint(
         self, expected: frozenset[str] | None, acked: set[str]

@@ -75,13 +75,14 @@ class Agent:
 
     def __init__(self, options: Options) -> None:
         self._options = options
+        self.has_acls = False
+        """Whether the agent enforces ACLs; set by ``whoami``."""
 
     def whoami(self) -> tuple[str, str]:
         """Return the agent's datacenter and node name."""
-        config = self._object(self.request("GET", "/v1/agent/self", local=True)).get(
-            "Config"
-        )
-        fields = self._object(config)
+        agent = self._object(self.request("GET", "/v1/agent/self", local=True))
+        self.has_acls = self._has_acls(self._object(agent.get("Member") or {}))
+        fields = self._object(agent.get("Config"))
         return str(fields.get("Datacenter", "")), str(fields.get("NodeName", ""))
 
     def alive_members(self) -> list[str]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import signal
 import sys
 
+from pyconsul_client.advice import read_permission
 from pyconsul_client.commandline import (
     BOOL,
     CLIENT_FLAGS,
@@ -29,7 +30,11 @@ from pyconsul_client.errors import (
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import from_flags
 
-from .messages import fail
+from .messages import (
+    fail,
+    fail_to_connect,
+    fail_to_query,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -106,13 +111,13 @@ def _run(flags: Flags) -> int:
     try:
         options = from_flags(flags)
     except OptionsError as error:
-        return fail(f"Error connecting to Consul agent: {error}")
+        return fail_to_connect(error)
     try:
         status, _, body = request("GET", "/v1/agent/self", options=options)
         if status != 200:
             raise ApiError(status, body[:4096].decode(errors="replace").strip())
     except ClientError as error:
-        return fail(f"Error querying Consul agent: {error}")
+        return fail_to_query(error, read_permission("/v1/agent/self"))
     # Imported lazily, because asyncio and the client dominate the startup time.
     import anyio
 
@@ -125,7 +130,7 @@ def _run(flags: Flags) -> int:
     try:
         return anyio.run(run, Settings(flags, options))
     except OptionsError as error:
-        return fail(f"Error connecting to Consul agent: {error}")
+        return fail_to_connect(error)
     except KeyboardInterrupt:
         # SIGINT arrived before the handler was installed or after it was removed.
         return 128 + signal.SIGINT

@@ -15,7 +15,7 @@ from pyconsul_client import Client, ClientError, LockRules
 from pyconsul_client.locks import now
 from pyconsul_client.process import Child, Outcome, StartError
 
-from .messages import fail
+from .messages import fail, fail_with_advice
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -101,7 +101,14 @@ class LockHolder:
         except ClientError as error:
             stage = "" if self._lock.session else "failed to create session: "
             await self._close()
-            return fail(f"Lock acquisition failed: {stage}{error}")
+            needs = (
+                "session:write on the agent's node"
+                if stage
+                else "key:write on the prefix"
+            )
+            return fail_with_advice(
+                f"Lock acquisition failed: {stage}{error}", error, needs
+            )
         if not acquired or self._stopped:
             await self._close()
             if self._settings.skips and not self._stopped:

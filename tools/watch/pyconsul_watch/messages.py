@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from pyconsul_client.advice import CLI_SETTINGS, advice_for
+
 
 def print_stderr(text: str) -> None:
     """Print a message to standard error, after flushing standard output."""
@@ -15,3 +17,24 @@ def fail(text: str) -> int:
     """Print an error to standard error and return exit status 1."""
     print_stderr(text)
     return 1
+
+
+def fail_with_advice(text: str, error: BaseException, permission: str = "") -> int:
+    """Print an error, then the setting or ``permission`` to check; return status 1."""
+    print_stderr(text)
+    cause: BaseException | None = error
+    while cause is not None:
+        if advice := advice_for(cause, permission, CLI_SETTINGS):
+            return fail(f"Hint: {advice}")
+        cause = cause.__cause__
+    return 1
+
+
+def fail_to_connect(error: BaseException) -> int:
+    """Report invalid connection settings and return exit status 1."""
+    return fail_with_advice(f"Error connecting to Consul agent: {error}", error)
+
+
+def fail_to_query(error: BaseException, permission: str = "") -> int:
+    """Report a failed first request and return exit status 1."""
+    return fail_with_advice(f"Error querying Consul agent: {error}", error, permission)
