@@ -107,9 +107,10 @@ class Connection:
         self.task = asyncio.create_task(self._hold())
 
     def results_for(self, options: Options) -> dict[Query, Any]:
-        """Return the current results if ``options`` are for the same agent."""
+        """Return the results if ``options`` have the same agent and namespace."""
         own = self.client.options
-        is_same = (own.url, own.socket_path) == (options.url, options.socket_path)
+        names = ("url", "socket_path", "namespace")
+        is_same = all(getattr(own, name) == getattr(options, name) for name in names)
         return self.views.results() if is_same else {}
 
     async def _hold(self) -> None:
