@@ -30,11 +30,13 @@ if TYPE_CHECKING:
 __all__ = ["Ask", "Mode", "Rules", "Verdict", "View", "ViewCore", "Views"]
 
 BEGIN_TIMEOUT_S = 5.0
-"""Seconds after which ``patient`` views start blocking even without ``begin``."""
+"""Seconds after which delayed blocking queries start even if ``begin`` is not
+called.
+"""
 
 
 class _InitialRequest:
-    """A view's initial request, queued with the transport's ``soon``."""
+    """A view's initial, non-blocking request, queued in the transport's worker pool."""
 
     __slots__ = ("_done", "_view", "target", "within")
 
@@ -135,7 +137,7 @@ class Views:
 
     @property
     def guarded(self) -> int:
-        """Always 0, because views share no queries; it remains for compatibility."""
+        """A counter that is always 0. It remains for backward compatibility."""
         return 0
 
     def get(self, query: Query) -> View:
@@ -208,7 +210,7 @@ class Views:
         self._group.start_soon(view.run, self._client.transport)
 
     def begin(self) -> None:
-        """Start the blocking queries that ``patient`` has been delaying."""
+        """Start the blocking queries that the ``patient`` option has been delaying."""
         self._inherited.clear()
         waiting, self._patient = self._patient, None
         for view in waiting or ():

@@ -141,7 +141,11 @@ class View:
                 self._scope = None
 
     def first(self) -> Ask:
-        """Plan the initial request; pass its outcome to ``take`` or ``fail``."""
+        """Return the parameters of the view's initial, non-blocking request.
+
+        The caller sends the request, and passes its response to ``take`` or its error
+        to ``fail``.
+        """
         return self.core.ask(anyio.current_time(), may_block=False)
 
     def target(self, ask: Ask) -> str:
@@ -210,7 +214,10 @@ class View:
             self._on_error(self.query, error, delay)
 
     def judge(self, response: Response) -> Verdict:
-        """Evaluate a response; raise ClientError if it reports an error."""
+        """Pass a response to the state machine and return whether the data changed.
+
+        Raises ClientError if the response reports an error.
+        """
         status, body = response.status, response.body
         if status != 200 and not (status == 404 and self.query.missing_is_data):
             raise error_of(response)

@@ -295,13 +295,13 @@ def environment_values(environ: Mapping[str, str]) -> Values:
 
 
 class LoadedValues(dict[str, "Any"]):
-    """Merged values, with the warnings that loading them produced."""
+    """The merged configuration values, plus the warnings from loading them."""
 
     warnings: tuple[str, ...] = ()
 
 
 def warnings_of(values: Values) -> tuple[str, ...]:
-    """Return the warnings about values that come from ``load``."""
+    """Return the warnings that ``load`` attached to these configuration values."""
     return values.warnings if isinstance(values, LoadedValues) else ()
 
 
@@ -333,9 +333,10 @@ def load(
 
 
 def _overridden(file: Values, environ: Mapping[str, str], flags: Values) -> list[str]:
-    """Warn about variables that override a file; in HashiCorp's tools the file wins.
+    """Return a warning for each environment variable that overrides a file's setting.
 
-    The values are not shown, because they can be secret.
+    Users might not expect that, because in HashiCorp's tools the file takes precedence.
+    The warnings omit the values, which can be secret.
     """
     found: list[str] = []
     for name in sorted(environ):

@@ -44,15 +44,17 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     skip_first: bool = False
     """Whether to skip the handler for the initial result."""
     on_error: Literal["first", "exit", "continue"] = "continue"
-    """Which handler failures stop the watch: only the first call's, any, or none.
+    """Which handler failures stop the watch.
 
-    A failure on the initial result usually means that the handler is missing or broken,
-    which the user must notice immediately.
+    ``first`` stops it only if the first invocation fails, ``exit`` on any failure, and
+    ``continue`` never. A failure on the initial result usually means that the handler
+    is missing or broken, which the user must notice immediately.
     """
 
     def stops_on_failure(self, first: bool) -> bool:
-        """Return whether a handler failure stops the watch; ``first`` is the first
-        call.
+        """Return whether a handler failure stops the watch.
+
+        ``first`` is whether the failed invocation was for the initial result.
         """
         return self.on_error == "exit" or (first and self.on_error == "first")
 
@@ -249,8 +251,8 @@ class Watcher:
         self._changed.set()
 
     async def _handle(self, call: Invocation) -> tuple[bool, bool]:
-        """Invoke the handler; return whether it succeeded and whether it was the
-        first.
+        """Invoke the handler; return whether it succeeded, and whether this was its
+        first run.
         """
         done: HandlerResult | None = None
         if self._options.parallel == "replace" and not self._options.once:
