@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -330,3 +331,12 @@ def test_a_wrong_import_is_found(module: str, source: str) -> None:
 )
 def test_a_right_import_is_accepted(module: str, source: str) -> None:
     assert problems(source, module) == []
+
+
+def test_no_package_has_more_than_30_modules() -> None:
+    sizes = Counter(
+        path.parent
+        for top in ("server", "client", "tools")
+        for path in (ROOT / top).rglob("*.py")
+    )
+    assert [package for package, size in sizes.items() if size > 30] == []

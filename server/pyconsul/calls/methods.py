@@ -472,7 +472,7 @@ _TABLE = (
     Method(
         "Coordinate.RoundTrips",
         RoundTripsRequest,
-        "MeasuredTrips",
+        "RttStats",
         READ,
         public("the coordinates of WAN servers are also public"),
         LOCAL,

@@ -34,6 +34,9 @@ log = logging.getLogger("agent")
 
 Collector = Callable[[Metrics], None]
 
+_LOGGED_MAX = 10
+"""Number of distinct metric sink errors that are logged."""
+
 
 class Telemetry:
     """An agent's metrics registry, collectors and sinks; ``clock`` is Unix time."""
@@ -114,7 +117,7 @@ class Telemetry:
                 # Log each error once, because a sink can be down for days.
                 text = format_os_error(error) or type(error).__name__
                 failure = (sink.address, text)
-                if failure not in self._logged and len(self._logged) < INTERVAL_S:
+                if failure not in self._logged and len(self._logged) < _LOGGED_MAX:
                     self._logged.add(failure)
                     log.warning(
                         'failed to send metrics: address=%s error="%s"', *failure

@@ -191,7 +191,7 @@ class RaftTransport:
         # The transports are freed in the next event loop iteration.
         await asyncio.sleep(0)
 
-    # --- used by Link and InboundConnection ---
+    # --- used by OutboundConnection and InboundConnection ---
 
     def schedule_flush(
         self, connection: OutboundConnection | InboundConnection
