@@ -22,6 +22,7 @@ import yaml
 from jinja2 import Environment
 from typed_docs import ROOT
 
+from pyconsul.acl import rules
 from pyconsul.cli.main import PYCONSUL
 from pyconsul.config.sources import parse_text
 from pyconsul_client.tool import schema
@@ -111,9 +112,12 @@ def test_commands_have_the_flags_of_today(page: str) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_data_has_the_keys_of_today(page: str, tmp_path: Path) -> None:
-    for _, info, text in examples(page):
+    for section, info, text in examples(page):
         language = info.partition(" ")[0]
-        if language == "hcl":
+        if language == "hcl" and section.startswith("ACL policy"):
+            assert rules.parse(text)
+            assert rules.unknown_keys(text) == []
+        elif language == "hcl":
             settings_reader(page)(text, tmp_path / "settings.hcl")
         elif language == "jinja":
             Environment().parse(text)

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.timeout(300)
 
 def policies_of(page):
     """Return the HCL blocks of a page's "ACL policy" section."""
-    section = (MANUAL / page).read_text().partition("# ACL policy\n")[2]
+    section = (MANUAL / page).read_text().partition("\n## ACL policy")[2]
     return re.findall(r"```hcl\n(.*?)```", section.partition("\n## ")[0], re.DOTALL)
 
 
