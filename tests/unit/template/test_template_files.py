@@ -162,7 +162,7 @@ def test_a_check_names_the_new_file_and_no_name_is_shell_text(
         {"reload_signal": "SIGNOPE"},
         {"deduplicate": {"ttl": "5s"}},
         {"exec": {"command": "x", "env": {"custom": ["novalue"]}}},
-        {"consul": {"namespace": "n"}},
+        {"consul": {"namespace": "a\nb"}},
         {"consul": {"retry": {"attempts": -1}}},
     ],
 )
