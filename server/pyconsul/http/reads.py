@@ -83,7 +83,12 @@ def check_edition(request: Request) -> None:
 
 
 def _check_scope(request: Request) -> None:
-    """Reject a peer or partition, so that a client never gets local data instead."""
+    """Reject a peer or partition, so that a client never gets local data instead.
+
+    KV reads keep ignoring these parameters, as in Consul 1.10.
+    """
+    if request.path.startswith("/v1/kv/"):
+        return
     for name, feature in _SCOPES:
         value = request.query.get(name)
         if value and (name, value) != ("partition", "default"):

@@ -36,7 +36,7 @@ def test_lists_of_missing_features_and_reachability(tmp_path, once):
     ("text", "env", "message"),
     [
         ('{{ service "consul?peer=east" }}', {}, "Cluster peerings are not supported"),
-        ('{{ ls "a?partition=p" }}', {}, "Admin partitions are not supported"),
+        ('{{ nodes "?partition=p" }}', {}, "Admin partitions are not supported"),
         ('{{ ls "a" }}', {"CONSUL_NAMESPACE": "team"}, "Namespaces are a Consul"),
     ],
 )

@@ -4,6 +4,7 @@ import json
 import os
 from pathlib import Path
 
+import bcrypt
 import pytest
 from cryptography import x509
 
@@ -243,7 +244,6 @@ def test_sprig_cryptography():
 
 
 def test_htpasswd():
-    bcrypt = pytest.importorskip("bcrypt")
     user, _, hashed = go('{{ sprig_htpasswd "u" "p" }}').partition(":")
     assert (user, hashed[:7]) == ("u", "$2a$10$")
     assert bcrypt.checkpw(b"p", hashed.encode())
