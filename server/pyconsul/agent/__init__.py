@@ -1,1 +1,1 @@
-"""The agent: local state, checks, anti-entropy, leader duties, lifecycle."""
+"""The agent process: its local services, health checks, cluster role and lifecycle."""

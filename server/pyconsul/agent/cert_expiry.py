@@ -1,7 +1,8 @@
 """Advance warning that the agent's TLS or CA certificates will expire.
 
 Expiry is reported in the log, in metrics, in ``pyconsul info`` and to systemd. It is
-not a node check, because a warning would remove the node from passing-only queries.
+not reported as a node health check, because a check in the warning state would exclude
+the node from queries for passing instances.
 """
 
 from __future__ import annotations
@@ -45,9 +46,10 @@ class CertExpiryMonitor:
         self._warned_at: dict[str, float] = {}
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the certificate expiry gauges and log warnings that are due.
+        """Set the certificate expiry gauges, and warn of certificates that expire soon.
 
-        ``agent.tls.cert.expiry`` is the number of seconds until the earliest expiry.
+        The gauge ``agent.tls.cert.expiry`` is the number of seconds until the earliest
+        expiry. A warning is logged at most once a day for each file.
         """
         now = self._clock()
         found = self._seconds_left()

@@ -1,7 +1,7 @@
 """Construction, wiring and startup of an agent's components.
 
-A failed start raises ``StartError`` naming the step. The ``closing`` stack stops the
-components that had already started.
+If startup fails, a ``StartError`` names the step that failed. The exit stack
+``closing`` then stops the components that had already started.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ QUIET_S = 1.0
 
 
 class Shutdown:
-    """The agent's shutdown signal and exit status."""
+    """Holds the event that requests the agent's shutdown, and the exit status."""
 
     def __init__(self) -> None:
         self.status = 0
@@ -70,7 +70,9 @@ class Shutdown:
 
 
 class Components:
-    """Owns all components of a running agent."""
+    """Creates, starts and runs the parts of an agent, such as its pools and
+    listeners.
+    """
 
     def __init__(
         self,
@@ -222,7 +224,10 @@ class Components:
             await asyncio.gather(*work, return_exceptions=True)
 
     async def _join(self) -> None:
-        """Run ``retry_join`` and shut down if it gives up; this never returns."""
+        """Join the ``retry_join`` addresses; shut the agent down if all attempts fail.
+
+        This coroutine then waits until it is cancelled.
+        """
         try:
             await self._pools.keep_joining(self._systemd.ready)
         except* ConsulError as errors:
@@ -247,7 +252,9 @@ class Components:
         return f"{kind}, {self._pools.alive()} members alive" + (soon and f"; {soon}")
 
     def _auto_cert_expiry(self) -> float:
-        """Return the auto-encrypt certificate's expiry in Unix seconds, or 0."""
+        """Return the auto-encrypt certificate's expiry in Unix seconds; 0 if there is
+        none.
+        """
         return self._certificate.expires_at / SECOND if self._certificate else 0.0
 
     # -- events ------------------------------------------------------------------
@@ -321,9 +328,10 @@ class Components:
             self.reload()
 
     def reload(self) -> None:
-        """Reload the configuration; on error, the previous one stays in effect.
+        """Reload the agent configuration.
 
-        The error is both logged and raised.
+        If the reload fails, the previous configuration stays in effect, and the error
+        is both logged and raised.
         """
         was_ready = self._systemd.is_ready
         if was_ready:

@@ -22,12 +22,19 @@ except ImportError:  # Windows
 log = logging.getLogger("agent")
 FILE = "agent.lock"
 LOCK_WAIT_S = 10.0
-"""Seconds to wait for the lock; a container can briefly overlap its replacement."""
+"""Seconds to wait for the ``data_dir`` lock.
+
+Waiting is needed because an old container can still be running when its replacement
+starts.
+"""
 _RETRY_S = 0.1
 
 
 async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None:
-    """Lock a data directory until ``closing`` exits; raise ``StartError`` if in use."""
+    """Lock a data directory until the exit stack ``closing`` exits.
+
+    Raises ``StartError`` if another agent uses the directory.
+    """
     if not folder or fcntl is None:
         return
     path = os.path.join(folder, FILE)

@@ -1,7 +1,7 @@
 """The lifecycle of an agent process: signals, node ID, PID file and exit status.
 
-``components.py`` contains the parts that run. A failed start raises ``StartError``
-naming the step and cleans up. Cancelling ``Lifecycle.run`` stops the agent.
+If startup fails, the components that had started are stopped, and a ``StartError``
+names the step that failed. Cancelling ``Lifecycle.run`` stops the agent.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ Its argument is the auto-config settings to merge in.
 
 
 def node_id(config: AgentConfig) -> str:
-    """Return the configured, persisted or newly generated node ID, and persist it."""
+    """Return the agent's node ID and save it in ``data_dir``.
+
+    A configured ID is preferred over a previously saved ID. If there is neither, a new
+    ID is generated.
+    """
     path = os.path.join(config.data_dir, "node-id") if config.data_dir else ""
     chosen = config.node_id
     if not chosen and path:

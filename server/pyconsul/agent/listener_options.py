@@ -99,7 +99,10 @@ def ui_path(config: AgentConfig) -> str:
 
 @contextlib.contextmanager
 def listening(network: str, host: str, port: int) -> Generator[None]:
-    """Convert a bind failure to a ``StartError`` with a Go-style message."""
+    """Return a context manager that converts a bind failure to a ``StartError``.
+
+    The error has a Go-style message.
+    """
     try:
         yield
     except OSError as error:

@@ -1,8 +1,4 @@
-"""Loading of configured services and checks, and handling of user events.
-
-``Agent`` and ``registrations.py`` implement the registration part of ``AgentApi``.
-``info.py`` adds status information and control operations.
-"""
+"""Loading of configured services and checks, and handling of user events."""
 
 from __future__ import annotations
 
@@ -40,7 +36,11 @@ log = logging.getLogger("agent")
 
 
 class Agent(Registrations):
-    """Extends ``Registrations`` with configuration files, reloading and user events."""
+    """The agent's local services and checks, and the user events that it receives.
+
+    This class extends ``Registrations`` to load and reload definitions from
+    configuration files.
+    """
 
     def __init__(
         self,
@@ -66,7 +66,8 @@ class Agent(Registrations):
     def load(self, config: AgentConfig) -> None:
         """Register the services and checks in the configuration and in ``data_dir``.
 
-        Raises ``StartError`` with the failed step and the reason.
+        If a definition cannot be registered, raise ``StartError``. Its message gives
+        the step that failed and the reason.
         """
         self._load_services(config)
         self._restore_services()
@@ -75,9 +76,11 @@ class Agent(Registrations):
         warn_of_conflicts(self.local)
 
     def _load_services(self, config: AgentConfig) -> None:
-        """Apply the services in the configuration, skipping unchanged services.
+        """Register the services in the configuration files, skipping unchanged
+        services.
 
-        As after a restart, a file overrides an API registration with the same ID.
+        A service in a file replaces a service with the same ID that was registered
+        through the API. Services that are no longer in the files are removed.
         """
         fresh = {
             one.id or one.name: with_token(one, self._registration_token)
@@ -143,10 +146,11 @@ class Agent(Registrations):
             self._file_checks[check_id] = plan
 
     def _apply_registration_token(self) -> None:
-        """Apply a changed registration token to the services and checks in files.
+        """Apply a changed registration token to the configured services and checks.
 
-        Only definitions that specify no token are affected. They are not registered
-        again, so their checks keep running.
+        The registration token is the ACL token for definitions in configuration files
+        that specify no token of their own. These definitions are not registered again,
+        so their checks keep running.
         """
         old, new = self._registration_token, self.tokens.registration
         if old == new:
@@ -198,7 +202,11 @@ class Agent(Registrations):
     # -- lifecycle ----------------------------------------------------------
 
     async def run(self) -> None:
-        """Run anti-entropy and the critical service reaper until cancelled."""
+        """Run the agent's background tasks until cancelled.
+
+        One task syncs the local state to the catalog (anti-entropy). The other
+        deregisters services that have been critical for too long.
+        """
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.sync.run(), name="anti-entropy")

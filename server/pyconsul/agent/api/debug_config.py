@@ -1,7 +1,8 @@
-"""The ``DebugConfig`` of ``/v1/agent/self``: effective settings, secrets redacted.
+"""The ``DebugConfig`` section of ``/v1/agent/self``, which lists effective settings.
 
-Names and formats match Consul's runtime configuration. Durations are strings, listeners
-are ``tcp://host:port``, and secrets are ``hidden``.
+Names and formats match Consul's runtime configuration. Durations are strings, and
+listeners have the form ``tcp://host:port``. Secrets are replaced with the string
+``hidden``.
 """
 
 from __future__ import annotations

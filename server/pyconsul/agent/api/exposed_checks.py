@@ -20,7 +20,7 @@ from pyconsul_client.formats.host_port import split_host_port
 
 log = logging.getLogger("agent")
 _Path = tuple[str, int, str]
-"""A check's target: the path, the service's port and the protocol."""
+"""An endpoint that a check calls, as a (URL path, service port, protocol) tuple."""
 
 
 def _check_target(check: CheckDefinition) -> tuple[str, _Path] | None:
@@ -39,7 +39,7 @@ def _check_target(check: CheckDefinition) -> tuple[str, _Path] | None:
 
 
 class ExposedChecks:
-    """Assigns proxy ports to exposed checks."""
+    """Assigns a sidecar proxy port to each health check that the proxy exposes."""
 
     def __init__(
         self,
@@ -60,9 +60,10 @@ class ExposedChecks:
         """The allocated proxy ports, by service ID and (path, port, protocol)."""
 
     def expose(self, service_id: str, host: str) -> tuple[Exposed, ...]:
-        """Route a service's checks through its proxy and return the exposed paths.
+        """Route a service's checks through its sidecar proxy.
 
-        ``host`` is the proxy's address; if it is empty, each check keeps its own host.
+        Return the URL paths that the proxy must expose, with their ports. ``host`` is
+        the proxy's address. If ``host`` is empty, each check keeps its configured host.
         """
         old = self._ports.get(service_id, {})
         used = {port for paths in self._ports.values() for port in paths.values()}

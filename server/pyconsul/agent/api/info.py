@@ -1,4 +1,8 @@
-"""Agent status and control: self, members, stats, metrics, join, leave and reload."""
+"""The agent operations that report its status or control the agent process.
+
+They implement ``/v1/agent`` endpoints such as ``self``, ``members``, ``metrics``,
+``join``, ``leave`` and ``reload``.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,11 @@ class Process:
 
 
 class FullAgent(Agent):
-    """The full ``AgentApi``: adds status, metrics, mesh and control to ``Agent``."""
+    """The complete implementation of the operations behind ``/v1/agent``.
+
+    This class extends ``Agent`` with status reports, metrics, service mesh operations,
+    and commands such as join and leave.
+    """
 
     def __init__(self, config: AgentConfig, caller: Caller, process: Process) -> None:
         super().__init__(config, caller)
@@ -187,8 +195,8 @@ class FullAgent(Agent):
     ) -> IssuedCert:
         """Return a service's leaf certificate, as a blocking query.
 
-        If its index is not above ``min_index``, wait up to ``wait`` nanoseconds for a
-        new certificate.
+        If the current certificate's index is not above ``min_index``, wait up to
+        ``wait`` nanoseconds for a new certificate.
         """
         key = LeafKey(service, datacenter or self.config.datacenter, token)
         return await self.leaves.get(key, min_index, wait)
@@ -267,7 +275,7 @@ class FullAgent(Agent):
         self._process_gauges.close()
 
     def metrics_view(self) -> dict[str, Any]:
-        """Return the metrics of the last complete interval."""
+        """Return the metrics of the most recently completed aggregation interval."""
         return self.telemetry.view()
 
     def metrics_stream(self) -> Callable[[Sink], None]:
@@ -275,7 +283,9 @@ class FullAgent(Agent):
         return self.telemetry.stream()
 
     def prometheus(self) -> str | None:
-        """Return the metrics in Prometheus format, or ``None`` if that is disabled."""
+        """Return the metrics in Prometheus format, or ``None`` if Prometheus is
+        disabled.
+        """
         return self.telemetry.prometheus()
 
     def host_view(self) -> dict[str, Any]:
@@ -298,7 +308,10 @@ class FullAgent(Agent):
     # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Set the agent's ACL token ``kind``, such as ``default``, to ``secret``."""
+        """Set one of the agent's ACL tokens to ``secret``.
+
+        ``kind`` selects the token, for example ``default`` or ``agent``.
+        """
         self.tokens.set(kind, secret)
 
     def join(self, address: str, wan: bool, token: str) -> Done:
@@ -322,7 +335,7 @@ class FullAgent(Agent):
         return _done()
 
     def reload(self, token: str) -> Done:
-        """Reload the configuration; raises an error if it is invalid."""
+        """Reload the agent configuration; raise an error if the new one is invalid."""
         self._process.reload()
         return _done()
 

@@ -1,7 +1,7 @@
-"""Registration of an agent's services and checks, with persistence and syncing.
+"""Registration of an agent's services and checks through the HTTP API.
 
-``Registrations`` handles changes made through the API. ``agent.py`` adds configuration
-files and events. Everything runs on the event loop.
+A registration is saved in ``data_dir`` and then synced to the catalog. All methods run
+on the event loop.
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ log = logging.getLogger("agent")
 T = TypeVar("T")
 Done = asyncio.Future[None]
 Authorize = Callable[[], None]
-"""A function that repeats a request's ACL check after the disk write.
+"""A function that repeats a request's ACL check after its registration is on disk.
 
-The check must be repeated because other requests can change the local services and
-checks during the write.
+The ACL check must be repeated because other requests can change the local services and
+health checks during the disk write.
 """
 
 
@@ -125,7 +125,9 @@ class Registrations:
         self._runners: dict[str, Runner | TtlRunner] = {}
         self._definitions: dict[str, CheckDefinition] = {}
         self._configured_services: set[str] = set()
-        """The IDs of the services whose current definition is from a file."""
+        """The IDs of the services whose current definition is from a configuration
+        file.
+        """
         self._configured_checks: set[str] = set()
         self._pending: list[NodeService] = []
         """The services that are being written to disk and are not registered yet."""
@@ -328,7 +330,10 @@ class Registrations:
         replace_checks: bool = False,
         configured: bool = False,
     ) -> None:
-        """Register a service in memory; ``configured`` means that it is from a file."""
+        """Register a service and its checks in memory.
+
+        ``configured`` is true if the service is defined in a configuration file.
+        """
         service = plan.service
         if self.local.service(service.id) is None:
             _warn_of_dns(service)
@@ -361,11 +366,11 @@ class Registrations:
             self._store.drop_service(one)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
-        """Return the ID of the sidecar to remove with a service, as a tuple of 0 or 1
-        IDs.
+        """Return the ID of the sidecar that must be removed together with a service.
 
-        With ACLs, the sidecar must also proxy that service or have the same token. A
-        matching ID is not enough, because anyone can register a service under the
+        The result is a tuple of zero or one IDs. If ACLs are enabled, the sidecar is
+        removed only if it proxies that service or was registered with the same token. A
+        matching ID is not enough, because any caller can register a service under the
         parent's ID.
         """
         local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
@@ -419,7 +424,10 @@ class Registrations:
         return self._persist_and_apply([_stored_check(plan)], apply)
 
     def _add_check(self, plan: PlannedCheck, *, configured: bool = False) -> None:
-        """Register a check in memory; ``configured`` means that it is from a file."""
+        """Register a check in memory and start running it.
+
+        ``configured`` is true if the check is defined in a configuration file.
+        """
         check = plan.check
         old = self.local.check(check.check_id)
         if old is not None:
@@ -664,10 +672,11 @@ def _stored_check(plan: PlannedCheck) -> StoredCheck:
 
 
 def _disk_error(what: str, error: BaseException) -> BaseException:
-    """Convert an ``OSError`` from writing to ``data_dir`` to an error for the client.
+    """Convert an ``OSError`` from writing to ``data_dir`` to an error for the API
+    client.
 
-    ``what`` says whether the requested change took effect. Other errors are returned
-    unchanged.
+    ``what`` starts the message and says whether the requested change took effect. An
+    ``error`` of any other type is returned unchanged.
     """
     if not isinstance(error, OSError):
         return error

@@ -1,9 +1,10 @@
-"""Remote execution on an agent: the ``_rexec`` event names a job in the KV store.
+"""Execution of ``consul exec`` jobs on an agent.
 
-The job is at ``<prefix>/<session>/job``. This node writes its results under
+A user event called ``_rexec`` announces a job, which is stored in the KV store at
+``<prefix>/<session>/job``. This node writes its results under
 ``<prefix>/<session>/<node>/``: first ``ack``, then ``out/00000`` and so on (five hex
 digits), and finally ``exit``. Every write acquires its key with the job's session, so
-nothing is left behind when the session ends. At that point the sender has stopped
+the keys are deleted when the session ends. At that point the sender has stopped
 listening, and the command is terminated.
 
 Remote execution requires ``disable_remote_exec = false``. The protocol matches the
@@ -34,7 +35,7 @@ EVENT = "_rexec"
 CHUNK = 4096
 """The maximum number of output bytes in one key."""
 QUIET_S = 0.5
-"""Seconds of silence after which a partial chunk of output is written."""
+"""Seconds without new command output after which the buffered output is written."""
 MIN_WAIT_S = 0.1
 GRACE_S = 5.0
 """Seconds between SIGTERM and SIGKILL for an abandoned job."""
@@ -148,7 +149,8 @@ class RemoteExec:
     async def _read(self, key: str) -> Job | None:
         """Read a job from the KV store; return ``None`` if it does not exist.
 
-        A stale read is tried first, then a consistent read in case the server lags.
+        A stale read is tried first. If it finds nothing, a consistent read follows,
+        because the first server might lag behind the leader.
         """
         for stale in (True, False):
             row = await self._get(key, stale=stale)
@@ -160,7 +162,8 @@ class RemoteExec:
     async def _was_started(self, ack: str) -> bool:
         """Return whether this node has already acknowledged the job.
 
-        An agent that joins a gossip pool receives the recent events again.
+        This prevents running a job twice, because an agent that joins a gossip pool
+        receives the recent events again.
         """
         if await self._get(ack, stale=False) is None:
             return False

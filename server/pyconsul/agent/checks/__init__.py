@@ -1,4 +1,1 @@
-"""Health check runners, with one module per check type.
-
-``runner.py`` schedules checks, and ``status.py`` applies the status thresholds.
-"""
+"""Execution of health checks, with one module per check type."""

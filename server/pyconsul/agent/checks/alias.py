@@ -18,9 +18,7 @@ REFRESH_S = 60.0
 WAIT_NS = 60_000_000_000
 STALE_NS = 15_000_000_000
 FREE_RETRIES = 3
-"""Failed queries that a remote alias check retries before its backoff starts to
-grow.
-"""
+"""The number of failed queries after which a remote alias check's retry delay grows."""
 
 
 def alias_status(
@@ -52,7 +50,7 @@ def alias_status(
 
 
 class LocalAlias:
-    """An alias check that mirrors a service or the node checks of this agent."""
+    """An alias check whose target is this agent's node or one of its local services."""
 
     def __init__(
         self, own_id: str, service_id: str, local: LocalState, notify: Notify
@@ -66,7 +64,7 @@ class LocalAlias:
         self._callback: Callable[[], None] | None = None
 
     def start(self) -> None:
-        """Evaluate the alias now and after every local state change."""
+        """Compute the check's status now and after every change to the local state."""
         self._callback = self._changed
         self._local.on_change.append(self._callback)
         self._evaluate()

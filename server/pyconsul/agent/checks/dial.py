@@ -32,7 +32,7 @@ _ERRNO = re.compile(r"\[Errno (\d+)\]")
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of ``host:port`` or ``[v6]:port``."""
+    """Split ``host:port`` or ``[IPv6 address]:port`` into a host and a port."""
     try:
         return split_host_port(address)
     except ValueError as error:
@@ -63,11 +63,11 @@ Context = ssl.SSLContext | Callable[[], ssl.SSLContext]
 
 @dataclass(slots=True)
 class ClientTls:
-    """The client TLS contexts that all checks of an agent share.
+    """The client TLS contexts that all health checks of an agent share.
 
-    Contexts are cached because loading the system CAs takes milliseconds. ``cert_file``
-    is the client certificate, if checks use the agent's certificate. Empty fields mean
-    the system defaults.
+    Contexts are cached because loading the system CAs takes milliseconds. If checks use
+    the agent's certificate, ``cert_file`` is the path of that certificate. An empty
+    field selects the system default.
     """
 
     ca_file: str = ""
@@ -90,9 +90,10 @@ class ClientTls:
         self._contexts.clear()
 
     def context(self, skip_verify: bool, *, http2: bool = False) -> ssl.SSLContext:
-        """Return a cached TLS context; ``skip_verify`` accepts any certificate.
+        """Return a client TLS context, creating and caching it on first use.
 
-        Raises ``OSError`` if a certificate, key or CA file cannot be loaded.
+        With ``skip_verify``, the context accepts any server certificate. Raises
+        ``OSError`` if a certificate, key or CA file cannot be loaded.
         """
         key = (skip_verify, http2)
         made = self._contexts.get(key)
@@ -121,10 +122,10 @@ async def dial(
     tls: Context | None = None,
     server_name: str = "",
 ) -> tuple[asyncio.Transport, P]:
-    """Open a connection and return its transport and protocol.
+    """Open a TCP connection and return its asyncio transport and protocol.
 
-    ``server_name`` replaces the host for SNI and verification. Raises ``ValueError``
-    with a Go-style message.
+    If ``server_name`` is set, it is used instead of ``host`` for SNI and certificate
+    verification. On failure, raise ``ValueError`` with a Go-style message.
     """
     loop = asyncio.get_running_loop()
     try:

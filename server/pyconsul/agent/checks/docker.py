@@ -46,7 +46,10 @@ class DockerTls:
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> DockerTls | None:
-        """Read Docker's TLS environment variables; return ``None`` for plain TCP."""
+        """Return the TLS settings from Docker's environment variables.
+
+        Return ``None`` if the variables do not enable TLS.
+        """
         folder = environment.get("DOCKER_CERT_PATH", "")
         verify = bool(environment.get("DOCKER_TLS_VERIFY"))
         if not folder and not verify:
@@ -54,7 +57,10 @@ class DockerTls:
         return cls(folder or os.path.expanduser("~/.docker"), verify)
 
     def context(self) -> ssl.SSLContext:
-        """Build a TLS context from the current files; raises ``OSError``."""
+        """Build a TLS context from the certificate files in ``folder``.
+
+        Raises ``OSError`` if a file cannot be loaded.
+        """
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self.verify:
             made.load_verify_locations(os.path.join(self.folder, "ca.pem"))

@@ -143,8 +143,9 @@ class RunnerFactory:
 def check_tls(config: AgentConfig, made: IssuedCertificate | None = None) -> ClientTls:
     """Return the client TLS settings for health checks.
 
-    With ``enable_agent_tls_for_checks``, they use the agent's CA and certificate;
-    ``made`` is its auto-encrypt certificate. Otherwise they use the system defaults.
+    If ``enable_agent_tls_for_checks`` is set, checks use the agent's CA and
+    certificate. Otherwise they use the system defaults. ``made`` is the agent's
+    auto-encrypt certificate, if it has one.
     """
     if not config.raw.get("enable_agent_tls_for_checks"):
         return ClientTls()

@@ -1,7 +1,8 @@
-"""HTTP checks: 2xx is passing, 429 is warning, and anything else is critical.
+"""HTTP health checks.
 
-Each probe uses a new connection and keeps only the tail of the response body. Redirects
-are followed as in Go.
+A 2xx response is passing, 429 is warning, and anything else is critical. Each probe
+uses a new connection and keeps only the end of the response body. Redirects are
+followed in the same way as by Go's HTTP client.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ _TIMEOUT_MESSAGE = (
 
 
 class HttpProbe(Probe):
-    """A probe that sends an HTTP request; the runner enforces the timeout."""
+    """A health check probe that sends an HTTP request.
+
+    The probe does not enforce its timeout; the check runner does.
+    """
 
     def __init__(
         self,
@@ -199,7 +203,10 @@ class HttpProbe(Probe):
 
 
 class _Hop:
-    """An encoded HTTP request and its destination; each redirect needs a new one."""
+    """An encoded HTTP request and the host and port to send it to.
+
+    A check creates one for its configured URL and one for each redirect.
+    """
 
     __slots__ = ("host", "port", "request", "secure")
 

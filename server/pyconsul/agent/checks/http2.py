@@ -124,9 +124,7 @@ class _Call(_Exchange):
         )
         self._message = message
         self.fields: dict[str, str] = {}
-        """The response headers and trailers; a response without a message has only
-        trailers.
-        """
+        """The response headers and trailers, by name."""
         self.data = bytearray()
 
     def send_request(self) -> None:

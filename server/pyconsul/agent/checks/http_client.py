@@ -26,7 +26,7 @@ async def request_once(
 ) -> None:
     """Send a request, parse the response into ``response`` and close the connection.
 
-    Raises ``ValueError``.
+    Raises ``ValueError`` if the exchange fails.
     """
     try:
         await exchange.ask(request, response)

@@ -1,7 +1,8 @@
-"""Scheduling of interval checks: a random initial delay, then a probe per interval.
+"""Scheduling of health checks that run at an interval.
 
-Between probes, a check costs one loop timer and no task, so thousands of idle checks
-are cheap. ``ProbeLimiter`` limits the number of concurrent probes.
+A check waits for a random initial delay and then runs its probe, such as an HTTP
+request, once per interval. Between probes, a check needs one event loop timer and no
+task, so thousands of idle checks are cheap.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class CommandTimeoutError(Exception):
 
 
 class Probe(ABC):
-    """The base class for one execution of an interval check, such as an HTTP
+    """The base class for the test that a health check repeats, such as an HTTP
     request.
     """
 
@@ -155,10 +156,11 @@ class TimedRunner:
             self._schedule(self._interval)
 
     async def probe(self) -> tuple[str, str, bool]:
-        """Run the probe once with its timeout; an exception is a critical result.
+        """Run the probe once, with its timeout.
 
         Return the status, the output, and whether to report them immediately instead of
-        waiting for ``failures_before_critical``.
+        waiting for ``failures_before_critical``. If the probe raises an exception, the
+        status is critical.
         """
         try:
             async with asyncio.timeout(self._probe.timeout):

@@ -1,9 +1,9 @@
-"""Thresholds that delay status changes of a check, and output truncation.
+"""Thresholds that delay status changes of a check, and truncation of check output.
 
-Passing and warning results are successes, reported after ``success_before_passing`` in
-a row. Critical results are reported as warning after ``failures_before_warning`` in a
-row, and as critical after ``failures_before_critical``. The first result is always
-reported immediately.
+Passing and warning results count as successes. They are reported after
+``success_before_passing`` consecutive successes. A failing check is reported as warning
+after ``failures_before_warning`` consecutive failures, and as critical after
+``failures_before_critical``. The first result is always reported immediately.
 """
 
 from __future__ import annotations

@@ -9,7 +9,10 @@ from pyconsul.agent.checks.runner import Probe
 from pyconsul.lib.futures import fail, succeed
 
 DATAGRAM = b"\n"
-"""The payload of a UDP check; some event loops do not send empty datagrams."""
+"""The payload of a UDP check.
+
+It is not empty because some event loops do not send empty datagrams.
+"""
 
 
 class TcpProbe(Probe):

@@ -22,7 +22,10 @@ class TtlRunner:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, remaining: float | None = None) -> None:
-        """Restart the timer with ``remaining`` seconds, by default the full TTL."""
+        """Restart the TTL timer so that the check expires in ``remaining`` seconds.
+
+        If ``remaining`` is ``None``, the full TTL is used.
+        """
         self.stop()
         loop = asyncio.get_running_loop()
         delay = self.ttl if remaining is None else remaining

@@ -1,8 +1,9 @@
-"""Network areas of this server, with one gossip pool per stored area.
+"""The network areas of this server, with one gossip pool per area.
 
 Each server watches the area records in its state store. It opens a pool when an area is
 created and leaves the pool when the area is deleted. Servers in the local datacenter
-join each other automatically. The peer datacenter is joined once by address.
+join each other automatically. The peer datacenter needs to be joined only once, through
+the address of one of its servers.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ OnMembers = Callable[[str, MemberEvent], None]
 
 
 class Areas:
-    """Keeps a gossip pool open for each network area; implements ``AreaPools``."""
+    """Keeps a gossip pool open for each network area.
+
+    This class implements the ``AreaPools`` interface.
+    """
 
     def __init__(
         self,
@@ -62,7 +66,10 @@ class Areas:
         on_members: OnMembers,
         tls: AgentTls,
     ) -> None:
-        """Create the manager; ``neighbours`` returns the members of the LAN pool."""
+        """Create the manager of the area pools without opening any pool.
+
+        ``neighbours`` returns the members of the LAN pool.
+        """
         self._config = config
         self._state = state
         self._neighbours = neighbours
@@ -72,8 +79,9 @@ class Areas:
         self._without_tls: dict[str, Area] = {}
         """Areas whose pools stay closed because they need TLS, which is not set up."""
         self._known_peers: dict[str, Sequence[str]] = {}
-        """Known peer addresses by area ID, for rejoining after the TLS setting
-        changes.
+        """The last known addresses of the peer datacenter's servers, by area ID.
+
+        They are used to rejoin an area after its TLS setting changes.
         """
         self._changed = asyncio.Event()
         self._is_current = False
@@ -292,7 +300,10 @@ class _OpenArea:
         """The last logged join error for each server."""
 
     async def start(self) -> None:
-        """Open the pool and start joining; raises ``StartError``."""
+        """Start the area's gossip pool and the task that joins other servers to it.
+
+        Raises ``StartError`` if the pool cannot be started.
+        """
         await self.pool.start()
         self._task = asyncio.create_task(self._keep_joining())
 
@@ -315,7 +326,7 @@ class _OpenArea:
         ]
 
     def end_paths(self) -> None:
-        """Remove this area's members from RPC routing."""
+        """Stop routing RPC calls to other datacenters through this area's members."""
         members = self.pool.members()
         self._on_members(self._id, MemberEvent(kind="reap", members=members))
         self._on_members = _ignore
@@ -357,8 +368,9 @@ class _OpenArea:
     async def _keep_joining(self) -> None:
         failures, before = 0, dict[str, str]()
         without: set[str] = set()
-        """Local servers without area support, which are skipped until the LAN
-        changes.
+        """The local servers that do not support network areas.
+
+        They are skipped until another server joins the LAN pool.
         """
         while True:
             if self.again.is_set():

@@ -1,8 +1,9 @@
-"""The server and client sides of ``auto_config``.
+"""``auto_config``, through which a client agent gets its settings from the servers.
 
-On the wire, settings use the field names of Consul's message, which
-``fetch_auto_config`` converts to configuration file keys. An agent persists the
-settings that it receives, because its intro token is valid for only one start.
+This module has both the server side and the client side. The RPC response uses Consul's
+field names, which ``fetch_auto_config`` converts to configuration file keys. An agent
+persists the settings that it receives, because its intro token is valid for only one
+start.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ _FILE_KEYS = {
 
 
 def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
-    """Parse ``auto_config.authorization`` for a server; raises ``StartError``."""
+    """Return a server's auto-config options from ``auto_config.authorization``.
+
+    Raises ``StartError`` if the settings are invalid.
+    """
     values: Mapping[str, Any] = config.raw.get("auto_config", {}).get(
         "authorization", {}
     )
@@ -187,7 +191,10 @@ def as_settings(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _token(config: AgentConfig) -> str:
-    """Return the agent's intro token; raises ``ConsulError``."""
+    """Return the intro token, the JWT that authorizes the auto-config request.
+
+    Raises ``ConsulError`` if ``intro_token_file`` cannot be read.
+    """
     settings: Mapping[str, Any] = config.raw["auto_config"]
     if given := settings.get("intro_token") or os.environ.get(VARIABLE, ""):
         return str(given)

@@ -1,8 +1,8 @@
 """TLS certificates that client agents obtain from servers (``auto_encrypt``).
 
-The certificate is held only in memory, and the first one is obtained before the agent
-joins. Renewals use the same RPC, which needs no certificate, so an agent whose
-certificate has expired can also renew.
+An agent holds its certificate only in memory and obtains the first one before it joins
+the cluster. The ``AutoEncrypt.Sign`` RPC needs no client certificate, so an agent can
+also renew a certificate that has already expired.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ DOMAIN = "dummy.trustdomain"
 """A placeholder for the trust domain, which servers replace with the real one."""
 LOCAL = ("127.0.0.1", "::1")
 SPREAD_S = 20.0
-"""The maximum random delay after a CA rotation, which spreads out renewals."""
+"""The maximum random delay, in seconds, before renewing after a CA rotation.
+
+The delay keeps all agents from renewing their certificates at the same time.
+"""
 _RENEW_FRACTION = (0.66, 0.9)
 """A certificate is renewed at a random fraction of its lifetime in this range."""
 _CLOCK_CHECK_S = 3600.0

@@ -55,7 +55,7 @@ class BootstrapEntries:
         self._task = asyncio.get_running_loop().create_task(self._write(caller))
 
     async def stop(self) -> None:
-        """Cancel the writes in progress."""
+        """Cancel the background task that creates the missing config entries."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)

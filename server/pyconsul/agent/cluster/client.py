@@ -54,7 +54,10 @@ def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
 
 
 class ClientDelegate:
-    """The ``AgentDelegate`` of a client agent."""
+    """The client-specific part of an agent, which forwards RPC calls to the servers.
+
+    This class implements the ``AgentDelegate`` interface.
+    """
 
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._datacenter = config.datacenter
@@ -116,9 +119,9 @@ class ClientDelegate:
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the client metrics.
+        """Register the metrics that only client agents report.
 
-        Return the RPC caller, wrapped to count its calls.
+        Return the agent's RPC caller in a wrapper that counts the calls.
         """
 
         def collect(metrics: Metrics) -> None:

@@ -36,7 +36,9 @@ class AgentDelegate(Protocol):
 
     @property
     def caller(self) -> Caller:
-        """The caller that executes or forwards RPC calls."""
+        """The object that executes this agent's RPC calls or forwards them to a
+        server.
+        """
         ...
 
     @property
@@ -53,7 +55,10 @@ class AgentDelegate(Protocol):
         ...
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the ACL tokens that need no server, such as the agent recovery token."""
+        """Set the ACL tokens that this agent resolves without asking a server.
+
+        An example is the agent recovery token.
+        """
         ...
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
@@ -112,7 +117,7 @@ class AgentDelegate(Protocol):
         ...
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Apply the limits of a reloaded configuration."""
+        """Apply the limits in a reloaded configuration, such as RPC rate limits."""
         ...
 
     async def hand_over(self) -> None:

@@ -35,11 +35,22 @@ from pyconsul_client.system.atomic_files import replace_file
 
 log = logging.getLogger("server")
 FILE = "log-rules"
-"""The name of the file in ``raft/`` that holds the initial log rules version."""
+"""The name of the file in ``raft/`` that says how to apply the start of the Raft log.
+
+The file holds a version of the log rules, which define the effect of Raft commands on
+the state store.
+"""
 POLL_S = 5.0
-"""Seconds between checks of whether all servers support the latest log rules."""
+"""Seconds between checks of whether the cluster can upgrade its log rules.
+
+The log rules define the effect of Raft commands on the state store. An upgrade requires
+that all servers support the newer version.
+"""
 CONFLICT_POLL_S = 60.0
-"""Seconds between upgrade attempts while IDs that differ only by case block them."""
+"""Seconds between attempts to upgrade the log rules while an ID conflict blocks it.
+
+A conflict is a pair of stored IDs that differ only by case.
+"""
 _UNKNOWN = "unknown"
 _RULES_2_FILE = "agent.lock"
 _LOGGED_CONFLICTS = 20
@@ -53,10 +64,13 @@ Consul servers have a different ``build`` tag.
 
 
 def mark_unversioned_log(data_dir: str) -> None:
-    """Record the log rules version of a data directory from an early pyconsul release.
+    """Record how to replay a Raft log that an early pyconsul release wrote.
 
-    Call this before locking the directory, because an existing lock file is the only
-    sign that the release used version 2. Raises ``StartError``.
+    Such a release did not store its version of the log rules, which define the effect
+    of Raft commands on the state store. This function infers the version and writes it
+    to ``raft/log-rules``. Call it before locking the data directory, because an
+    existing lock file is the only sign of version 2. Raises ``StartError`` if the file
+    cannot be written.
     """
     directory = Path(data_dir)
     path = directory / "raft" / FILE
@@ -75,9 +89,11 @@ def _write(path: Path, rules: Rules | None) -> None:
 
 
 def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
-    """Return the log rules named in the file ``path``, or ``None`` if they are unknown.
+    """Read a version number from the file ``path`` and return the matching ``Rules``.
 
-    If the file does not exist, it is first created with the version of ``rules``.
+    The rules define the effect of Raft commands on the state store. Return ``None`` if
+    the file says that the version is unknown. If the file does not exist, it is first
+    created with the version of ``rules``.
     """
     try:
         if not path.exists():
@@ -95,9 +111,10 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
 
 
 class LogRules:
-    """Manages the log rules, which version the effect of Raft commands on the state.
+    """Selects and upgrades the version of the log rules that a server uses.
 
-    At startup, it determines the version that applies at the start of the log. On the
+    The log rules define the effect of each Raft command on the state store. At startup,
+    this class determines the version that applies at the start of the log. On the
     leader, it upgrades the cluster once all servers support a newer version.
     """
 
@@ -118,10 +135,11 @@ class LogRules:
         self._upgrading: asyncio.Task[None] | None = None
 
     def open(self, directory: Path | None, *, bootstrap: bool) -> None:
-        """Set the state store's initial log rules before Raft starts.
+        """Tell the state store which rules to use for the first Raft log entries.
 
-        A server that joins with an empty log applies no entries until it has learned
-        the rules from the other servers. Raises ``StartError``.
+        Call this before Raft starts. A server that joins with an empty log applies no
+        entries until it has learned the version of the rules from the other servers.
+        Raises ``StartError`` if the version file cannot be used.
         """
         rules = DEFAULT if bootstrap else None
         path = None if directory is None else directory / FILE
@@ -133,7 +151,9 @@ class LogRules:
             self._learning = asyncio.get_running_loop().create_task(self._learn(path))
 
     def close(self) -> None:
-        """Cancel the tasks that learn the initial log rules and that upgrade them."""
+        """Cancel the background tasks that determine and upgrade the log rules
+        version.
+        """
         self.stop()
         if self._learning is not None:
             self._learning.cancel()
@@ -159,9 +179,9 @@ class LogRules:
             await asyncio.sleep(backoff_delay(failures, _RETRY_S, _RETRY_MAX_S))
 
     async def _ask_cluster(self) -> Rules | None:
-        """Ask the other servers which log rules apply at the start of the log.
+        """Ask the other servers which rules to use for the first Raft log entries.
 
-        Return ``None`` if the leader does not know them yet.
+        Return ``None`` if the leader has not determined the version of these rules yet.
         """
         if self._driver.leader_address != self._driver.address:
             return await self._initial_rules_of(self._driver.leader_address)
@@ -199,13 +219,16 @@ class LogRules:
     # -- leader routine
 
     def start(self) -> None:
-        """Start upgrading the cluster to the latest log rules, if needed."""
+        """On the leader, start upgrading the rules by which servers apply the Raft log.
+
+        Nothing happens if the cluster already uses the latest version of the rules.
+        """
         self.stop()
         if self._state.rules is not LATEST:
             self._upgrading = asyncio.get_running_loop().create_task(self._upgrade())
 
     def stop(self) -> None:
-        """Stop trying to upgrade the cluster's log rules."""
+        """Stop trying to upgrade the rules by which servers apply the Raft log."""
         if self._upgrading is not None:
             self._upgrading.cancel()
             self._upgrading = None
@@ -220,9 +243,10 @@ class LogRules:
             await asyncio.sleep(wait_s)
 
     async def _try_upgrade(self) -> float:
-        """Try to upgrade the cluster to the newest log rules that all servers support.
+        """Make one attempt to upgrade the rules by which servers apply the Raft log.
 
-        Return the seconds to wait before the next attempt.
+        The target is the newest version that all servers support. Return the seconds to
+        wait before the next attempt.
         """
         servers = self._other_servers()
         version = LATEST.version
@@ -254,9 +278,11 @@ class LogRules:
         ]
 
     async def _status_of(self, address: str) -> LogRulesStatus | None:
-        """Return the ``Status.LogRules`` response of the server at ``address``.
+        """Call the ``Status.LogRules`` RPC on the server at ``address``; return its
+        response.
 
-        Return ``None`` if it lacks that RPC, as Consul and early pyconsul releases do.
+        Return ``None`` if the server does not have this RPC. Consul and early pyconsul
+        releases do not have it.
         """
         try:
             return await self._call(address, "Status.LogRules")

@@ -38,15 +38,19 @@ from pyconsul_client.formats.host_port import join_host_port
 log = logging.getLogger("agent")
 FLOOD_S = 60.0
 FIRST_RETRY_S = 1.0
-"""The delay before the first join retry, which doubles up to ``retry_interval``."""
+"""Seconds before the first join retry.
+
+The delay doubles with each further retry, up to ``retry_interval``.
+"""
 OnEvent = Callable[[PoolEvent], None]
 
 
 def pause_s(attempt: int, most: float) -> float:
-    """Return the seconds to wait after join attempt number ``attempt`` (from 1) failed.
+    """Return the seconds to wait after a failed attempt to join the cluster.
 
-    The delay doubles up to ``most`` seconds. The first delays are short because agents
-    that start together miss each other only briefly.
+    ``attempt`` is the number of that attempt, starting at 1. The delay doubles with
+    each attempt, up to ``most`` seconds. The first delays are short because agents that
+    start together become reachable within moments of each other.
     """
     return backoff_delay(attempt, FIRST_RETRY_S, most)
 
@@ -58,7 +62,10 @@ class Pools:
         self._config = config
         self._on_lan = on_lan
         self.servers_changed = asyncio.Event()
-        """An event that wakes ``flood`` immediately when LAN members join."""
+        """An event that is set when LAN members join.
+
+        It makes ``flood`` join new servers to the WAN and segment pools immediately.
+        """
         pools: dict[str, GossipPool] = {}
 
         def known_in(segment: str) -> Callable[[str], Member | None]:
@@ -113,7 +120,7 @@ class Pools:
         return [*lan, self.wan] if self.wan is not None else lan
 
     def named(self) -> dict[str, GossipPool]:
-        """Return all gossip pools, keyed by their names in metrics."""
+        """Return all gossip pools by name: ``lan``, ``wan`` or ``segment_<name>``."""
         found = {
             "lan" if pool is self.lan else f"segment_{name}": pool
             for name, pool in self.segments.pools.items()
@@ -232,9 +239,9 @@ class Pools:
     def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
         """Warn once per server if another cluster uses this datacenter's name.
 
-        Other datacenters would send requests to either cluster. A server is reported
-        only if it is in the WAN pool but not the LAN pool on two consecutive checks,
-        because a new server needs time to appear in both.
+        With a duplicate name, other datacenters could send requests to either cluster.
+        A server is reported only if two consecutive calls find it in the WAN pool but
+        not in the LAN pool, because a new server needs time to appear in both pools.
         """
         own = self._config.datacenter
         foreign = {

@@ -1,7 +1,8 @@
-"""Enforcement of ``server_rejoin_age_max``, which stops a long-offline server.
+"""Enforcement of ``server_rejoin_age_max``, the limit on how long a server is offline.
 
-Such a server's state could harm the cluster. The time when the server last ran is
-written hourly to ``server_metadata.json`` in the data directory.
+A server that was offline for longer does not start, because its outdated state could
+harm the cluster. A running server writes the current time hourly to
+``server_metadata.json`` in the data directory.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ log = logging.getLogger("agent")
 
 
 class RejoinAge:
-    """Tracks when a server last ran; inactive on clients and without a ``data_dir``."""
+    """Tracks when a server last ran, to enforce ``server_rejoin_age_max``.
+
+    It does nothing on a client agent or if there is no ``data_dir``.
+    """
 
     def __init__(self, config: AgentConfig, unix_time: Callable[[], float]) -> None:
         self._most = config.server_rejoin_age_max

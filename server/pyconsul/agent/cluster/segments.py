@@ -15,12 +15,13 @@ from pyconsul.types.errors import ConsulError
 
 
 class Segments:
-    """Merges the members of all network segments; implements ``SegmentPools``.
+    """Merges the members of all network segments into one list.
 
-    A server is a member of every segment's pool, and its status is taken from this
-    agent's own pool. A client agent is a member of one pool. If it has moved between
-    segments, its status is taken from the pool in which it was alive most recently.
-    Otherwise, reaping it from the old pool would remove it from the catalog.
+    This class implements the ``SegmentPools`` interface. A server is a member of every
+    segment's pool, and its status is taken from this agent's own pool. A client agent
+    is a member of one pool. If a client has moved between segments, its status is taken
+    from the pool in which it was alive most recently. Without this rule, reaping the
+    client from its old pool would remove it from the catalog.
     """
 
     def __init__(self, pools: Mapping[str, GossipPool]) -> None:
@@ -57,9 +58,11 @@ class Segments:
         raise ConsulError(f'Segment "{segment}" does not exist')
 
     def filter_event(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
-        """Return the event with only the members whose status is taken from ``pool``.
+        """Return a membership event without the members for which ``pool`` is not
+        authoritative.
 
-        Return ``None`` if no member remains.
+        A member can appear in several segment pools, but only one pool determines its
+        status. Return ``None`` if no member remains in the event.
         """
         if not self._others:
             return event

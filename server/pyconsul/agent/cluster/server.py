@@ -117,7 +117,10 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
 
 
 class ServerDelegate:
-    """The ``AgentDelegate`` of a server."""
+    """The server-specific part of an agent: Raft, the state store and the RPC server.
+
+    This class implements the ``AgentDelegate`` interface.
+    """
 
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._config = config
@@ -247,13 +250,19 @@ class ServerDelegate:
         return (self._tls.names() or ()) if self._tls.verify_incoming else ()
 
     def _renew_tls(self) -> None:
-        """Use the new certificates for new connections; calls in progress continue."""
+        """Make new RPC connections use the reloaded TLS certificates.
+
+        Calls in progress continue on their existing connections.
+        """
         self.rpc_server.raft_names = self._raft_names()
         self.rpc_pool.retire_connections()
         self._wan_pool.retire_connections()
 
     def _advertise_tls(self) -> None:
-        """Update the ``use_tls`` tag; Consul's agents use it to choose TLS for gRPC."""
+        """Update the ``use_tls`` gossip tag to match this server's TLS configuration.
+
+        Consul agents read the tag to decide whether to use TLS for gRPC.
+        """
         wanted = {"use_tls": "1"} if self._tls.complete else {}
         for pool in (*self._pools.all(), *self.area_pools()):
             tags = pool.local_member().tags
@@ -322,7 +331,10 @@ class ServerDelegate:
         self.server.gateways.token = secret
 
     def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
-        """Set the ACL tokens that need no lookup, such as the agent recovery token."""
+        """Set the ACL tokens that are resolved without reading the state store.
+
+        An example is the agent recovery token.
+        """
         resolver = self.server.resolver
         if isinstance(
             resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
@@ -350,9 +362,9 @@ class ServerDelegate:
         }
 
     def register_metrics(self, collectors: Collectors) -> Caller:
-        """Register the server metrics.
+        """Register the metrics that only servers report.
 
-        Return the RPC caller, wrapped to count local calls.
+        Return the RPC caller for this agent's own calls, in a wrapper that counts them.
         """
         driver, server = self.driver, self.server
         collectors.collectors.append(
@@ -408,8 +420,8 @@ class ServerDelegate:
     def can_serve_cached(self) -> bool:
         """Return whether the HTTP API can reuse cached responses without a new read.
 
-        This requires the leader lease. A read rate limit disables the cache, because
-        every read must be counted.
+        This is true only while this server holds the leader lease. It is false if a
+        read rate limit is configured, because every read must count against the limit.
         """
         return not self.server.limiter.limits_reads and self.driver.has_lease()
 
@@ -510,10 +522,11 @@ class ServerDelegate:
 
 
 def _freeze(leads: bool = True) -> None:
-    """Exclude all existing objects from garbage collection.
+    """Exclude all existing objects from cyclic garbage collection, if ``leads`` is
+    true.
 
-    The state is long-lived and freed by reference counting. Scanning it would stall the
-    event loop.
+    The state store's objects are long-lived and are freed by reference counting.
+    Scanning them would stall the event loop.
     """
     if leads:
         gc.freeze()

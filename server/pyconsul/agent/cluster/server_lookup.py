@@ -56,9 +56,10 @@ def in_wan(member: Member, server: ServerInfo) -> JoinTarget | str:
 
 
 def in_area(without: Container[str]) -> Find:
-    """Return a function that gives a server's network area address, its RPC port.
+    """Return a function that gives a server's gossip address in a network area.
 
-    The servers named in ``without`` do not support areas and are skipped.
+    Areas gossip over the server's RPC port. The servers named in ``without`` do not
+    support areas, and the function returns ``""`` for them.
     """
 
     def find(member: Member, server: ServerInfo) -> JoinTarget | str:

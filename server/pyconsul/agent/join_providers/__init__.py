@@ -50,7 +50,7 @@ class DiscoverError(ConsulError):
 
 
 def is_provider(text: str) -> bool:
-    """Return whether a join entry names a provider."""
+    """Return whether a join entry is a cloud auto-join entry (``provider=...``)."""
     return "provider=" in text
 
 
@@ -76,9 +76,10 @@ async def discover(text: str) -> list[str]:
 
 
 def parse_settings(text: str) -> dict[str, str]:
-    """Parse the ``key=value`` pairs of an entry; raises ``DiscoverError``.
+    """Parse the ``key=value`` pairs of a cloud auto-join entry into a dictionary.
 
-    Values with spaces must be quoted. A backslash escapes the next character.
+    Values with spaces must be quoted. A backslash escapes the next character. Raises
+    ``DiscoverError`` if the syntax is invalid.
     """
     settings: dict[str, str] = {}
     at = 0
