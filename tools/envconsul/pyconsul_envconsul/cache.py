@@ -1,8 +1,9 @@
-"""An on-disk cache of the last variables, for starting while Consul is unreachable.
+"""An on-disk cache of the environment variables that were last fetched.
 
-The file is JSON with mode 0600. With a key, its content is encrypted (AES-256-GCM), so
-that a copied disk or backup reveals nothing. This module is imported only if a cache is
-configured.
+The cache lets envconsul start its child while Consul is unreachable. The file is JSON
+with mode 0600. If an encryption key is configured, the content is encrypted
+(AES-256-GCM), so that a copied disk or backup reveals nothing. This module is imported
+only if a cache is configured.
 """
 
 from __future__ import annotations
@@ -106,10 +107,11 @@ class Cache:
 def default_path(
     environ: Mapping[str, str], url: str, sources: Sequence[Source]
 ) -> str:
-    """Return a cache path in the user's state directory, unique to agent and sources.
+    """Return the default path of the cache file, in the user's state directory.
 
-    Source: systemd.exec (``STATE_DIRECTORY``), XDG base directories. Raises ValueError
-    if the environment defines no such directory.
+    Each combination of agent URL and variable sources has its own file. The directory
+    follows systemd.exec (``STATE_DIRECTORY``) or the XDG base directory specification.
+    Raises ValueError if the environment defines no such directory.
     """
     from hashlib import sha256
 

@@ -108,7 +108,7 @@ class SecretBlock(Block):
 
 
 class Settings(common.Common, group="Command Options"):
-    """All keys of a settings file."""
+    """The top-level keys of an envconsul configuration file."""
 
     cache = field(
         text, "", "File (mode 0600) that caches the last variables, for starting while "
@@ -289,9 +289,11 @@ class Config:
 
 
 class CommandLine:
-    """The parsed command line, which is merged with the files again on each reload.
+    """The parsed command line of envconsul.
 
-    Raises FlagError for a ``-service-format-`` flag without a service.
+    It is kept so that each reload can merge the flags with the configuration files
+    again. The constructor raises FlagError if a ``-service-format-*`` flag does not
+    follow a ``-service-query`` flag.
     """
 
     def __init__(self, call: ToolArguments) -> None:
@@ -496,8 +498,8 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
 def _with_path(given: Settings | PrefixBlock, *, default: bool) -> bool:
     """Return whether variable names start with the KV path of their prefix.
 
-    ``with_prefix`` decides if it is set, then the legacy ``no_prefix``, then
-    ``default``.
+    The ``with_prefix`` setting decides if it is set. Otherwise the legacy ``no_prefix``
+    setting decides. If neither is set, the result is ``default``.
     """
     if given.with_prefix is not None:
         return given.with_prefix

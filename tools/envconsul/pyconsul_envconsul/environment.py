@@ -1,9 +1,9 @@
 """Build the child's environment variables. This module does no I/O.
 
-The parent's environment comes first, unless ``pristine`` is set. The configured
-sources, such as KV prefixes and services, follow in order, and later ones override
-earlier ones. The ``exec.env`` filters apply last: pristine, allowlist, denylist,
-custom.
+The child inherits envconsul's own environment, unless ``pristine`` is set. The
+variables of the configured sources, such as KV prefixes and services, are added in
+order, so a later source overrides an earlier one. Finally, the ``exec.env`` settings
+are applied in this order: ``pristine``, ``allowlist``, ``denylist`` and ``custom``.
 """
 
 from __future__ import annotations
@@ -30,7 +30,12 @@ omitted.
 
 
 class Filters:
-    """The ``exec.env`` filters; patterns are globs that match variable names."""
+    """The ``exec.env`` settings, which filter the child's environment variables.
+
+    ``allow`` and ``deny`` are glob patterns for variable names. ``custom`` holds
+    additional variables as ``NAME=value``. ``pristine`` removes all variables except
+    the custom ones.
+    """
 
     __slots__ = ("allow", "custom", "deny", "pristine")
 
@@ -74,9 +79,11 @@ def collect(
     upcase: bool,
     dropped: Callable[[str], None],
 ) -> Variables:
-    """Return the variables of all sources; call ``dropped`` for each invalid variable.
+    """Return the environment variables that the sources derive from ``results``.
 
-    A name must not be empty or contain ``=``, and no name or value can contain NUL.
+    A variable is invalid if its name is empty or contains ``=``, or if its name or
+    value contains NUL. Each invalid variable is omitted, and ``dropped`` is called with
+    the reason.
     """
     found: Variables = {}
     for source in sources:
@@ -96,7 +103,11 @@ def collect(
 
 
 def drop_oversized(variables: Variables, dropped: Callable[[str], None]) -> Variables:
-    """Drop the variables that are too large, which would prevent the child's start."""
+    """Return the variables without any that exceed the Linux size limit.
+
+    An oversized variable would prevent the child from starting. ``dropped`` is called
+    with a message for each omitted variable.
+    """
     kept: Variables = {}
     for name, value in variables.items():
         if VARIABLE_BYTES_MAX.is_below(len(name) + 1 + len(value)):

@@ -1,4 +1,4 @@
-"""``-watch=false``: replace this process with the command, leaving no parent."""
+"""Replace the envconsul process with the user's command, for ``-watch=false``."""
 
 from __future__ import annotations
 

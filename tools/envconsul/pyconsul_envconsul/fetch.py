@@ -1,7 +1,7 @@
-"""The initial fetch, done with sequential requests and without asyncio.
+"""Fetch the initial variables from Consul with sequential, synchronous requests.
 
-Importing asyncio would exceed the startup time budget, so the views in ``watch`` start
-only once the child runs. Source: Consul documentation of the KV and catalog API.
+This module avoids asyncio, because importing it would delay the start of the child. The
+requests follow Consul's documentation of the KV and catalog APIs.
 """
 
 from __future__ import annotations

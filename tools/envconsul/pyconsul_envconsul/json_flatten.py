@@ -1,4 +1,4 @@
-"""``-tree json``: flatten a JSON value into one key per leaf. No I/O."""
+"""Flatten a JSON value into one key per leaf, for the ``-tree json`` option."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ if TYPE_CHECKING:
 
 
 def flattened(name: str, value: bytes) -> Pairs:
-    """Return one pair per leaf of a JSON object or array, in document order.
+    """Return a (name, value) pair for each leaf of a JSON object or array.
 
-    ``db`` with ``{"hosts": ["a"]}`` gives ``db/hosts/0``. Numbers keep their spelling,
-    and booleans become ``true`` and ``false``. ``null``, empty objects and empty arrays
-    give no pair. Any other value, including invalid JSON, is returned unchanged.
+    For example, the name ``db`` with the value ``{"hosts": ["a"]}`` gives the name
+    ``db/hosts/0``. The pairs are in document order. Numbers keep their spelling, and
+    booleans become ``true`` and ``false``. ``null``, empty objects and empty arrays
+    give no pair. If ``value`` is not a valid JSON object or array, the only pair is
+    ``(name, value)``.
     """
     if value.lstrip()[:1] not in (b"{", b"["):
         return [(name, value)]

@@ -27,7 +27,7 @@ _KEYS: dict[str, tuple[str, ...]] = {
     "timeout": ("exec.kill_timeout",),
     "path": (),
 }
-"""The keys that replace each deprecated key."""
+"""Maps each deprecated configuration key to the keys that replace it."""
 _DURATION = Kind("duration", schema.duration)
 _FLAGS: dict[str, tuple[Kind, tuple[str, ...]]] = {
     **{name: (Kind("value", str), _KEYS[name]) for name in ("consul", "token")},
@@ -50,7 +50,10 @@ FLAGS = [
 
 
 def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
-    """Return the settings that the deprecated flags give."""
+    """Translate the deprecated flags in ``call`` into current settings.
+
+    ``warn`` is called once for each deprecated flag that was given.
+    """
     values: Values = {}
     for name, (_, paths) in _FLAGS.items():
         if name in call.given:
@@ -61,9 +64,10 @@ def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
 
 
 def upgraded(values: Values, name: str, warn: Callable[[str], object]) -> Values:
-    """Return a file's values with each deprecated key moved to its replacement.
+    """Return a configuration file's values with the deprecated keys renamed.
 
-    If the file also sets the replacement, that value takes precedence.
+    If the file sets both a deprecated key and its replacement, the replacement takes
+    precedence.
     """
     found = dict(values)
     moved: Values = {}

@@ -1,9 +1,10 @@
-"""Derive variable names from keys, with name formats and sanitizing.
+"""Derive environment variable names from KV keys and service fields.
 
-A format is text with ``{{ ... }}`` actions. An action is a Go pipeline of functions,
-quoted strings, parentheses and the words ``key`` and, for services, ``service``. The
-function ``replaceKey`` replaces a name that is equal to its first argument. The
-behaviour was observed with envconsul.
+A name format is text with ``{{ ... }}`` actions. An action is a Go template pipeline
+that consists of functions, quoted strings, parentheses and the placeholder ``key``.
+Formats for services also accept the placeholder ``service``. The function ``replaceKey
+OLD NEW`` returns ``NEW`` if the name equals ``OLD``. The behaviour was observed with
+envconsul.
 """
 
 from __future__ import annotations
@@ -97,7 +98,11 @@ def sanitized(name: str) -> str:
 
 
 def read_path(path: str, environ: Mapping[str, str]) -> str:
-    """Return a path with each ``{{ env "X" }}`` replaced; FormatError if unset."""
+    """Replace each ``{{ env "X" }}`` in a path with the environment variable ``X``.
+
+    Raises FormatError if the variable is not set, or if the path has any other template
+    action.
+    """
 
     def value(match: re.Match[str]) -> str:
         name = match[1]

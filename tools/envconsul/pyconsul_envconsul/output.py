@@ -33,11 +33,12 @@ _DOCKER_LINE_BYTES = 64 * 1024
 def render(
     variables: Mapping[bytes, bytes], form: str, warn: Callable[[str], None]
 ) -> bytes:
-    """Format the variables in one of the ``-format`` formats.
+    """Return the variables as a file in the output format ``form``, such as dotenv.
 
-    All formats except JSON are line-based, where an invalid name could inject a
-    command. Such a variable is omitted and reported to ``warn``. The same applies to a
-    value that would make the consumer reject the whole file.
+    In every format except JSON, an invalid variable name could inject a command. A
+    variable with such a name is therefore omitted and reported to ``warn``. A variable
+    is also omitted and reported if its value would make Docker or systemd reject the
+    whole file.
     """
     pairs = sorted(
         (os.fsdecode(name), os.fsdecode(value)) for name, value in variables.items()
@@ -87,10 +88,11 @@ def _systemd(name: str, value: str) -> str:
 
 
 def _dotenv(name: str, value: str) -> str:
-    """Format a line that shells, systemd and Docker Compose all read correctly.
+    """Format a variable as a line that shells, systemd and Docker Compose can read.
 
-    All of them treat single quotes as literal, but some interpret backslashes inside.
-    Values for which that matters are double-quoted, with all shell expansion escaped.
+    A value with special characters is normally put in single quotes. Double quotes with
+    escapes are used instead if the value contains a single quote, or backslashes that
+    some of these programs would interpret inside single quotes.
     """
     if _PLAIN.fullmatch(value):
         return f"{name}={value}\n"

@@ -21,15 +21,18 @@ if TYPE_CHECKING:
 RETRY = 5.0
 """Seconds to wait before retrying after an error."""
 JOIN = 5.0
-"""Seconds to wait for the slot's release at exit; otherwise its session expires."""
+"""Seconds that envconsul waits at exit for the semaphore slot to be released.
+
+After this timeout, the slot is freed only when its session expires.
+"""
 
 
 class RestartSlot:
     """Acquires a semaphore slot that permits this host to restart its child.
 
-    ``on_granted`` is called when the slot is acquired, and ``on_over`` when the
-    restart's use of the slot has ended. Both callbacks run in the slot's thread.
-    Neither is called after ``stop``.
+    ``on_granted`` is called when the slot is acquired. ``on_over`` is called when the
+    slot has been released or lost, or could not be acquired. Both callbacks run in a
+    background thread, and neither is called after ``stop``.
     """
 
     def __init__(
@@ -56,7 +59,10 @@ class RestartSlot:
         self._thread.start()
 
     def finish(self, *, hold: bool = True) -> None:
-        """Release the slot after the hold time, or immediately if ``hold`` is false."""
+        """Release the semaphore slot once the ``restart_hold`` delay has passed.
+
+        If ``hold`` is false, the slot is released immediately.
+        """
         self._holds = hold
         with self._lock:
             if self._loop is not None and self._done is not None:

@@ -48,7 +48,10 @@ The delay lets the child start, or a short command finish, undisturbed.
 
 
 class EarlySignal(BaseException):
-    """A signal arrived before the child was started; a ``status`` of 0 means reload."""
+    """Raised when a stop or reload signal arrives before the child has started.
+
+    ``status`` is the exit status for a stop signal, or 0 for the reload signal.
+    """
 
     def __init__(self, status: int) -> None:
         self.status = status
@@ -91,7 +94,11 @@ class Runner:
                     self._parent.pop(name, None)
 
     def environment(self) -> Mapping[bytes, bytes]:
-        """Return the child's full environment and record it as applied."""
+        """Return the child's full environment, for a child that is about to start.
+
+        The current variables are recorded as delivered, so that only later changes
+        cause a restart.
+        """
         self._applied = self._variables
         if self._slot is not None and self._slot.granted:
             self._slot.finish()
@@ -115,10 +122,11 @@ class Runner:
         return self.config.filters(self._variables)
 
     def before_and_after(self) -> tuple[Variables, Variables]:
-        """Return the previous and the next environment, for ``-diff``.
+        """Return the child's previous and next environment, which ``-diff`` compares.
 
-        Without a cache, the previous environment is the parent's. Nothing is written.
-        Raises ToolError.
+        The previous environment is built from the cached variables. Without a cache, it
+        is envconsul's own environment. The cache is not updated. Raises ToolError if
+        the variables cannot be fetched.
         """
         kept = self._cached()
         before = self._parent if kept is None else self._full_environment(kept)
@@ -162,8 +170,9 @@ class Runner:
                         self._status = None
 
     def status(self) -> dict[str, object]:
-        """Return the ``/status`` document, which has variable names but never
-        values.
+        """Return the document that the ``/status`` endpoint serves.
+
+        It lists the names of the variables, but never their values.
         """
         supervisor = self._supervisor
         core = supervisor.core if supervisor else None
@@ -211,8 +220,9 @@ class Runner:
         ]  # fmt: skip
 
     def _install_early_handlers(self) -> None:
-        """Install the stop and reload handlers that apply until the child is
-        started.
+        """Install the signal handlers that are in effect until the child starts.
+
+        They raise ``EarlySignal`` on a stop signal or the reload signal.
         """
 
         def stop(number: int, frame: FrameType | None) -> None:
@@ -294,8 +304,9 @@ class Runner:
     def _fetch_consul(self) -> tuple[Variables, bool]:
         """Fetch the variables from Consul; return them and whether the fetch succeeded.
 
-        If it fails and a fallback is configured, the variables are the cached ones, or
-        none.
+        If the fetch fails, the cached variables are returned. If none are cached, the
+        result is empty when ``start_without_consul`` is set, and ToolError is raised
+        otherwise.
         """
         config = self.config
         cached = self._cached()
@@ -472,10 +483,11 @@ class Runner:
         self._update()
 
     def _update(self) -> None:
-        """Merge the latest Consul and Vault variables, and schedule a restart on a
-        change.
+        """Merge the latest Consul and Vault variables, and act on any change.
 
-        This does nothing until the results of both have arrived.
+        A change schedules the ``on_change`` action, which restarts the child by
+        default. Nothing happens until both Consul and Vault have returned their
+        results.
         """
         secrets = self._secrets.results() if self._secrets else {}
         if self._from_consul is None or secrets is None:
@@ -506,10 +518,10 @@ class Runner:
             self._settle()
 
     def _settle(self) -> None:
-        """Debounce a change of the variables according to the ``wait`` setting.
+        """Schedule the ``on_change`` action, debounced by the ``wait`` setting.
 
-        It is applied ``min`` seconds after the last update, but at most ``max`` seconds
-        after the first.
+        The action runs ``min`` seconds after the latest change of the variables, but at
+        most ``max`` seconds after the first change.
         """
         least, most = self.config.settle
         now = time.monotonic()
@@ -548,7 +560,11 @@ class Runner:
             supervisor.stop(exits.OK)
 
     def _request_slot(self) -> None:
-        """Request a restart slot; changes during the wait join the same restart."""
+        """Request a slot in the semaphore that limits concurrent restarts.
+
+        If the variables change again during the wait, one restart applies all the
+        changes.
+        """
         if self._slot is not None:
             return
         from .rolling_restart import RestartSlot

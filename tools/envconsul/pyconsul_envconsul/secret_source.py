@@ -1,4 +1,7 @@
-"""Variables from a Vault secret. Imported only if a secret is configured."""
+"""Turn the fields of a Vault secret into environment variables.
+
+This module is imported only if a secret is configured.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the Vault client in its own thread, so that leases survive reloads."""
+"""Run the Vault client in its own thread, so that leases survive settings reloads."""
 
 from __future__ import annotations
 
@@ -63,7 +63,11 @@ class SecretStore:
         self._loop.call_soon_threadsafe(self._subscribe, config)
 
     def reload(self, config: Config) -> None:
-        """Apply reloaded settings; ``results`` is ``None`` until they are in effect."""
+        """Switch to the reloaded settings ``config``.
+
+        ``results()`` returns ``None`` until the secrets of the new settings are
+        available.
+        """
         self._config = config
         self._loop.call_soon_threadsafe(self._subscribe, config)
 
@@ -101,7 +105,11 @@ class SecretStore:
         }
 
     def stop(self) -> None:
-        """Write the state file, revoke leases if configured, and end the thread."""
+        """Shut down the Vault client and stop its thread.
+
+        The client writes its state file and, if it is configured to do so, revokes its
+        leases.
+        """
         asyncio.run_coroutine_threadsafe(self.manager.aclose(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
 
@@ -148,10 +156,10 @@ class SecretStore:
         self.on_change()
 
     def _failure(self, subscription: Subscription) -> ToolError | None:
-        """Return a fatal error if a secret's request must not be retried, else
-        ``None``.
+        """Return the error of a failed secret request that will not be retried.
 
-        The error ends the run only if the child has not started yet.
+        The result is ``None`` if the request has not failed or can still be retried.
+        The error makes envconsul exit only if the child has not started yet.
         """
         error = subscription.error
         if error is None or subscription.is_loading:

@@ -81,7 +81,10 @@ class Prefix(Source):
 
 
 class Key(Source):
-    """A single key with an explicit variable name; ``tree`` flattens a JSON value."""
+    """A source that stores the value of one KV key in the variable ``name``.
+
+    With ``tree``, a JSON object or array gives one variable per leaf.
+    """
 
     def __init__(self, name: str, path: str, *, tree: bool = False) -> None:
         path, dc = split_datacenter(path)
@@ -100,7 +103,10 @@ class Key(Source):
 
 
 class Service(Source):
-    """A service from the catalog; with several instances, the last one is used."""
+    """A source that turns a catalog service's address and other fields into variables.
+
+    If the service has several instances, the last instance in the response is used.
+    """
 
     def __init__(self, query: str, formats: dict[str, str] | None = None) -> None:
         match = _SERVICE.fullmatch(query)
@@ -120,7 +126,10 @@ class Service(Source):
         self.query = (path, (*_dc(match["dc"] or ""), *params))
 
     def variables(self, result: QueryResult) -> Pairs:
-        """Return each instance's ID, name, address, comma-separated tags and port."""
+        """Return variables for the ID, name, address, tags and port of each instance.
+
+        The tags are joined with commas.
+        """
         found: Pairs = []
         for row in result:
             values = {

@@ -1,8 +1,9 @@
-"""Watch all source queries in a separate thread, once the child is running.
+"""Watch Consul for changes to the variables, once the child is running.
 
-asyncio and the client are imported in that thread, so they do not delay startup and the
-supervisor can handle signals during the import. The views retry indefinitely, because
-an unreachable Consul is no reason to stop a running child.
+The blocking queries run in a separate thread. That thread also imports asyncio and the
+client library, so the imports delay neither startup nor signal handling. Failed queries
+are retried indefinitely, because an unreachable Consul is no reason to stop a running
+child.
 """
 
 from __future__ import annotations
@@ -32,14 +33,15 @@ if TYPE_CHECKING:
 
 KV = "/v1/kv/"
 JOIN = 2.0
-"""Seconds to let the views close their connections."""
+"""Seconds that ``stop`` waits for the watch thread to close its connections."""
 
 
 class Watch:
     """Watches the queries of all variable sources in a separate thread.
 
-    ``on_answers`` is called once every query has a result, and again on each change. It
-    runs in that thread, as do ``on_error`` and ``on_crash``.
+    ``on_answers`` is called once every query has a result, and again on each change.
+    ``on_error`` is called for each failed request, and ``on_crash`` if the thread fails
+    unexpectedly. All three callbacks run in the watch thread.
     """
 
     def __init__(
@@ -164,7 +166,10 @@ def query_of(question: SourceQuery) -> Query:
 
 
 def result_of(query: Query, data: Any) -> QueryResult:
-    """Convert a view's data to the result format of the ``fetch`` module."""
+    """Convert a blocking query's data to the format that ``fetch_one`` returns.
+
+    KV entries become (key, value) pairs. Service instances are returned unchanged.
+    """
     if query.path.startswith(KV):
         pairs: list[KVPair] = data or []
         return [(pair.key, pair.raw) for pair in pairs]

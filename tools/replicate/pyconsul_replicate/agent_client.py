@@ -40,7 +40,11 @@ class Agent:
         settings: Mapping[str, str] = TOOL_SETTINGS,
         omissions: OmissionWarnings | None = None,
     ) -> None:
-        """``settings`` are the names by which errors refer to ``options``."""
+        """Create a client for the agent that ``options`` describes.
+
+        ``settings`` gives the flag or configuration key of each connection option, so
+        that error messages can say which setting to change.
+        """
         self._settings = settings
         self._omissions = omissions
         self._options = options
@@ -81,8 +85,9 @@ class Agent:
         return response
 
     async def put(self, target: str, body: bytes) -> Response:
-        """Send a PUT request and return a 200 or 409 response; raises like
-        :meth:`get`.
+        """Send a PUT request and return the response, which has status 200 or 409.
+
+        Raises ApiError for any other status, and TransportError if the request fails.
         """
         response = await self.request("PUT", target, body)
         if response.status not in (200, 409):

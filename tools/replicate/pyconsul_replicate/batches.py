@@ -1,7 +1,8 @@
-"""Split a plan into transactions of at most 64 operations and half a megabyte.
+"""Split KV writes and deletes into transactions, and encode the transactions.
 
-Every operation is conditional (``cas``, ``delete-cas``), so a key that changed or was
-locked at the destination since it was read is not overwritten.
+A transaction has at most 64 operations and half a megabyte. Replicated keys are written
+and deleted conditionally (``cas``, ``delete-cas``). A destination key is therefore not
+overwritten if it was changed or locked after it was read.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ Operation = Write | Delete
 
 
 class UnconditionalWrite(msgspec.Struct, frozen=True):
-    """An unconditional write, used for the status key and for conflict backups."""
+    """A KV write without check-and-set.
+
+    It is used for the job's status key and to back up the losing value of a conflict.
+    """
 
     key: str
     value: str
@@ -31,8 +35,9 @@ class UnconditionalWrite(msgspec.Struct, frozen=True):
 
 
 class Fence(msgspec.Struct, frozen=True):
-    """The leader lock's key and session, which a transaction checks before it
-    commits.
+    """The key and session of the leader lock, used as a fencing token.
+
+    A transaction that includes it commits only if the session still holds the lock.
     """
 
     key: str
@@ -113,8 +118,9 @@ def batches(
 def fits(
     batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
 ) -> bool:
-    """Return whether the status key write ``mark`` fits in one transaction with
-    ``batch``.
+    """Return whether ``batch`` leaves enough space in its transaction for ``mark``.
+
+    ``mark`` is the write that updates the job's status key.
     """
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY

@@ -55,7 +55,7 @@ class SideBlock(Block):
 
 
 class SourceBlock(SideBlock):
-    """``source``: the agent to read from."""
+    """The ``source`` block, which configures the agent that keys are read from."""
 
     address = field(
         text,
@@ -70,7 +70,7 @@ class SourceBlock(SideBlock):
 
 
 class DestinationBlock(SideBlock):
-    """``destination``: an agent to write to."""
+    """A ``destination`` block, which configures an agent that keys are written to."""
 
     datacenter = field(text, "")
 
@@ -90,7 +90,7 @@ class ExcludeMatchBlock(Block):
 
 
 class LeaderBlock(Block):
-    """The ``leader`` block, which elects one active instance among several."""
+    """The ``leader`` block, which configures leader election among replicators."""
 
     enabled = maybe(
         boolean,
@@ -105,7 +105,10 @@ class LeaderBlock(Block):
 
 
 class PrefixBlock(Block):
-    """``prefix``: a tree to copy, or with ``key`` a single key."""
+    """A ``prefix`` block, which names a KV prefix to replicate.
+
+    If ``key`` is true, the block names a single key instead.
+    """
 
     source = field(text, "")
     datacenter = maybe(text)
@@ -121,7 +124,7 @@ class RewriteBlock(Block):
 
 
 class Keys(common.Common, group=GROUP):
-    """All keys of a settings file."""
+    """The top-level keys of the replicator's configuration file."""
 
     allow_loop = field(
         boolean,
@@ -247,12 +250,12 @@ FLAGS = [
 
 
 class Side(msgspec.Struct, frozen=True):
-    """An agent, and the datacenter that is accessed through it."""
+    """The agent and datacenter of a replication source or destination."""
 
     options: Options
     datacenter: str = ""
     settings: Mapping[str, str] = msgspec.field(default_factory=lambda: TOOL_SETTINGS)
-    """The names by which errors refer to ``options``."""
+    """The flag or key of each connection option, for use in error messages."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -391,7 +394,10 @@ def _file_pair(block: PrefixBlock, addressed: bool) -> PrefixMapping:
 
 
 def _check_overlaps(pairs: list[PrefixMapping]) -> None:
-    """Reject overlapping destinations, which would delete each other's keys."""
+    """Raise SettingsError if the destinations of two prefixes overlap.
+
+    The jobs of such prefixes would delete each other's keys.
+    """
     for at, left in enumerate(pairs):
         for right in pairs[:at]:
             if left.only_key and right.only_key:

@@ -1,4 +1,7 @@
-"""Content rules: ``filter`` selects KV pairs, and ``rewrite`` changes their values."""
+"""Apply the ``filter`` and ``rewrite`` settings to replicated KV entries.
+
+``filter`` selects which entries are replicated, and ``rewrite`` changes their values.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Safety checks for deletes: grace period, confirmation by consistent reads, limits."""
+"""Safety checks that run before the replicator deletes destination keys.
+
+A delete must wait for a grace period, and a consistent read must confirm that the
+source key is missing. The number of deletes is also limited.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,9 @@ of a tree is also caught.
 
 
 class PassContext(msgspec.Struct, frozen=True):
-    """The facts about the source and destination that ``DeleteGuard`` checks deletes
-    with.
+    """The state of the source and destination during one replication pass.
+
+    ``DeleteGuard`` uses it to decide whether the planned deletes are safe.
     """
 
     source_keys: int
@@ -38,7 +43,11 @@ class PassContext(msgspec.Struct, frozen=True):
 
 
 class DeleteGuard:
-    """Decides which deletes of one job are safe; ``clock`` returns seconds."""
+    """Decides which destination keys a replication job can safely delete.
+
+    ``takes`` returns whether a source key is replicated. ``clock`` returns the current
+    time in seconds.
+    """
 
     def __init__(
         self,
@@ -76,8 +85,8 @@ class DeleteGuard:
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
         """Return the deletes whose grace period (``delete_after``) is over.
 
-        ``whole`` means that ``deletes`` comes from a full comparison, so any other
-        pending delete is cancelled.
+        ``whole`` means that ``deletes`` comes from a comparison of the whole tree. In
+        that case, pending deletes that are not in ``deletes`` are cancelled.
         """
         grace = self._rules.delete_after
         if not grace:
@@ -91,7 +100,11 @@ class DeleteGuard:
         return [d for d in deletes if now - self._missing[d.key] >= grace]
 
     def cancel(self, key: str) -> None:
-        """Cancel a key's pending delete, because it reappeared or was deleted."""
+        """Cancel the pending delete of a destination key.
+
+        The caller does this when the source key reappears or the delete has been
+        applied.
+        """
         self._missing.pop(key, None)
 
     def record_deletes(self, count: int) -> None:

@@ -1,7 +1,8 @@
 """Leader election among replicator instances, using a lock at the destination.
 
-The leader's transactions depend on its session (``check-session``), so an instance that
-was paused and lost the lock can no longer write.
+Each transaction of the leader verifies with ``check-session`` that the leader still
+holds the lock. An instance that lost the lock, for example while it was paused, can
+therefore no longer write.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ async def lead(
 ) -> int:
     """Run ``work`` whenever this instance is the leader, and return its final result.
 
-    Raises ClientError if the key is used for something else.
+    Raises ClientError if the election key exists but is not a lock key.
     """
     # Imported lazily, so that runs without an election do not load the lock library.
     from pyconsul_client.client import Client

@@ -10,9 +10,9 @@ class ReplyError(ProtocolError):
 
 
 class IncompletePassError(ClientError):
-    """A replication pass left deletes blocked or conflicts unresolved.
+    """A replication pass finished with blocked deletes or unresolved conflicts.
 
-    The message gives the reason.
+    The error message gives the reason.
     """
 
 
@@ -25,8 +25,9 @@ class SetupError(ClientError):
 
 
 class ConcurrentWriterError(ClientError):
-    """Another instance of a two-way job wrote first, so the transaction wrote
-    nothing.
+    """A transaction failed because another replicator updated the status key first.
+
+    This happens only in two-way replication. The transaction wrote nothing.
     """
 
 

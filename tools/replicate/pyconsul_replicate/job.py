@@ -1,9 +1,9 @@
 """One-way replication of one KV tree to one destination.
 
 A full pass reads the source and the destination and compares their content. After that,
-blocking queries watch sub-prefixes of the tree (``partition.py``), and only the changes
-are written. Every write is conditional, and anything unexpected triggers another full
-pass.
+blocking queries watch sub-prefixes of the source tree, and only the changed keys are
+written. Every write uses check-and-set. A failed check or another inconsistency
+triggers a new full pass.
 """
 
 from __future__ import annotations
@@ -98,7 +98,10 @@ class Job:
         return f"{left} to {right}"
 
     async def check(self) -> None:
-        """Raise SetupError if both sides are one cluster or form a replication loop."""
+        """Check that the job's source and destination can be replicated safely.
+
+        Raises SetupError if they are the same cluster or form a replication loop.
+        """
         settings = self.settings
         self._datacenters = await check_sides(
             self.pair, self.source, self.destination, addressed=settings.addressed
@@ -112,10 +115,11 @@ class Job:
         self._cluster = await self.source.cluster()
 
     async def check_loop(self) -> None:
-        """Raise SetupError if the source is replicated from the destination.
+        """Raise SetupError if the source is itself replicated from the destination.
 
-        This check is repeated after a pass, so that one of two jobs that start
-        simultaneously sees the other's status key.
+        The caller repeats this check after a replication pass. If two jobs start
+        simultaneously in opposite directions, one of them then finds the other's status
+        key.
         """
         settings = self.settings
         if not settings.allow_loop:
@@ -139,7 +143,10 @@ class Job:
         return not self._changes(found)
 
     async def dry_run(self) -> bool:
-        """Print what a pass would change; return ``True`` if nothing would."""
+        """Print the changes that replication would make, without applying them.
+
+        Returns ``True`` if there are no changes.
+        """
         _, there, found = await self._compare()
         held = {entry.key: entry for entry in there.entries}
         self._print_plan(found, held)
@@ -207,7 +214,10 @@ class Job:
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
     ) -> bool:
-        """Apply incremental changes; return ``False`` if a full pass is needed."""
+        """Replicate the source keys that were changed or removed.
+
+        Returns ``False`` if the whole tree must be compared again.
+        """
         if len(removed) > SINGLE_READS_MAX:
             return False  # The delete limit must be checked against the whole tree.
         for entry in changed:

@@ -14,7 +14,7 @@ from pyconsul_client.formats.pyregex import compile_python
 
 LOCK_FLAG = 3304740253564472344
 SEMAPHORE_FLAG = 16210313421097356768
-"""``Flags`` of the keys that the lock and semaphore helpers own."""
+"""The ``Flags`` values that mark a KV key as part of a lock or semaphore."""
 MAX_PATTERN = 1024
 LOCK_POLICIES = ("skip", "warn", "copy")
 LEADER_DIR = "service/consul-replicate/leader"
@@ -52,7 +52,10 @@ class DestinationKey(msgspec.Struct, frozen=True, gc=False):
     index: int
     locked: bool = False
     is_copy: bool = True
-    """Whether the key is a copy from the source; always true without origin tags."""
+    """Whether the key was replicated from the source, according to its origin tag.
+
+    This is always true if the ``origin`` setting is off.
+    """
 
 
 class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +71,10 @@ class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
     datacenter: str = ""
     only_key: bool = False
     written: tuple[str, str] = ("", "")
-    """The source and destination as the user wrote them, which name the status key."""
+    """The source and destination exactly as the user wrote them.
+
+    The name of the job's status key is derived from them.
+    """
 
     @property
     def status_name(self) -> str:
@@ -107,8 +113,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     status_dir: str = ""
     """The prefix of the status keys, which are never replicated."""
     election_key: str = ""
-    """The leader election key, which is never replicated, like all of
-    ``LEADER_DIR``.
+    """The leader election key. Neither it nor any key under ``LEADER_DIR`` is
+    replicated.
     """
     locks: str = "skip"
     """How keys that belong to locks or semaphores are replicated.
@@ -131,8 +137,10 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     delete: bool = True
 
     def matcher(self) -> Callable[[str], bool] | None:
-        """Return a predicate for the exclude patterns, or ``None``; raises
-        ValueError.
+        """Return a function that tests whether a key matches an exclude pattern.
+
+        Returns ``None`` if there are no patterns. Raises ValueError if a pattern is
+        invalid.
         """
         return compile_patterns(self.patterns)
 
@@ -179,9 +187,9 @@ def _without_slash(tree: str) -> str:
 
 
 def parse_pair(text: str) -> PrefixMapping:
-    """Read ``SRC@DC[:DST]`` or ``key:KEY@DC[:DST]``; the datacenter may be missing.
+    """Parse a ``-prefix`` value of the form ``SRC@DC[:DST]`` or ``key:KEY@DC[:DST]``.
 
-    Raises ValueError.
+    The ``@DC`` part is optional. Raises ValueError if the value is invalid.
     """
     rest = text.removeprefix("key:")
     source, at, where = rest.rpartition("@")

@@ -1,9 +1,9 @@
-"""Origin tags, which store a copy's source datacenter in the high bits of its flags.
+"""Origin tags, which record the source datacenter in a replicated key's KV flags.
 
-A tag uses the top 16 bits and leaves 48 bits to applications. A tagged key is a copy
-and is not replicated further, which prevents loops however many datacenters replicate
-to each other. An untagged key belongs to its datacenter, and no replicator changes or
-deletes it.
+A tag uses the top 16 bits of the flags and leaves 48 bits to applications. A tagged key
+is a copy and is not replicated further. This prevents loops, however many datacenters
+replicate to each other. An untagged key was written locally, and no replicator changes
+or deletes it.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _TAKEN = {0, LOCK_FLAG >> SHIFT, SEMAPHORE_FLAG >> SHIFT}
 
 
 def origin_tag(datacenter: str) -> int:
-    """Return a datacenter's origin tag, a hash of its name from 1 to 65535.
+    """Return a datacenter's origin tag, a number from 1 to 65535 hashed from its name.
 
-    The values that the flags of lock keys use are skipped.
+    A tag never equals the top 16 bits of the flags that mark lock and semaphore keys.
     """
     digest = hashlib.md5(datacenter.lower().encode(), usedforsecurity=False).digest()
     mark = int.from_bytes(digest[:2], "big")

@@ -37,10 +37,12 @@ class Piece(msgspec.Struct, frozen=True):
 def partition(
     tree: str, keys: Sequence[str], *, target: int = TARGET, most: int = MAX_PIECES
 ) -> list[Piece]:
-    """Return pieces that cover ``keys``, which must be sorted and under ``tree``.
+    """Split the prefix ``tree`` into sub-prefixes that together cover ``keys``.
 
-    A single piece is the whole tree and covers all future keys. Multiple pieces cover
-    only the future keys that share a prefix with existing keys.
+    ``keys`` must be sorted and start with ``tree``. The result has at most ``most``
+    pieces and aims for at most ``target`` keys in each. If there is only one piece, it
+    is the whole tree. Otherwise, a key that is created later might be outside all
+    pieces.
     """
     heap = [(-len(keys), tree, False, 0, len(keys))]
     done: list[Piece] = []

@@ -1,8 +1,8 @@
-"""Plan writes and deletes by comparing the two sides, without I/O.
+"""Plan the writes and deletes that make a destination match its source.
 
-The sides are compared by content, so a pass after a crash, a manual change or a restore
-does only the missing work. Deletes are the dangerous part, and
-:func:`delete_block_reason` limits them.
+This module does no I/O. It compares values and flags rather than indexes, so only the
+keys that differ are written after a crash, a manual change or a restore. Because
+deletes can lose data, :func:`delete_block_reason` limits them.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ FREE_SHARE = 0.1
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """A check-and-set write at the destination; an ``index`` of 0 requires a new
-    key.
+    """A check-and-set write at the destination.
+
+    ``index`` is the expected ModifyIndex of the key. An index of 0 means that the key
+    must not exist.
     """
 
     key: str
@@ -41,8 +43,9 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delete(msgspec.Struct, frozen=True, gc=False):
-    """A delete at the destination, which applies only if ``index`` is the
-    ModifyIndex.
+    """A check-and-set delete at the destination.
+
+    The key is deleted only if its ModifyIndex still equals ``index``.
     """
 
     key: str
@@ -70,9 +73,10 @@ class Plan(msgspec.Struct, kw_only=True):
 
 
 class KeyFilter:
-    """Decides which keys of a prefix are replicated; built once and used for every key.
+    """Decides which keys of a source prefix are replicated.
 
-    ``content`` filters and rewrites entries by their content.
+    The ``content`` attribute applies the ``filter`` and ``rewrite`` settings to
+    entries.
     """
 
     def __init__(self, pair: PrefixMapping, rules: Rules) -> None:
@@ -119,8 +123,10 @@ class KeyFilter:
         return pair.covers_destination(key) and self.includes(pair.to_source(key))
 
     def selects_destination(self, there: Entry) -> bool:
-        """Return whether a destination entry with no source key passes the
-        ``filter``.
+        """Return whether a destination entry matches the ``filter`` expression.
+
+        The entry is tested under its source key name. This decides whether an entry
+        that is missing at the source can be deleted.
         """
         content = self.content
         if not content.has_filter:
@@ -130,8 +136,10 @@ class KeyFilter:
         return content.selects(msgspec.structs.replace(there, key=key, flags=flags))
 
     def is_copy(self, there: Entry) -> bool:
-        """Return whether a destination entry is a copy; always true without origin
-        tags.
+        """Return whether a destination entry was replicated from this job's source.
+
+        The origin tag in the entry's flags decides. If origin tags are disabled, the
+        result is always ``True``.
         """
         return self.origin is None or self.origin.is_copy(there.flags)
 
@@ -244,10 +252,10 @@ def delete_block_reason(
     """Return why a pass's deletes must be blocked, or ``""`` if they are safe.
 
     ``recent`` is the number of recent deletes. ``clusters`` holds the source's current
-    and previous identity, or ``""`` if unknown. ``source_index`` is the current index
-    of the source's whole KV store, and ``last_index`` is the highest index seen before.
-    A lower index means a different, stale or restored store, whose missing keys prove
-    nothing.
+    and previous trust domain, with ``""`` for an unknown one. ``source_index`` is the
+    current index of the source's whole KV store, and ``last_index`` is the highest
+    index seen before. If the index has decreased, the source is stale, restored or a
+    different cluster, so a missing key does not prove that the key was deleted.
     """
     if not deletes or rules.allow_mass_delete:
         return ""
@@ -272,8 +280,10 @@ def delete_block_reason(
 def _prepare_entry(
     entry: Entry, rules: Rules, accept: KeyFilter, found: Plan
 ) -> Entry | None:
-    """Return the entry to write, or record in ``found`` why it is skipped and return
-    None.
+    """Return a source entry as it must be written to the destination.
+
+    The rewrite rules and the origin tag are applied. If the entry is skipped, the
+    reason is recorded in ``found`` and the result is ``None``.
     """
     if not accept.content.selects(entry):
         found.filtered_out.append(entry.key)

@@ -49,8 +49,10 @@ async def check_loop(
 ) -> None:
     """Raise SetupError if the source is itself replicated from the destination.
 
-    ``own`` is a status key to ignore. ``marked`` means that this job uses origin tags;
-    if the reverse job also does, there is no loop.
+    The check reads the status keys that replication jobs have written at the source.
+    ``own`` is a status key to ignore. ``marked`` means that this job tags its copies
+    with their origin. Two jobs in opposite directions do not form a loop if both tag
+    their copies.
     """
     source, into = datacenters
     try:

@@ -1,4 +1,4 @@
-"""A job's counters and settings, its warnings, and its reports of differences."""
+"""The counters, settings, warnings and diff output of a replication job."""
 
 from __future__ import annotations
 
@@ -49,8 +49,9 @@ class Counters(msgspec.Struct, kw_only=True):
     done_index: int = 0
     """The source index up to which all changes are replicated."""
     behind_since: float = 0.0
-    """The Unix time since which the destination is behind or unknown; 0 if up to
-    date.
+    """The Unix time at which the destination was last known to be up to date.
+
+    It is 0 while the destination is up to date.
     """
 
     @property
@@ -71,7 +72,10 @@ class Counters(msgspec.Struct, kw_only=True):
         self.behind_since = self.behind_since or time.time()
 
     def caught_up(self, index: int) -> None:
-        """Record that all changes up to ``index`` are replicated or blocked."""
+        """Record that all source changes up to ``index`` have been processed.
+
+        A delete that a safety check blocked also counts as processed.
+        """
         self.done_index = index
         self.seen_index = max(self.seen_index, index)
         if self.seen_index == index:

@@ -31,7 +31,10 @@ from .twoway.sync import TwoWayJob
 from .watch import Follower
 
 CONNECTIONS = 144
-"""The connection budget for all jobs' watches; a server allows 200 per address."""
+"""The maximum number of connections that all jobs use for blocking queries.
+
+By default, a server allows 200 connections per client address.
+"""
 PROGRESS_S = 0.1
 DIFFERENT = 2
 """The exit status if a comparison finds that source and destination differ."""
@@ -45,7 +48,7 @@ class Progress:
         self._active = sys.stderr.isatty()
 
     def __call__(self, name: str, done: int, total: int) -> None:
-        """Update the progress line of a pass."""
+        """Show that the job ``name`` has replicated ``done`` of ``total`` keys."""
         now = time.monotonic()
         if not self._active or (done < total and now - self._shown < PROGRESS_S):
             return
@@ -55,7 +58,7 @@ class Progress:
 
 
 class Runner:
-    """Runs all jobs of one configuration."""
+    """Runs the replication jobs, one for each configured prefix and destination."""
 
     def __init__(self, config: Config, journal: ToolLogger) -> None:
         self._config = config
@@ -110,7 +113,11 @@ class Runner:
                 agent.close()
 
     async def _run_destination(self, number: int) -> int:
-        """Run one destination's jobs, as the elected leader if election is enabled."""
+        """Run the jobs of one destination and return the exit status.
+
+        If leader election is enabled, the jobs run only while this instance is the
+        leader.
+        """
         config, journal = self._config, self._journal
         side, jobs = self._sides[number]
         most = max(1, min(MAX_PIECES, CONNECTIONS // max(1, len(self.jobs))))

@@ -40,7 +40,10 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """The content of a status key; the first three fields match consul-replicate's."""
+    """The content of the KV key in which a replication job records its progress.
+
+    The first three fields are the same as in consul-replicate's status key.
+    """
 
     last_replicated: int = 0
     source: str = ""
@@ -66,11 +69,11 @@ def path_of(key: str) -> str:
 
 
 class Store:
-    """The source's or destination's KV store; failures raise TransportError or
-    ApiError.
+    """A client for the KV store of a replication source or destination.
 
-    ``max_stale`` lets any server respond to listings and watches. Reads that decide on
-    deletes always use the ``consistent`` mode.
+    If ``max_stale`` is positive, listings and blocking queries use stale reads. Reads
+    that confirm deletes always use the ``consistent`` mode. Failed requests raise
+    TransportError or ApiError.
     """
 
     def __init__(self, agent: Agent, *, max_stale: float = 0.0) -> None:
@@ -89,10 +92,9 @@ class Store:
     async def tree(
         self, pair: PrefixMapping, *, source: bool, consistent: bool = False
     ) -> Listing:
-        """Return all entries in the mapping's source tree, or else its destination
-        tree.
+        """Return all entries in the source tree or destination tree of ``pair``.
 
-        ``source`` selects which of the two is read.
+        The source tree is read if ``source`` is true.
         """
         root = pair.source if source else pair.destination
         if pair.only_key:
@@ -136,7 +138,9 @@ class Store:
         return await self._read(tree, params, wait * 1.1 + RESPONSE_TIMEOUT_S)
 
     async def names(self, tree: str) -> set[str]:
-        """Return the key names with a string prefix, using a consistent read."""
+        """Return the names of all keys that start with ``tree``, using a consistent
+        read.
+        """
         response = await self._read(tree, ["keys", "consistent"])
         return set(name_list(response))
 
@@ -179,8 +183,9 @@ class Store:
         return indexes(response.body), {}
 
     async def write_large(self, write: Write) -> bool:
-        """Write a value too large for a transaction; return ``False`` on a CAS
-        conflict.
+        """Write a value that is too large for a transaction, using a plain KV PUT.
+
+        Returns ``False`` if the check-and-set fails.
         """
         target = f"{path_of(write.key)}?cas={write.index}&flags={write.flags}"
         response = await self.agent.put(target, b64decode(write.value))
@@ -270,7 +275,7 @@ def status_of(entry: Entry) -> Status:
 
 
 def status_value(status: Status) -> str:
-    """Return the content of a status key in base64: indented JSON."""
+    """Encode a job's status as indented JSON and return it in base64."""
     text = msgspec.json.format(msgspec.json.encode(status), indent=2)
     return b64encode(text).decode()
 

@@ -29,7 +29,7 @@ repartitioning.
 
 
 class _Repartition(Exception):
-    """Raised when the tree must be partitioned again."""
+    """Raised when the source tree must be split into new sub-prefixes for watching."""
 
 
 class _Update(msgspec.Struct, frozen=True):
@@ -53,8 +53,10 @@ class Follower:
         self._updates: asyncio.Queue[_Update | ClientError] = asyncio.Queue()
 
     async def run(self) -> None:
-        """Watch indefinitely, starting from the job's last full pass; raises
-        ClientError.
+        """Watch the source and replicate its changes until cancelled.
+
+        The watches start at the index of the job's last full comparison. Raises
+        ClientError if a request fails.
         """
         while True:
             self._repartition()
@@ -104,7 +106,10 @@ class Follower:
                 again = clock() + settings.reconcile_s
 
     async def _apply_updates(self, updates: list[_Update]) -> bool:
-        """Apply watch responses; return ``False`` if a full pass is needed."""
+        """Replicate the changes that the blocking queries have reported.
+
+        Returns ``False`` if the whole tree must be compared again.
+        """
         job = self._job
         # If several responses mention one key, the last one wins.
         changed: dict[str, Entry] = {}

@@ -34,7 +34,8 @@ Change = Copy | Remove
 class PassApplier:
     """Writes the changes of one two-way replication pass to both clusters.
 
-    After each transaction, ``told`` is called with the side and the committed changes.
+    After each transaction, the callback ``told`` receives the cluster that was written
+    to (0 for the source, 1 for the destination) and the committed changes.
     """
 
     def __init__(
@@ -60,8 +61,10 @@ class PassApplier:
 
     @property
     def has_unsaved_facts(self) -> bool:
-        """Whether this pass found key versions in sync that the status keys do not
-        record.
+        """Whether this pass has produced sync state that the status keys do not have
+        yet.
+
+        The sync state records which key versions both clusters have.
         """
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
@@ -99,10 +102,11 @@ class PassApplier:
             await self._write_large(copy)
 
     async def commit(self, side: Side, batch: Sequence[Change]) -> None:
-        """Commit changes in one transaction, dropping those whose key changed
-        concurrently.
+        """Commit a batch of changes to one cluster in a single transaction.
 
-        Raises ConcurrentWriterError if another instance has written the status key.
+        If a key was modified concurrently, its change is dropped and the transaction is
+        retried. Raises ConcurrentWriterError if another instance has written the status
+        key.
         """
         units = list(batch)
         while True:
@@ -148,11 +152,12 @@ class PassApplier:
             waiting.update(rest)
 
     async def _write_large(self, copy: Copy) -> None:
-        """Write a value that is too large for a transaction.
+        """Copy a value that is too large for a transaction, using a plain KV PUT.
 
-        If it overwrites the losing version of a conflict, that version is backed up
-        first. The status key is written afterwards. A crash in between is harmless
-        unless the other side changes in that time, which then appears as a conflict.
+        If the copy overwrites the losing version of a conflict, that version is backed
+        up first. The status key is updated after the copy. A crash between the copy and
+        that update is harmless, unless the key then changes in the other cluster. Such
+        a change is treated as a conflict.
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:
@@ -191,5 +196,5 @@ def _conflict_backup(loser: Entry) -> UnconditionalWrite:
 
 
 def name_at(pair: PrefixMapping, side: Side, key: str) -> str:
-    """Return the name that a source key has on ``side``."""
+    """Return a source key's name in the source (``side`` 0) or destination (1)."""
     return pair.to_destination(key) if side else key

@@ -1,11 +1,13 @@
-"""The two-way ledger, which stores the sync state in a status key on each side.
+"""Store the state of two-way replication in a status key in each cluster.
 
-The state records which key versions are settled, that is, known to the other side (see
-``merge.py``). Every transaction includes a check-and-set of its side's status key. The
-state is therefore as recent as the data, and one of two concurrent instances must
-compare again. The contents of the two keys are merged on load. If the state becomes
-invalid (a side was restored, or the exclusions changed), a higher ``Epoch`` starts with
-no settled versions.
+The state records which key versions are settled, which means that the other cluster has
+them. Every transaction includes a check-and-set of its cluster's status key. The stored
+state is therefore as recent as the data. If two replicator instances write
+concurrently, one of them fails the check and compares the clusters again.
+
+The contents of the two status keys are merged when they are loaded. The state becomes
+invalid if a cluster was restored or the exclusion rules changed. In that case,
+``Epoch`` is incremented and no version counts as settled.
 """
 
 from __future__ import annotations
@@ -41,8 +43,9 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
     """The side's trust domain, or ``""`` if it is unknown."""
 
     def joined(self, other: SideState) -> SideState:
-        """Merge two copies of one side's state, read from status keys of the same
-        epoch.
+        """Return the merge of this state and another copy of the same cluster's state.
+
+        Both copies must come from status keys with the same epoch.
         """
         return SideState(
             self.facts.joined(other.facts),
@@ -52,7 +55,11 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
 
 
 class LedgerState(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=True):
-    """The two-way state in a status key; ``mine`` describes the side that stores it."""
+    """The two-way replication state that is stored in a status key.
+
+    ``mine`` describes the cluster that stores the key, and ``other`` describes the
+    opposite cluster.
+    """
 
     epoch: int = 0
     rules: str = ""
@@ -74,7 +81,10 @@ _KEY = msgspec.json.Decoder(_Key)
 
 
 class Ledger:
-    """Loads and stores the sync state of one prefix in both sides' status keys."""
+    """Loads and stores the two-way replication state of one prefix.
+
+    The state is kept in a status key in both the source and the destination cluster.
+    """
 
     def __init__(
         self,
@@ -162,13 +172,15 @@ class Ledger:
         return self._written[side]
 
     def facts(self, side: Side) -> SettledVersions:
-        """Return the record of which key versions on ``side`` the other side already
-        has.
+        """Return the record of which key versions in cluster ``side`` are
+        replicated.
         """
         return self._known[side].facts
 
     def state(self, side: Side) -> SideState:
-        """Return the recorded state of a side."""
+        """Return the recorded sync state of the source (``side`` 0) or destination
+        (1).
+        """
         return self._known[side]
 
     def record_write(self, side: Side, index: int) -> None:

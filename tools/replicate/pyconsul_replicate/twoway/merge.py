@@ -47,11 +47,12 @@ def other_side(side: Side) -> Side:
 
 
 class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """Records which key versions on one side are settled: the other side has them.
+    """Records which key versions of one cluster the other cluster already has.
 
-    A version is settled if its (ModifyIndex, key) sorts before (``index``, ``before``)
-    and it is not listed in ``open``. It is also settled if the replicator wrote it, in
-    a transaction whose index is in ``own``.
+    Such a version is called settled. A version is settled if its (ModifyIndex, key)
+    pair sorts before (``index``, ``before``) and it is not listed in ``open``. A
+    version is also settled if its ModifyIndex is in ``own``, which lists the
+    replicator's own transactions.
     """
 
     index: int = 0
@@ -67,25 +68,25 @@ class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_default
         return passed and self.open.get(key) != index
 
     def joined(self, other: SettledVersions) -> SettledVersions:
-        """Return a record of the key versions that this record or ``other`` has as
-        settled.
-        """
+        """Return the union of the settled key versions in this record and ``other``."""
         low, high = sorted((self, other), key=lambda facts: (facts.index, facts.before))
         left = {k: at for k, at in high.open.items() if not low.settled(k, at)}
         facts = msgspec.structs.replace(high, open=left)
         return facts.with_own(low.own)
 
     def with_own(self, indexes: Iterable[int]) -> SettledVersions:
-        """Return a copy in which the replicator's own writes at ``indexes`` are
-        settled.
+        """Return a copy of this record that also lists the writes at ``indexes``.
+
+        The replicator made these writes itself, so they need not be replicated back.
         """
         own = {*self.own, *indexes} - {0}
         return msgspec.structs.replace(self, own=tuple(sorted(own)[-MAX_OWN:]))
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """An entry to write to ``side``, if the key's ModifyIndex there is still
-    ``index``.
+    """A planned copy of a KV entry into the cluster ``side``.
+
+    The write succeeds only if the key's ModifyIndex in that cluster is still ``index``.
     """
 
     side: Side
@@ -97,7 +98,11 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """A key to delete on ``side``, if its ModifyIndex there is still ``index``."""
+    """A planned delete of a key in the cluster ``side``.
+
+    The delete succeeds only if the key's ModifyIndex in that cluster is still
+    ``index``.
+    """
 
     side: Side
     key: str
@@ -155,7 +160,10 @@ class FirstSeen:
         )
 
     def later(self, key: str) -> Side:
-        """Return the side whose version was seen later; a tie goes to the source."""
+        """Return the cluster whose change to ``key`` the replicator saw last.
+
+        The result is 0 for the source and 1 for the destination. The source wins a tie.
+        """
         here, there = (seen.get(key, (0, 0))[1] for seen in self._seen)
         return 1 if there > here else 0
 
@@ -168,7 +176,11 @@ def merge(
     *,
     delete: bool = True,
 ) -> Merge:
-    """Return the copies and deletes that make both sides equal, and the conflicts."""
+    """Compare the entries of the source and the destination, and plan their sync.
+
+    The result lists the copies and deletes that make the clusters equal, and the
+    conflicts that ``policy`` leaves unresolved.
+    """
     fresh = tuple(_unsettled(rows[side], facts[side]) for side in SIDES)
     waiting = (fresh[0], fresh[1])
     watched.observe(waiting)
@@ -271,10 +283,12 @@ def _sorted(versions: Mapping[str, int]) -> dict[str, int]:
 def advance_facts(
     facts: SettledVersions, newest: int, waiting: Mapping[str, int]
 ) -> SettledVersions:
-    """Return the updated record of one side's settled key versions after a comparison.
+    """Return an updated record of which key versions the other cluster has.
 
-    All versions up to the index ``newest`` become settled, except those in ``waiting``,
-    which must be sorted by index. Entries that exceed the size limits are forgotten.
+    All versions up to the index ``newest`` are added to ``facts``, except the
+    unreplicated versions in ``waiting``. ``waiting`` must be sorted by index. If it is
+    too large for the status key, the record covers only the versions before the first
+    entry that does not fit.
     """
     still: dict[str, int] = {}
     top, before, room = 0, "", MAX_OPEN_BYTES

@@ -1,4 +1,8 @@
-"""Two-way replication of one tree: comparison passes, and watches on both sides."""
+"""Replicate one KV tree in both directions between two clusters.
+
+The job watches both clusters with blocking queries. After each change, it compares the
+two trees and applies the differences.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,10 @@ class TwoWayJob:
         return f"{root}@{where}"
 
     async def check(self) -> None:
-        """Raise SetupError if both sides are one cluster or form a replication loop."""
+        """Check that the job's source and destination can be replicated safely.
+
+        Raises SetupError if they are the same cluster or form a replication loop.
+        """
         self._datacenters = await check_sides(
             self.pair, *self._stores, addressed=self.settings.addressed
         )
@@ -137,7 +144,10 @@ class TwoWayJob:
         return same
 
     async def dry_run(self) -> bool:
-        """Print what a pass would change; return ``True`` if nothing would."""
+        """Print the changes that replication would make, without applying them.
+
+        Returns ``True`` if there are no changes and no unresolved conflicts.
+        """
         _, found = await self._compare()
         self._print_merge(found)
         return not (found.changes or found.open)
@@ -362,10 +372,10 @@ class TwoWayJob:
             await asyncio.gather(*watches, return_exceptions=True)
 
     async def _wait_for_updates(self, updates: UpdateQueue) -> None:
-        """Wait for a change on either side, and store the new listings for the next
-        pass.
+        """Wait until either cluster changes, and store its entries for the next pass.
 
-        If the listings lack this job's own latest writes, this waits briefly for them.
+        If the watch responses do not yet include this job's own latest writes, the
+        method waits briefly for newer responses.
         """
         held = [*(self._listings or await self._read())]
         older = False

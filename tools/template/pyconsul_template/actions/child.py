@@ -34,7 +34,11 @@ TIMED_OUT = 14
 
 
 class Child(Supervised):
-    """A supervised child process; ``done`` resolves to the tool's exit status."""
+    """The child process that the template tool supervises in exec mode.
+
+    When supervision ends, the future ``done`` holds the status with which the tool must
+    exit.
+    """
 
     def __init__(self, plan: ChildPlan, consul: Mapping[str, str]) -> None:
         """Prepare the child without starting it.
@@ -111,16 +115,20 @@ class Child(Supervised):
         return RESTART if can_reload or action == RESTART else RELOAD
 
     def changed(self, *, force: bool = False) -> None:
-        """Reload the child after the splay delay; ``force`` restarts it immediately."""
+        """Reload the child after the splay delay, because a rendered file has changed.
+
+        With ``force``, the child is restarted immediately instead.
+        """
         now = asyncio.get_running_loop().time
         self._events.put_nowait(
             lambda: self.core.changed(now(), random.random(), force=force)
         )
 
     async def wait_settled(self) -> None:
-        """Wait until the child runs with no reload or restart pending, or has exited.
+        """Wait until the child has been notified of all earlier changes, or has exited.
 
-        When this returns, the child has been notified of all earlier changes.
+        The child counts as notified when it is running and no reload or restart is
+        pending.
         """
         while not self.done.done() and not self._is_settled():
             self._progress.clear()
@@ -191,8 +199,10 @@ class Child(Supervised):
             self.done.set_result(status)
 
     async def _reload(self, command: Command) -> None:
-        """Run the reload command on each change; changes during a run cause one
-        rerun.
+        """Run the child's reload command each time that a reload is requested.
+
+        If more reloads are requested while the command is running, it runs only once
+        more.
         """
         while True:
             await self._reloads.wait()
