@@ -1,12 +1,12 @@
 """Resolve ACL tokens over RPC and cache the result for ``acl.token_ttl``.
 
-Client agents query the servers of their datacenter, and secondary servers query the
-primary datacenter. ``down_policy`` applies while no server responds.
+Client agents query the servers of their datacenter. Servers in a secondary datacenter
+query the primary datacenter. ``down_policy`` applies while no server responds.
 
-Servers do not report ACL changes. A token that a blocking query or cached response
-watches is therefore looked up again in the background within each TTL. The token's
-watch cell fires if the result differs. Expiry needs no lookup, so it is also enforced
-during an outage.
+Servers do not push ACL changes. If a blocking query or a cached response depends on a
+token, the token is therefore looked up again in the background once per TTL. The
+token's watch cell fires if the result differs. A token's expiration time is checked
+locally, so it is also enforced during an outage.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ from pyconsul.types.messages import Caller, Cell, Reply
 
 ANONYMOUS: Final = "anonymous"
 _RETRY_AFTER_S: Final = 1.0
-"""Seconds before a failed token lookup is retried; the retry might also be slow."""
+"""Seconds before a failed token lookup is retried.
+
+The delay keeps requests from waiting for one slow lookup after another.
+"""
 _TTL_MIN_S: Final = 0.05
 """Minimum TTL, so that a result is still valid for the request that fetched it."""
 _CACHE_MAX: Final = 10_000
@@ -57,12 +60,16 @@ _STALE_MAX: Final = 1_024
 Such entries are useful only during an outage, and many belong to deleted tokens.
 """
 _REFRESH_AT: Final = 0.9
-"""The fraction of its TTL after which a watched token is looked up again."""
-_WATCH_MAX_S: Final = 600.0
-"""Seconds after which a server invalidates a watched token even if it is unchanged.
+"""The fraction of the cache TTL after which a token is refreshed in the background.
 
-A server's cached responses have no idle timeout, so they would otherwise keep the
-background lookups going forever.
+Only tokens that a blocking query or a cached response depends on are refreshed.
+"""
+_WATCH_MAX_S: Final = 600.0
+"""Seconds after which a server fires a token's watch cell even without a change.
+
+This invalidates the cached responses that depend on the token. They have no idle
+timeout on a server, so they would otherwise cause background lookups of the token
+forever.
 """
 
 
@@ -123,7 +130,10 @@ class _RefreshedCell(TokenCell):
 
 @dataclass(slots=True)
 class _Lookup:
-    """The result of a token lookup, whose TTL runs from ``at``."""
+    """The cached result of one ACL token lookup.
+
+    ``at`` is the monotonic time at which the cache TTL starts.
+    """
 
     outcome: Authorizer | type[PermissionDeniedError]
     at: float
@@ -185,7 +195,10 @@ class CachingAclResolver:
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:
-        """Authorizers of tokens that resolve locally, without a server."""
+        """The authorizers of the tokens that are defined in this agent's configuration.
+
+        These tokens are resolved without calling a server.
+        """
         return self._local_tokens
 
     @local_tokens.setter
@@ -238,7 +251,7 @@ class CachingAclResolver:
     def cells(self, token: str) -> Sequence[Cell]:
         """Return the watch cell that fires when the token expires or changes.
 
-        A change is detected within the cache TTL.
+        The cell fires at most one cache TTL after a change.
         """
         if token in self._local_tokens:
             return (self._local_tokens_changed,)
@@ -291,7 +304,9 @@ class CachingAclResolver:
         return self._authorizer(lookup)
 
     def _store(self, token: str, lookup: _Lookup) -> None:
-        """Cache a token's lookup result, and notify its watchers if it changed."""
+        """Cache a token's lookup result, and fire its watch cell if the result
+        changed.
+        """
         old, now = self._cache.get(token), self._clock()
         if old is None and len(self._cache) >= self._evict_at:
             self._evict()
@@ -329,10 +344,11 @@ class CachingAclResolver:
         return _RefreshedCell(lookup.expires_at, self._unix_time, due_in_s, refresh)
 
     async def _resolve(self, secret: str, max_age_s: float) -> _Lookup:
-        """Fetch a token, then its roles and policies, authenticating with that token.
+        """Fetch a token and its roles and policies from a server.
 
-        Cached roles and policies up to ``max_age_s`` old are reused. The TTL runs from
-        the fetch time of the oldest record.
+        The requests authenticate with the token itself. Cached roles and policies are
+        reused if they are at most ``max_age_s`` old. The cache TTL of the result starts
+        at the time when its oldest record was fetched.
         """
         args: dict[str, Any] = {
             "datacenter": self._source_datacenter,

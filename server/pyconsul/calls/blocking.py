@@ -35,7 +35,10 @@ Evaluate = Callable[[], Reply]
 
 
 class LeaderGate(Protocol):
-    """Decides whether this server may serve a query, and forwards it otherwise."""
+    """The leadership check of a blocking query that only the leader may serve.
+
+    It also forwards the query to the new leader after this server loses leadership.
+    """
 
     def can_serve(self) -> bool:
         """Return whether this server may serve the query from its own state now."""
@@ -47,7 +50,10 @@ class LeaderGate(Protocol):
 
 
 class _Waiter:
-    """A query that blocks until the index exceeds ``min_index`` or it times out."""
+    """One client's blocking query, which is waiting for a change.
+
+    It completes when the result's index exceeds ``min_index`` or its wait time ends.
+    """
 
     __slots__ = ("future", "group", "min_index", "slot")
 
@@ -72,7 +78,10 @@ class _Waiter:
             group.forward_waiter(self, group.role)
 
     def on_done(self, _: Future[Reply]) -> None:
-        """Remove the waiter from its group when it completes or is cancelled."""
+        """Remove this request from its group of identical blocking queries.
+
+        This is called when the request completes or is cancelled.
+        """
         self.group.leave(self)
 
 
@@ -109,8 +118,9 @@ class _Group:
         self._watch(reply.cells)
 
     def fire(self) -> None:
-        """Schedule one re-evaluation, however many watched cells fire before it
-        runs.
+        """Schedule the query to run again, because data that it read has changed.
+
+        Further changes before that run do not schedule additional runs.
         """
         if not self.is_outdated:
             self.is_outdated = True
@@ -153,7 +163,7 @@ class _Group:
             succeed(waiter.future, reply)
 
     def forward_waiter(self, waiter: _Waiter, role: LeaderGate) -> None:
-        """Forward a waiter's query to another server with its remaining wait time."""
+        """Forward a blocked request to the leader with its remaining wait time."""
         left_s = waiter.slot * RESOLUTION_S - self._owner.loop.time()
         self.leave(waiter)
         if not waiter.future.done():
@@ -166,7 +176,10 @@ class _Group:
             waiter.answer()
 
     def leave(self, waiter: _Waiter) -> None:
-        """Remove a blocked request; stop watching the data when no request is left."""
+        """Remove a blocked request from this group of identical queries.
+
+        When the last request is removed, the group unsubscribes from its watch cells.
+        """
         self._owner.deadlines.remove(waiter, waiter.slot)
         self.waiters.pop(waiter, None)
         if not self.waiters:
@@ -194,7 +207,7 @@ class BlockingQueries:
 
     @property
     def loop(self) -> AbstractEventLoop:
-        """The event loop that owns the waiters' futures and timers."""
+        """The event loop that runs the futures and timers of the blocking queries."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         return self._loop
@@ -204,7 +217,7 @@ class BlockingQueries:
 
     @property
     def waiters(self) -> int:
-        """The number of blocked queries, counting each of several identical queries."""
+        """The number of blocked requests; identical queries are counted separately."""
         return sum(len(group.waiters) for group in self._groups.values())
 
     def wait(
@@ -250,7 +263,10 @@ class BlockingQueries:
             del self._groups[group.key]
 
     def forward_leader_queries(self) -> None:
-        """Forward all queries that need the leader, after leadership was lost."""
+        """Forward the blocking queries that only a leader may serve to the new leader.
+
+        Call this method after this server has lost leadership.
+        """
         for group in list(self._groups.values()):
             if group.role is not None:
                 for waiter in list(group.waiters):

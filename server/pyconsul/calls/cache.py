@@ -16,10 +16,11 @@ from pyconsul.types.messages import Cell
 
 
 class Signal:
-    """A watch cell for a value that is not in the state store; it fires only once.
+    """A one-shot notification that a value outside the state store has changed.
 
-    A waiter that subscribes after the signal has fired is notified immediately, so the
-    cell can be held across an ``await``.
+    It has the same interface as a watch cell of the state store. A waiter that
+    subscribes after the signal has fired is notified immediately, so a signal can be
+    held across an ``await``.
     """
 
     __slots__ = ("fired", "waiters")
@@ -39,14 +40,14 @@ class Signal:
             self._activate()
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Stop notifying ``waiter``."""
+        """Remove a subscriber, so that it is not notified when the signal fires."""
         if waiter in self.waiters:
             del self.waiters[waiter]
             if not self.waiters:
                 self._deactivate()
 
     def fire(self) -> None:
-        """Notify and remove all waiters."""
+        """Mark the signal as fired, then notify and remove all of its subscribers."""
         self.fired = True
         waiters, self.waiters = self.waiters, {}
         if waiters:
@@ -55,18 +56,24 @@ class Signal:
             waiter.fire()
 
     def _activate(self) -> None:
-        """Start detecting changes, when the first waiter subscribes."""
+        """Run when the signal gets its first subscriber.
+
+        A subclass overrides this hook to start watching for the change.
+        """
 
     def _deactivate(self) -> None:
-        """Stop detecting changes, when no waiter is left."""
+        """Run when the signal loses its last subscriber.
+
+        A subclass overrides this hook to stop watching for the change.
+        """
 
 
 class Version(Signal):
-    """A watch cell that represents the freshness of one cached result.
+    """A signal that fires when one cached result becomes outdated.
 
-    It fires once, when any of the cells that it watches fires. A cache entry uses it
-    when the entry must outlive a change of its data, to be served during an outage or
-    to be refreshed.
+    It fires once, as soon as any of the watch cells that the result depends on fires.
+    It lets a cache entry remain in the cache after its data has changed. The outdated
+    entry can then be refreshed, or served during an outage.
     """
 
     __slots__ = ("_on_fire", "_sources")
@@ -80,7 +87,7 @@ class Version(Signal):
         self.watch(cells)
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Also mark the result as outdated when any of these watch cells fires."""
+        """Add watch cells that mark the cached result as outdated when they fire."""
         for cell in cells:
             if self.fired:
                 return
@@ -88,7 +95,10 @@ class Version(Signal):
             cell.subscribe(self)
 
     def release(self) -> None:
-        """Fire this cell and stop watching the data, without calling ``on_fire``."""
+        """Mark the result as outdated without calling the ``on_fire`` callback.
+
+        Subscribers are still notified, and the watch cells are no longer watched.
+        """
         self._on_fire = None
         self.fire()
 
@@ -154,7 +164,7 @@ class CacheEntry:
             cell.subscribe(self)
 
     def fire(self) -> None:
-        """Remove the entry from its cache, because one of its cells fired."""
+        """Remove the entry from its cache, because data that it depends on changed."""
         if self.cache is not None:
             self.cache.drop(self)
 
@@ -179,7 +189,10 @@ class Cache(Generic[E]):
         self, *, max_entries: float = math.inf, max_bytes: float = math.inf
     ) -> None:
         self.entries: dict[Any, E] = {}
-        """The valid entries. Hot paths read this dict directly."""
+        """The valid cache entries by key.
+
+        Performance-critical code reads this dict directly.
+        """
         self.size_bytes = 0
         self.max_bytes = max_bytes
         self._max_entries = max_entries
@@ -221,11 +234,18 @@ class Cache(Generic[E]):
         entry.on_drop()
 
     def clear(self) -> None:
-        """Remove all entries, after an unwatched change such as a config reload."""
+        """Remove all cache entries.
+
+        Call this method after a change that no watch cell reports, such as a config
+        reload.
+        """
         for entry in list(self.entries.values()):
             self.drop(entry)
 
     def report_hits(self) -> None:
-        """Report the hits of all entries. Called once per metrics interval."""
+        """Report the hit counts of all cache entries to their metrics sinks.
+
+        This method is called once per metrics interval.
+        """
         for entry in self.entries.values():
             entry.report_hits()

@@ -1,16 +1,16 @@
-"""Coalesce identical reads to another process into shared round trips.
+"""Combine identical RPC reads, so that they share requests to a server.
 
-A read that arrives while an identical one is in flight waits for the *next* round trip,
-which serves all reads that arrived in the meantime. That round trip starts after each
-of them did, so a read still sees every write that was acknowledged before it:
-coalescing is linearizable, also for consistent reads. Without a leader, no read waits
-longer than the hold timeout, whichever round trip it belongs to.
+A read that arrives while an identical read is in flight waits for the *next* request,
+which serves all reads that arrived in the meantime. That request is sent after each of
+those reads arrived, so a read still sees every write that was acknowledged before it.
+Coalescing therefore preserves linearizability, even for consistent reads. While there
+is no leader, no read waits longer than the RPC hold timeout.
 
-Blocking reads with the same key and index join an upstream read that is already
-blocked. When it returns, the joined reads share one more round trip for the current
-data; stale reads use the reply directly. A joined read that times out earlier sends a
-non-blocking read. If the upstream read times out first, it is sent again for the
-remaining reads.
+A blocking read joins an in-flight request that has the same query and index. When that
+request returns, the joined reads share one more request for the current data. Stale
+reads skip this step and use the first reply. If a joined read times out before the
+shared request, it sends a non-blocking read. If the shared request times out first, it
+is sent again for the remaining reads.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ class _RoundTrip:
         self._args = args
         self.now: list[Future[Reply]] = []
         self.next: list[tuple[float, Future[Reply]]] = []
-        """The arrival time and future of each queued read."""
+        """The reads that wait for the next request, as ``(arrival time, future)``
+        pairs.
+        """
 
     def start(self) -> Future[Reply]:
         """Send the read and return a future of its reply.
@@ -84,7 +86,7 @@ class _RoundTrip:
 
 
 class _JoinedRead:
-    """A blocking read that shares another read's upstream request."""
+    """A blocking read that shares the RPC request of an identical earlier read."""
 
     __slots__ = ("_group", "deadline", "future", "joined_before_send", "slot")
 
@@ -93,7 +95,7 @@ class _JoinedRead:
         self.future = future
         self.deadline = deadline
         self.joined_before_send = False
-        """Whether the read joined before the current upstream request was sent."""
+        """Whether this read joined its group before the shared RPC request was sent."""
         self.slot = 0
 
     def answer(self) -> None:
@@ -111,7 +113,7 @@ class _JoinedRead:
 
 
 class _Group:
-    """Identical blocking reads that share one upstream request."""
+    """Identical blocking reads that share one RPC request to a server."""
 
     __slots__ = (
         "_args",
@@ -170,8 +172,8 @@ class _Group:
     def leave(self, read: _JoinedRead) -> None:
         """Remove a blocking read from the group.
 
-        If it was the last read, a request that was resent only for the joined reads is
-        cancelled.
+        The shared request is cancelled if no read is left and the request had been
+        resent only on behalf of the joined reads.
         """
         self._owner.deadlines.remove(read, read.slot)
         self.joined.pop(read, None)
@@ -222,7 +224,7 @@ class _Group:
 
 
 class ReadCoalescer:
-    """Lets identical in-flight reads share their round trips to another process."""
+    """Combines identical concurrent RPC reads into shared requests to a server."""
 
     def __init__(
         self,
@@ -264,7 +266,7 @@ class ReadCoalescer:
         return reader
 
     def remove_trip(self, key: Any) -> None:
-        """Unregister a round trip that has no more readers."""
+        """Forget the shared request for a query, because no read is waiting for it."""
         self._trips.pop(key, None)
 
     def remove_group(self, group: _Group) -> None:

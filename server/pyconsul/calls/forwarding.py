@@ -1,10 +1,13 @@
-"""Forward RPC calls to another process and retry them until the hold timeout.
+"""Forward RPC calls to a server and retry them until the RPC hold timeout ends.
 
-A follower forwards to the leader, and a client agent to a server, by the same rules. A
-call that no server accepted is retried within the hold timeout, immediately if a new
-target appears, so a leader election only delays it. A write whose connection broke
-after it was sent is never retried, because it may have been applied. Reads are retried,
-including reads that are still blocked on a former leader.
+The same rules apply when a follower forwards to the leader and when a client agent
+forwards to a server. A call that no server accepted is retried until the hold timeout
+ends. The retry is immediate if a new server becomes available, so a leader election
+only delays the call.
+
+A write whose connection broke after it was sent is never retried, because it may have
+been applied. Reads are retried, including reads that are still blocked on a former
+leader.
 """
 
 from __future__ import annotations
@@ -31,11 +34,12 @@ RPC_TIMEOUT_S = 60.0
 """Seconds that a non-blocking call may take before it times out."""
 
 HOLD_FRACTION = 16
-"""The divisor of the hold timeout that gives the longest delay between attempts."""
+"""The RPC hold timeout divided by this number is the longest delay between retries."""
 
 GRACE_S = 1.0
-"""Seconds to keep waiting for a forwarded write's reply after its target server has
-left or lost leadership.
+"""Seconds to keep waiting for a write's reply from a server that was abandoned.
+
+A server is abandoned when it leaves the cluster or loses leadership.
 """
 
 LEADERSHIP_LOST = "leadership lost while committing log"
@@ -53,7 +57,10 @@ _SECOND = 1_000_000_000
 
 
 class _AbortedError(ConsulError):
-    """The attempt was aborted, and the server may have received the request."""
+    """An attempt to forward an RPC call was aborted.
+
+    The server might have received the request nevertheless.
+    """
 
     sent = True
 
@@ -77,9 +84,11 @@ class Target(Protocol):
 class RpcTimeouts:
     """Timeouts for RPC calls to other agents, in seconds.
 
-    ``default_wait_s`` is ``default_query_time`` and ``max_wait_s`` is
-    ``max_query_time``. ``reply_s`` is ``limits.rpc_client_timeout``, which a reload
-    can change.
+    Each field holds the value of an agent setting:
+
+    - ``default_wait_s``: ``default_query_time``.
+    - ``max_wait_s``: ``max_query_time``.
+    - ``reply_s``: ``limits.rpc_client_timeout``, which a config reload can change.
     """
 
     default_wait_s: float = 300.0
@@ -148,7 +157,7 @@ class ForwardedCall:
         self.future.add_done_callback(self._on_settled)
 
     def send_attempt(self) -> None:
-        """Send the next attempt, unless the call has already completed."""
+        """Send the call to a server once, unless the call has already completed."""
         if self.future.done():
             return
         if self.tries:
@@ -172,9 +181,10 @@ class ForwardedCall:
         attempt.add_done_callback(self._on_attempt)
 
     def abandon(self, error: ConsulError) -> None:
-        """Abandon the current server, then retry the call or fail it with ``error``.
+        """Stop waiting for the server that the call was sent to.
 
-        A call that is unsafe to retry first waits ``GRACE_S`` for a reply in transit.
+        A call that is safe to retry is sent again. Any other call waits ``GRACE_S`` for
+        a reply that might be in transit, and then fails with ``error``.
         """
         if not self.retryable:
             loop = self.future.get_loop()
@@ -281,7 +291,10 @@ class ForwardedCall:
         return self.retryable and LEADERSHIP_LOST in text
 
     def _park(self, error: BaseException) -> None:
-        """Delay the next attempt by a random pause, or until a new server appears."""
+        """Schedule the next attempt to send the call after a random delay.
+
+        The delay ends early if a new server becomes available.
+        """
         now = self._now()
         owner = self._owner
         if not self._hold_until:
@@ -315,7 +328,10 @@ class ForwardedCalls:
         datacenter: str = "",
     ) -> None:
         self.datacenter = datacenter
-        """The local datacenter; errors from other datacenters are marked as relayed."""
+        """The name of the local datacenter.
+
+        Errors of calls to other datacenters get the prefix ``rpc error making call:``.
+        """
         self.target = target
         self.timeouts = times or RpcTimeouts()
         self.random = random
@@ -363,7 +379,10 @@ class ForwardedCalls:
                 call.abandon(_AbortedError("EOF"))
 
     def abandon_all_except(self, address: str) -> None:
-        """Abandon the calls in flight to any server but the new leader ``address``."""
+        """Abandon all in-flight calls that were not sent to the new leader.
+
+        ``address`` is the address of the new leader.
+        """
         for call in [one for one in self.in_flight if one.address != address]:
             call.abandon(ConsulError(LEADERSHIP_LOST))
 

@@ -1,4 +1,4 @@
-"""The row type of the RPC method table in ``methods.py``."""
+"""The types that declare an RPC method: its arguments, permission and flags."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Kind(enum.Enum):
 
 
 class Flag(enum.Flag):
-    """The exceptions to the usual handling of a read or a write."""
+    """Flags that change how a server routes, retries or authorizes an RPC method."""
 
     NONE = 0
     LOCAL = enum.auto()
@@ -34,8 +34,8 @@ class Flag(enum.Flag):
     IDEMPOTENT = enum.auto()
     """The write is retried when its outcome is unknown."""
     NON_BLOCKING = enum.auto()
-    """The read has consistency modes but never blocks. Its handler returns a `Reply`
-    instead of a `Read`.
+    """The read supports consistency modes but not blocking queries. Its handler returns
+    a `Reply` instead of a `Read`.
     """
     LAZY = enum.auto()
     """The read's handler can return a `LazyValue`, which is computed incrementally."""

@@ -789,7 +789,10 @@ METHODS: dict[str, Method] = {method.name: method for method in _TABLE}
 
 
 def method_names(kind: Kind | None = None, flag: Flag = Flag.NONE) -> frozenset[str]:
-    """Return the names of the methods that have this kind and this flag."""
+    """Return the names of the RPC methods that match both ``kind`` and ``flag``.
+
+    ``kind`` selects reads or writes. An omitted argument matches every method.
+    """
     return frozenset(
         method.name
         for method in _TABLE

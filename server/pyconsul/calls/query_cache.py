@@ -48,8 +48,9 @@ IDLE_S = 600.0
 REFRESH_WAIT = 4 * MINUTE
 """The wait time of the blocking query that refreshes a cache entry.
 
-Each reply invalidates the responses that were built from the previous reply. An entry
-that is in use is therefore read again well within ``IDLE_S``.
+Each reply invalidates the HTTP and DNS responses that were built from the previous
+reply, so the next request reads the entry again. Because this wait is much shorter than
+``IDLE_S``, an entry that is in use is never dropped as idle.
 """
 UNWATCHED_TTL_S = 1.0
 """The default cache TTL in seconds for the replies of methods that cannot block."""
@@ -74,7 +75,10 @@ reports failures to ``on_error`` and retries them. It must yield at least once p
 
 
 class CacheResult(NamedTuple):
-    """A reply and its age in seconds, which is ``None`` after a cache miss."""
+    """An RPC reply from the agent cache, together with its age.
+
+    ``age_s`` is the age in seconds, or ``None`` if the reply was a cache miss.
+    """
 
     reply: Reply
     age_s: float | None
@@ -109,14 +113,19 @@ class CachedQuery(CacheEntry):
     def __init__(self, key: object, bucket: TokenBucket | None) -> None:
         super().__init__(key)
         self.bucket = bucket
-        """Limits the rate at which requests fetch the reply."""
+        """The token bucket that limits how often this entry is fetched from a
+        server.
+        """
         self.reply: Reply | None = None
         self.fetched_at = self.used_at = 0.0
         self.version = Version()
         self.updated = asyncio.Event()
-        """Set when the reply is replaced or the entry is dropped."""
+        """An event that is set when the reply is replaced or the entry is dropped."""
         self.task: Task[None] | None = None
-        """The background task of an entry whose replies come from another server."""
+        """The task that refreshes the entry in the background.
+
+        It is ``None`` unless the entry's replies come from another server.
+        """
 
     def store(self, reply: Reply, now: float, version: Version | None) -> Reply:
         """Replace the cached reply and return the stored copy.
@@ -279,7 +288,7 @@ class QueryCache(Cache[CachedQuery]):
         return add(None) if lookup is None else then(lookup, add, rejected)
 
     def _add(self, key: object, cells: Sequence[Cell]) -> CachedQuery:
-        """Return a new cache entry, and add it to the cache unless that is full."""
+        """Create and return a cache entry, and store it unless the cache is full."""
         now = self._clock()
         while (oldest := next(iter(self.entries.values()), None)) is not None:
             if now - oldest.used_at < IDLE_S:
@@ -298,10 +307,11 @@ class QueryCache(Cache[CachedQuery]):
     def _bypass(
         self, method: str, args: QueryOptions, denied: BaseException
     ) -> Future[CacheResult]:
-        """Send a query to a server, because this agent cannot resolve its ACL token.
+        """Send a query directly to a server, without caching the reply.
 
-        The token could be very new, or local to the datacenter that is queried. The
-        reply is not cached. If the call fails, ``denied`` is raised.
+        This is used when the agent cannot resolve the query's ACL token. The token
+        could be very new, or local to the datacenter that is queried. If the call
+        fails, the error ``denied`` is raised.
         """
 
         async def call() -> CacheResult:
@@ -314,7 +324,10 @@ class QueryCache(Cache[CachedQuery]):
         return asyncio.ensure_future(call())
 
     def _fetch(self, entry: CachedQuery, method: str, args: QueryOptions) -> Lookup:
-        """Call the method and store its reply, unless the entry was dropped."""
+        """Call an RPC method and store the reply in the cache entry.
+
+        The reply is not stored if the entry was dropped in the meantime.
+        """
 
         def on_error(error: BaseException | None) -> None:
             if entry.reply is None:

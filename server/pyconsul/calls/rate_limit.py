@@ -1,9 +1,12 @@
 """Rate limiting of a server's reads and writes (``limits.request_limits``).
 
-The server has two token buckets, shared by all clients. A write rejected by the leader
-gets a different error from a request that another server could serve. A blocking query
-counts once, and methods about this server itself (``Status.Ping``) are exempt. The
-caller passes in the time.
+The server has one token bucket for reads and one for writes, which all clients share.
+When the leader rejects a write, the error tells the client to try again later. For
+other requests, the error also suggests a different server.
+
+A blocking query counts as one request. Methods that the receiving server always handles
+itself, such as ``Status.Ping``, are exempt. The limiter has no clock, so callers pass
+in the current time.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from pyconsul_client.limits import Limit
 
 log = logging.getLogger("server")
 BURST_S = 10.0
-"""The bucket capacity, in seconds' worth of requests."""
+"""The capacity of a token bucket, as a number of seconds at the configured rate."""
 LOG_INTERVAL_S = 1.0
 
 RETRY_ELSEWHERE_ERROR = (
@@ -72,13 +75,16 @@ class _Bucket:
 
 
 class RequestLimiter:
-    """Applies the read and write rate limits; ``active`` is false if none is set."""
+    """Applies a server's rate limits to reads and writes.
+
+    ``active`` is false if neither limit is in effect.
+    """
 
     def __init__(self, limits: RequestLimits = NO_LIMITS) -> None:
         self.configure(limits)
 
     def configure(self, limits: RequestLimits) -> None:
-        """Replace the limits and start with full buckets."""
+        """Apply new rate limits, starting with full token buckets."""
         self._enforcing = limits.mode == "enforcing"
         on = limits.mode != "disabled"
         self._read = _Bucket(limits.read_rate) if on and limits.read_rate >= 0 else None
@@ -89,7 +95,10 @@ class RequestLimiter:
 
     @property
     def limits_reads(self) -> bool:
-        """Whether reads are limited, in which case they must not bypass the limiter."""
+        """Whether a rate limit applies to reads.
+
+        If it does, every read must be passed to ``check``.
+        """
         return self._read is not None
 
     def check(self, method: str, now: float, *, writes: bool, leads: bool) -> None:

@@ -27,7 +27,7 @@ from pyconsul_client.backoff import Backoff
 _log = logging.getLogger("agent")
 
 RETRY_S, RETRY_MAX_S = 1.0, 60.0
-"""The bounds of the default backoff between failed calls."""
+"""The minimum and maximum default delay in seconds before a failed call is retried."""
 
 
 async def await_call(caller: Caller, method: str, args: Any) -> Reply:
@@ -37,7 +37,7 @@ async def await_call(caller: Caller, method: str, args: Any) -> Reply:
 
 
 def default_backoff(random: Random | None = None) -> Backoff:
-    """Return the usual backoff between failed calls, with jitter from ``random``."""
+    """Return the default retry backoff, which takes its jitter from ``random``."""
     return Backoff(RETRY_S, RETRY_MAX_S, random and random.random)
 
 
@@ -134,7 +134,10 @@ class Watch:
         self._delay_s = self._backoff.next_delay()
 
     def pause(self, seconds: float) -> None:
-        """Delay the next query, so that the changes until then arrive in one reply."""
+        """Delay the next query by ``seconds``.
+
+        All changes during the delay then arrive in a single reply.
+        """
         self._delay_s = seconds
 
     def poll(self, seconds: float) -> None:

@@ -32,7 +32,10 @@ from pyconsul.types.messages import Reply
 
 _log = logging.getLogger("server.auto_config")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
-"""Valid node and segment names. They are put into expressions, so quotes are banned."""
+"""The pattern of valid node and segment names in an auto-config request.
+
+Quotes are not allowed, because the names are inserted into claim assertion expressions.
+"""
 
 
 def check(options: AutoConfigOptions) -> None:
@@ -116,7 +119,10 @@ async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
 
 
 def _node_authorizer(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
-    """Return an authorizer that allows a certificate for this node name only."""
+    """Return an authorizer that has only the permissions of a node identity.
+
+    With it, a new agent can obtain a certificate only for its own node name.
+    """
     return Authorizer(
         node_rules(identity, server.options.datacenter), default_allow=False
     )

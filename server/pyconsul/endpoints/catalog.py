@@ -51,7 +51,10 @@ ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
 
 
 def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
-    """Keep the rows that match a filter expression; call this after ACL filtering."""
+    """Remove the rows of ``read`` that do not match a ``?filter=`` expression.
+
+    Returns ``read``. Call this function after the rows were filtered by ACL.
+    """
     if expression:
         selects = compile_filter(expression, schema)
         read.value = [row for row in read.value if selects(row.record)]
@@ -113,7 +116,11 @@ def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -
 
 
 def can_read_check(authz: Authorizer, check: HealthCheck) -> bool:
-    """Return whether the token may read a check's node and, if set, its service."""
+    """Return whether the token may read a health check.
+
+    The token needs read access to the check's node. For a service check, it also needs
+    read access to the service.
+    """
     return authz.node_read(check.node) and (
         not check.service_name or authz.service_read(check.service_name)
     )
@@ -222,7 +229,11 @@ def _normalise_service(service: NodeService) -> NodeService:
 
 
 def with_defaults(service: NodeService) -> NodeService:
-    """Return the service with a default ID and valid weights filled in."""
+    """Return a copy of a service registration with its defaults filled in.
+
+    A missing ID defaults to the service name. Missing or invalid weights are replaced
+    by the default weights.
+    """
     weights = service.weights
     if weights is None or weights_problem(weights):
         # The catalog replaces invalid weights with the defaults instead of failing.

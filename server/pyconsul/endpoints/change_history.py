@@ -1,8 +1,9 @@
-"""An in-memory history of recent changes and of each check's last status change.
+"""An in-memory history of recent catalog, KV and leader changes.
 
-Consul stores no timestamps, and a check's index also changes with its output. So each
-server records the time at which it applies a change. Entries that were already in its
-log at startup have no time.
+The history also has the time of each health check's last status change. Consul's
+records have no timestamps, and a check's Raft index also changes when only its output
+changes. Each server therefore records the time at which it applies a change. Changes
+that were already in its Raft log at startup have no time.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 from pyconsul_client.limits import Limit
 
 CHANGES_MAX = 500
-"""The size limit of the change history.
+"""The maximum number of entries in each of the two parts of the change history.
 
-It applies separately to KV changes and to all other changes.
+One part holds the KV changes, and the other part holds all other changes.
 """
 
 TRACKED_CHECKS_MAX = Limit(20_000, "remembered_checks")
@@ -74,7 +75,7 @@ class ChangeHistory:
                 self._fire()
 
     def record(self, index: int, changes: Sequence[RecordChange]) -> None:
-        """Record the changes made by the command at ``index``."""
+        """Add the records that the Raft command at ``index`` changed to the history."""
         if self._startup_index is None or index <= self._startup_index:
             return
         self.index = index

@@ -1,8 +1,8 @@
-"""The interfaces and options through which endpoints and leader routines use the
-server.
+"""The interfaces and options that endpoints and leader routines use.
 
-``Server`` (``server.py``) is the only ``Context`` implementation and imports all
-endpoints. The endpoints import this module instead, which avoids an import cycle.
+``Context`` describes the server to an endpoint. Its only implementation is ``Server``,
+whose module imports all endpoints. Endpoints depend on ``Context`` instead of
+``Server`` to avoid an import cycle.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
 class Log(Protocol):
-    """The replicated log as endpoints see it (``net/raft/driver.py``)."""
+    """The interface through which endpoints use the Raft log.
+
+    The Raft driver in ``net/raft/driver.py`` implements it.
+    """
 
     @property
     def is_leader(self) -> bool:
@@ -50,7 +53,7 @@ class Log(Protocol):
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this server has ever been the leader or had contact with one."""
+        """Whether this server has ever been the leader or heard from a leader."""
         ...
 
     @property
@@ -59,8 +62,9 @@ class Log(Protocol):
         ...
 
     def has_lease(self) -> bool:
-        """Return whether this server holds the leader lease, so reads need no
-        quorum.
+        """Return whether this server holds the leader lease.
+
+        With the lease, the leader can serve reads without contacting a quorum.
         """
         ...
 
@@ -107,7 +111,10 @@ class Log(Protocol):
 
 @dataclass(slots=True, frozen=True)
 class InitialToken:
-    """A token created at ACL bootstrap, with a policy of the same name."""
+    """An ACL token that is created when the ACL system is bootstrapped.
+
+    A policy with the same name is created for the token.
+    """
 
     name: str
     secret: str
@@ -154,7 +161,10 @@ class ConnectOptions:
     enabled: bool = False
     provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The initial CA configuration; after initialization the stored one applies."""
+    """The CA configuration with which the CA is initialized.
+
+    After that, the configuration in the state store applies instead.
+    """
     auto_encrypt_tls: bool = False
     """Whether the server issues TLS certificates to agents
     (``auto_encrypt.allow_tls``).
@@ -180,8 +190,9 @@ class AutoConfigOptions:
     method.
     """
     assertions: tuple[str, ...] = ()
-    """Filter expressions on the claims, which can use ``${node}`` and
-    ``${segment}``.
+    """The claim assertions, which are filter expressions that a JWT must satisfy.
+
+    An expression can use the variables ``${node}`` and ``${segment}``.
     """
     settings: Callable[[], dict[str, Any]] = dict
     """A function that returns the settings that every new agent receives.
@@ -196,7 +207,7 @@ class ServerOptions:
 
     datacenter: str
     primary_datacenter: str = ""
-    """The datacenter that owns global data; empty means this datacenter."""
+    """The name of the primary datacenter, or ``""`` if this datacenter is primary."""
     node_name: str
     node_id: str = ""
     address: str = ""
@@ -213,7 +224,7 @@ class ServerOptions:
     heartbeat_s: float = 0.15
     """The interval between an idle leader's heartbeats to its followers."""
     autopilot: AutopilotConfig = DEFAULT_AUTOPILOT
-    """The initial autopilot settings; after initialization the stored ones apply."""
+    """The autopilot settings that apply until the state store has a configuration."""
     request_limits: RequestLimits = NO_LIMITS
 
 

@@ -1,7 +1,8 @@
 """The ``Coordinate`` endpoints, which store and serve network coordinates.
 
-Updates are written in batches, so a large cluster needs few log entries. Each period
-writes the latest update of each node and segment, up to ``_PER_PERIOD`` updates.
+The leader writes coordinate updates in periodic batches, so that a large cluster needs
+few Raft log entries. Only the latest update for each node and segment is written. At
+most ``_PER_PERIOD`` updates are written in one period.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class CoordinateBatches:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, update: Coordinate) -> None:
-        """Queue an update, replacing any queued one for the same node and segment."""
+        """Queue a coordinate update for the next batch write.
+
+        It replaces any queued update for the same node and segment.
+        """
         key = (update.node.lower(), update.segment)
         if key in self._waiting or not _LIMIT.is_full(len(self._waiting)):
             self._waiting[key] = update
@@ -87,7 +91,7 @@ class CoordinateBatches:
             self._server.log.propose(command).add_done_callback(_log_failure)
 
     def stop(self) -> None:
-        """Discard the queued updates and cancel the timer."""
+        """Discard the queued coordinate updates and cancel the next batch write."""
         self._waiting.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -146,9 +150,9 @@ def list_datacenters(
 ) -> Reply:
     """``Coordinate.ListDatacenters``: return the servers' coordinates by datacenter.
 
-    The WAN pool comes before the network areas, and servers are sorted by name. A
-    server with neither a WAN pool nor a network area reports only itself, with the
-    initial coordinate.
+    The result lists the datacenters of the WAN pool first, and then the datacenters of
+    the network areas. Servers are sorted by name. A server with neither a WAN pool nor
+    a network area reports only itself, with a coordinate at the origin.
     """
     found: list[DatacenterMap] = []
     for area_id, pool in server.cluster.wan_pools().items():

@@ -71,7 +71,10 @@ def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
 
 
 def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
-    """``Internal.ServiceDump``: return all service instances and gateway links."""
+    """``Internal.ServiceDump``: return all service instances.
+
+    The reply also lists the services that are linked to each gateway.
+    """
     read, linked = server.state.service_dump(), server.state.all_gateway_services()
     gateways: list[GatewayService] = linked.value
     if not authz.allows_all:
@@ -177,7 +180,10 @@ async def _on_all_pools(server: FederationContext, args: KeyringRequest) -> Repl
 async def _on_datacenter(
     server: FederationContext, args: KeyringRequest, name: str
 ) -> list[KeyringResponse]:
-    """Run a keyring operation in another datacenter; an RPC error becomes a result."""
+    """Run a keyring operation in another datacenter and return its responses.
+
+    If the RPC call fails, the result is a single response that holds the error.
+    """
     request = replace(args, datacenter=name, forwarded=True)
     try:
         reply = await await_call(server, "Internal.KeyringOperation", request)

@@ -56,7 +56,10 @@ def may_write(authz: Authorizer, key: str) -> bool:
 
 
 def _check_list(server: Context, prefix: str, authz: Authorizer) -> None:
-    """Require the ``list`` permission if ``enable_key_list_policy`` is set."""
+    """Check that the token has the ``list`` permission for a KV prefix.
+
+    The permission is required only if ``enable_key_list_policy`` is set.
+    """
     if server.options.acl.key_list_policy and not authz.key_list(prefix):
         raise PermissionDeniedError
 

@@ -14,7 +14,10 @@ LOCK_DELAY_MAX_S = 60.0
 
 
 class LockDelays:
-    """The lock-delay deadlines by key; expired entries are removed lazily."""
+    """Tracks the time at which the lock-delay of each KV key ends.
+
+    Expired entries are removed lazily.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now

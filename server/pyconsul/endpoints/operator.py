@@ -32,13 +32,16 @@ _UNKNOWN = "(unknown)"
 _MISSING_PERMISSION = ": Missing operator:{} permissions"
 _PROTOCOL = "3"
 TRANSFER_S = 5.0
-"""Seconds to wait for a leadership transfer, which needs one election."""
+"""Seconds to wait for a leadership transfer, which takes one Raft election."""
 
 
 def raft_configuration(
     server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Read:
-    """``Operator.RaftGetConfiguration``: return the Raft peers, without blocking."""
+    """``Operator.RaftGetConfiguration``: return the Raft peers.
+
+    This method does not support blocking queries.
+    """
     _check_read(authz)
     log = server.log
     names = {row.record.id: row.record.node for row in server.state.nodes().value}
@@ -97,8 +100,9 @@ def _remove(server: Context, peer: Peer) -> Future[Reply]:
 def transfer_leader(
     server: Context, args: RaftTransferLeaderRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``Operator.TransferLeader``: transfer leadership and reply after stepping
-    down.
+    """``Operator.TransferLeader``: transfer Raft leadership to another server.
+
+    The reply is sent after this server has stepped down.
     """
     _check_write(authz)
     if args.id and server.log.configuration.get(args.id) is None:
@@ -155,7 +159,10 @@ def set_autopilot_config(
 def server_health(
     server: ClusterContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
-    """``Operator.ServerHealth``: return autopilot's health report, without blocking."""
+    """``Operator.ServerHealth``: return autopilot's health report of the servers.
+
+    This method does not support blocking queries.
+    """
     _check_read(authz, _MISSING_PERMISSION)
     return Read(server.cluster.autopilot.health(), 1, ())
 
@@ -163,8 +170,9 @@ def server_health(
 def all_servers(
     server: ClusterContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
-    """``Operator.AutopilotState``: return the state of all servers, without
-    blocking.
+    """``Operator.AutopilotState``: return autopilot's view of all servers.
+
+    This method does not support blocking queries.
     """
     _check_read(authz, _MISSING_PERMISSION)
     instances = [row.record for row in server.state.service_nodes("consul").value]
@@ -181,7 +189,10 @@ class ReplicatingContext(ClusterContext, Protocol):
 def replication_status(
     server: ReplicatingContext, args: EmptyRequest, authz: Authorizer
 ) -> Read:
-    """``Operator.ReplicationStatus``: return replication progress, without blocking."""
+    """``Operator.ReplicationStatus``: report replication from the primary.
+
+    This method does not support blocking queries.
+    """
     _check_read(authz)
     return Read(server.replication.status(), 1, ())
 

@@ -28,25 +28,29 @@ from pyconsul.state.tables.prepared_queries import SCHEMA as QUERIES
 
 
 class PendingWrites:
-    """Finds the names that ACL checks must cover for a write to a record.
+    """Tracks the leader's uncommitted writes, so that ACL checks include them.
 
-    It implements ``Owners`` from the state store and the uncommitted Raft proposals.
+    ACL rules match a record by a name, such as the service name of an instance. This
+    class reports the name of the stored record and the names that uncommitted Raft
+    proposals would give the record. It implements the ``Owners`` protocol.
     """
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
         self._claims: dict[RecordKey, Counter[str]] = {}
         self.internal_key_write: Future[object] | None = None
-        """The latest proposal that writes an internal KV key."""
+        """The future of the latest Raft proposal that writes a key under
+        ``.pyconsul/``.
+        """
 
     def __len__(self) -> int:
         return len(self._claims)
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the names that a write to this record must be authorized against.
+        """Return the names that ACL rules must permit for a write to this record.
 
-        These are the stored record's name and the names that uncommitted proposals
-        would give it.
+        An example is the service name of an instance. The result has the name of the
+        stored record and the names that uncommitted proposals would give it.
         """
         stored = self._stored(key)
         pending = self._claims.get(key.folded()) if self._claims else None
@@ -75,12 +79,14 @@ class PendingWrites:
                 return query_owners(query) if query else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
-        """Include a proposal's records in later ACL checks until it completes.
+        """Include a Raft proposal's records in ACL checks until the proposal completes.
 
-        ``claims`` maps each written record to the names that ACL rules will protect it
-        under. Returns ``proposal``, which the caller must not cancel. If it fails with
-        an unknown outcome, this server has lost leadership, and the next leader applies
-        all earlier entries before it accepts a write.
+        ``claims`` maps each written record to the names by which ACL rules will match
+        it. Returns ``proposal``, which the caller must not cancel.
+
+        If the proposal fails with an unknown outcome, this server has lost leadership.
+        Tracking can then end, because the next leader applies all earlier entries
+        before it accepts a write.
         """
         if claims:
             for key, owners in claims.items():

@@ -51,8 +51,10 @@ from pyconsul.types.records import CheckServiceNode
 _APPLY_ERROR_PREFIX = "raft apply failed: "
 _REDACTED = "<hidden>"
 _NEAREST = 10
-"""An instance on the source node moves to the front of the RTT-sorted results if it is
-among this many nearest instances.
+"""The number of nearest results that are searched for an instance on the source node.
+
+When the results of a prepared query are sorted by RTT from a node, an instance that
+runs on that node is moved to the front.
 """
 _shuffle = Random().shuffle
 
@@ -156,9 +158,9 @@ def _may_read(query: PreparedQuery, authz: Authorizer) -> bool:
 
 
 def _readable(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
-    """Check read access and return the redacted query.
+    """Return a prepared query for a response, with its token redacted if necessary.
 
-    Raises ``PermissionDeniedError``.
+    Raises ``PermissionDeniedError`` if the caller may not read the query.
     """
     if query_owners(query) and not _may_read(query, authz):
         raise PermissionDeniedError
@@ -188,7 +190,11 @@ def get(server: Context, args: PreparedQuerySpecificRequest, authz: Authorizer) 
 def explain(
     server: Context, args: PreparedQueryExecuteRequest, authz: Authorizer
 ) -> Read:
-    """``PreparedQuery.Explain``: return the rendered query for a name, or ``None``."""
+    """``PreparedQuery.Explain``: return the prepared query that a name selects.
+
+    A query template is returned with its variables filled in. The result is ``None`` if
+    no query matches.
+    """
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     return Read(None if query is None else _readable(query, authz), 1, ())
 
@@ -247,9 +253,11 @@ def execute_remote(
 def _authorizer(
     server: Context, query: PreparedQuery, caller: Authorizer
 ) -> Authorizer | Future[Authorizer]:
-    """Return the authorizer of a query's own token, or else that of the caller.
+    """Return the authorizer with which a prepared query is executed.
 
-    In a secondary datacenter, the token might have to be looked up in the primary.
+    The query's own ACL token applies if it has one, and otherwise the caller's token
+    applies. In a secondary datacenter, the token might have to be looked up in the
+    primary.
     """
     if not query.token:
         return caller

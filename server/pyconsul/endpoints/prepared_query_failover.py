@@ -25,10 +25,12 @@ _log = logging.getLogger("server")
 
 
 def targets(failover: QueryFailover, known: list[str]) -> Iterator[str]:
-    """Yield the datacenters to try: the nearest ones, then the explicitly listed ones.
+    """Yield the datacenters that a prepared query fails over to, in order.
 
-    ``known`` starts with the local datacenter. Listed names that are local, unknown or
-    already among the nearest are skipped. A name that is listed twice is tried twice.
+    The ``NearestN`` closest datacenters come first, and the query's ``Datacenters``
+    list follows. ``known`` has all known datacenters, nearest first, starting with the
+    local datacenter. A name in ``Datacenters`` is skipped if it is local, unknown or
+    among the closest datacenters. A name that is listed twice is tried twice.
     """
     nearest = known[1 : 1 + failover.nearest_n]
     yield from nearest
@@ -43,10 +45,11 @@ async def execute_failover(
     args: PreparedQueryExecuteRequest,
     here: QueryResult,
 ) -> QueryResult:
-    """Return the result from the first failover datacenter with a healthy instance.
+    """Run a prepared query in its failover datacenters until one returns instances.
 
-    If none has one, return the last empty result. ``failovers`` counts every datacenter
-    tried, including those that failed to respond.
+    Returns that datacenter's result, or the last empty result if no datacenter has a
+    healthy instance. The result's ``failovers`` field counts every datacenter that was
+    tried, including datacenters that did not respond.
     """
     found, tried = here, 0
     for name in targets(query.service.failover, known_datacenters(server)):

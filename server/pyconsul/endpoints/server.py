@@ -112,7 +112,10 @@ from pyconsul_client.formats.host_port import join_host_port
 
 
 class Forwarder(Protocol):
-    """Forwards RPC calls to another server (``net/rpc/forwarder.py``)."""
+    """The interface for forwarding RPC calls to another server.
+
+    ``net/rpc/forwarder.py`` implements it.
+    """
 
     def forward(self, method: str, args: Any, address: str) -> Future[Reply]:
         """Send one call to the server at ``ip:port``, without retries.
@@ -124,7 +127,10 @@ class Forwarder(Protocol):
 
 
 class LeaderRoutine(Protocol):
-    """A task that only the leader runs; ``start`` and ``stop`` may be repeated."""
+    """A background task that runs only while this server is the Raft leader.
+
+    It is safe to call ``start`` or ``stop`` more than once.
+    """
 
     def start(self) -> None:
         """Start the routine after this server becomes leader."""
@@ -221,9 +227,15 @@ class Server:
             max_query_time_s=options.max_query_time_s,
         )
         self.forwarder = forwarder
-        """Forwards calls to the leader; it can be set at any time."""
+        """The RPC client that forwards calls to the leader.
+
+        It can be assigned after the server was created.
+        """
         self.wan: Caller | None = None
-        """Forwards calls to other datacenters; it can be set at any time."""
+        """The RPC client that forwards calls to other datacenters.
+
+        It can be assigned after the server was created.
+        """
         self.address = join_host_port(options.address, options.server_port)
         hold_s = options.rpc_hold_timeout_s
         times = times or RpcTimeouts(
@@ -262,7 +274,10 @@ class Server:
             self.intentions,
             self.gateways,
         ]
-        """The leader routines; more can be added before the Raft log starts."""
+        """The background tasks that run while this server is the leader.
+
+        More tasks can be added before the Raft log starts.
+        """
         self.history = ChangeHistory(state, time.time_ns)
         state.on_changes = self.history.record
         state.on_session_invalidated = self._on_session_invalidated
@@ -376,8 +391,9 @@ class Server:
         return result
 
     def stale_contact_ms(self) -> int:
-        """Return the milliseconds since the last leader contact, or -1 without a
-        leader.
+        """Return the milliseconds since the last contact with the leader.
+
+        Returns -1 if no leader is known.
         """
         return self.log.last_contact_ms() if self.log.leader_address else -1
 
@@ -487,7 +503,11 @@ class Server:
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
-        """Set the reply's consistency mode, and last contact time for stale reads."""
+        """Set the consistency mode in a reply's metadata, and return the reply.
+
+        For a stale read, this also sets the time since the last leader contact and
+        whether a leader is known.
+        """
         if args.allow_stale:
             reply.consistency = "stale"
             reply.last_contact_ms = self.log.last_contact_ms()
@@ -531,10 +551,10 @@ class Server:
 
     @contextlib.asynccontextmanager
     async def restoring(self) -> AsyncGenerator[None]:
-        """Stop the leader's work on the old state while a snapshot replaces it.
+        """Stop the leader routines while a snapshot is restored.
 
-        Otherwise a write that was prepared earlier, such as a new CA root, could be
-        applied to the restored state. ``on_restored`` restarts the routines.
+        Otherwise a write that was prepared for the old state, such as a new CA root,
+        could be applied to the restored state. ``on_restored`` restarts the routines.
         """
         for routine in self.leader_routines:
             routine.stop()
@@ -547,7 +567,9 @@ class Server:
             raise
 
     def on_restored(self) -> None:
-        """Release blocked queries and restart the leader routines after a restore."""
+        """Answer all blocking queries and restart the leader routines after a
+        restore.
+        """
         self.blocking.release_all()
         if self.log.is_leader:
             self._start_routines()
@@ -563,7 +585,10 @@ class Server:
 
 
 def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
-    """Return the reply, or a future of it if its lazy value is not computed yet."""
+    """Replace a reply's ``LazyValue`` with the computed value and return the reply.
+
+    If the computation needs more time slices, a future of the reply is returned.
+    """
     lazy = reply.value
     if not isinstance(lazy, LazyValue):
         return reply
@@ -582,7 +607,10 @@ def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
 
 
 class _BlockingRead:
-    """A blocking query on this server, which implements ``blocking.LeaderGate``."""
+    """A blocking query that this server evaluates against its own state store.
+
+    As a ``LeaderGate``, it also forwards the query if this server loses leadership.
+    """
 
     __slots__ = ("_args", "_method", "_read", "_server")
 
@@ -603,7 +631,11 @@ class _BlockingRead:
         return self._server.log.has_lease()
 
     def forward(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Forward the query to the current leader, blocking only if time remains."""
+        """Forward the query to the current leader and return a future of the reply.
+
+        The forwarded query blocks for at most ``left_s`` seconds. If no time is left,
+        it is sent as a non-blocking query.
+        """
         again = msgspec.structs.replace(
             self._args,
             min_query_index=min_index if left_s > 0 else 0,
@@ -613,7 +645,7 @@ class _BlockingRead:
 
 
 class _LeaderTarget:
-    """The forwarding ``Target`` that sends calls to the leader, local or remote."""
+    """Sends each forwarded RPC call to the current leader, which can be this server."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -628,5 +660,7 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return false, because only the leader can handle the call."""
+        """Return ``False``, because no other server can replace an unreachable
+        leader.
+        """
         return False

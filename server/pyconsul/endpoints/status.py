@@ -24,11 +24,12 @@ def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 
 
 def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
-    """``Status.RaftStats``: return Raft statistics for autopilot and follower reads.
+    """``Status.RaftStats``: return this server's Raft statistics.
 
+    Autopilot uses them for health checks, and followers use them to serve reads.
     ``last_contact`` is ``0`` only on a leader that holds its lease and has applied its
-    whole log. Followers rely on this to know that ``last_index`` is the state that the
-    leader reads from.
+    whole log. That value tells a follower that the leader's state store is exactly at
+    ``last_index``.
     """
     log = server.log
     stats = autopilot.raft_stats(log)
@@ -39,9 +40,11 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 
 
 def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
-    """``Status.LogRules``: return the versions of the rules for applying Raft commands.
+    """``Status.LogRules``: report how this server applies Raft commands.
 
-    The reply has this server's initial, current and newest supported version.
+    The effect of each Raft command is defined by a numbered set of rules. The reply has
+    three version numbers: the version at the start of this server's log, the version in
+    use, and the newest version that the server supports.
     """
     initial = server.state.initial_rules
     return Reply(

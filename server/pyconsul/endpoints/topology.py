@@ -1,7 +1,11 @@
-"""``Internal.ServiceTopology``: a service's upstreams and downstreams, with reasons.
+"""``Internal.ServiceTopology``: list a service's upstreams and downstreams.
 
-Two services are linked by a registered proxy upstream, by routing config entries or,
-for transparent proxies, by intentions that allow the traffic.
+The result also says why each pair of services is connected. There are three possible
+causes:
+
+- A proxy registration names the upstream.
+- Routing config entries lead to the upstream.
+- An intention or the default policy allows traffic from a transparent proxy.
 """
 
 from __future__ import annotations
@@ -75,7 +79,10 @@ class _TopologyBuilder:
             self._intentions.setdefault(one.destination_name, []).append(one)
 
     def read(self, kind: str) -> Read:
-        """Return the topology of the service; ``kind`` is its service kind."""
+        """Return a ``Read`` of the service's upstreams and downstreams.
+
+        ``kind`` is the kind of the service, such as ``ingress-gateway``.
+        """
         proxies = self._proxies_of(self._service)
         transparent = any(_is_transparent(proxy) for proxy in proxies)
         chain = self._chain(self._service)
@@ -106,7 +113,11 @@ class _TopologyBuilder:
         return Read(result, self._index, tuple(self._cells))
 
     def reachable(self) -> Read:
-        """Return the names of all services that intentions let the service reach."""
+        """Return a ``Read`` of the names of the services that this service may call.
+
+        Intentions decide which services it may call. Services that the token may not
+        read are omitted.
+        """
         found = [
             name
             for name in self._allowed()
@@ -156,7 +167,12 @@ class _TopologyBuilder:
         return found
 
     def _exposed(self) -> tuple[dict[str, str], str]:
-        """Return the services that an ingress gateway exposes, and its protocol."""
+        """Return the services that an ingress gateway exposes, and the gateway's
+        protocol.
+
+        The protocol is the first listener protocol other than ``tcp``, or ``tcp`` if
+        there is no other.
+        """
         read = self._state.gateway_services(self._service)
         linked = [one for one in read.value if one.gateway_kind == _INGRESS]
         self._track(read)
@@ -245,8 +261,10 @@ class _TopologyBuilder:
         return decision.allowed, decision.intention
 
     def _reaches(self, source: str, destination: str) -> str:
-        """Return the reason why intentions permit this traffic, or ``""`` if they do
-        not.
+        """Return what allows ``source`` to connect to ``destination``.
+
+        The result names an exact intention, a wildcard intention or the default policy
+        as the cause. It is ``""`` if the connection is denied.
         """
         allowed, one = self._decide(source, destination)
         if not (allowed or (one and one.permissions)):

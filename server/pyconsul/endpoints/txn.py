@@ -71,10 +71,10 @@ def apply(
 
 
 def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
-    """Return the in-flight write of an internal key under ``prefix``, or ``None``.
+    """Return the future of an uncommitted write to a ``.pyconsul/`` key, or ``None``.
 
-    A recursive delete of ``prefix`` must wait for this future. Otherwise the delete
-    would undo the write.
+    Only a write under ``prefix`` counts. A recursive delete of ``prefix`` must wait for
+    this future, because the delete would otherwise undo the write.
     """
     proposal = server.pending.internal_key_write
     if proposal is None or proposal.done() or not HIDDEN_PREFIX.startswith(prefix):
@@ -83,7 +83,11 @@ def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
 
 
 def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
-    """Return the operations that restore internal keys after a recursive delete."""
+    """Return the operations that rewrite the ``.pyconsul/`` keys under ``prefix``.
+
+    They follow a recursive delete in the same transaction, so that these internal keys
+    survive it.
+    """
     return [
         TxnOp(kv=TxnKVOp(verb="set", dir_ent=entry))
         for entry in server.state.hidden_keys(prefix)
@@ -91,7 +95,7 @@ def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
 
 
 def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
-    """``Txn.Read``: run a read-only transaction directly against the state."""
+    """``Txn.Read``: run a read-only transaction without writing to the Raft log."""
     errors = _precheck(server, args.ops, authz, RecordWrites(authz, server.pending))
     if errors:
         return Reply(TxnResponse(errors=errors))

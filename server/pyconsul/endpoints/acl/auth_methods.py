@@ -50,7 +50,7 @@ _NAME_MAX = 128
 
 
 def find_method(server: Context, name: str) -> ACLAuthMethod | None:
-    """Return an auth method by its name."""
+    """Return the ACL auth method with this name, or ``None`` if it does not exist."""
     record = server.state.table(AUTH_METHODS).find(name)
     return None if record is None else from_plain(record, ACLAuthMethod)
 

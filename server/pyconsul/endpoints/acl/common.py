@@ -1,4 +1,7 @@
-"""Helpers shared by the ACL endpoints: validation, links, hashes and Raft writes."""
+"""Validation and Raft write helpers that the ACL endpoints share.
+
+The helpers also hash ACL records and resolve links to policies and roles.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,11 @@ def is_uuid(text: str) -> bool:
 
 
 def check_id(text: str, what: str) -> None:
-    """Raise Consul's lookup error if an ID is not a valid UUID."""
+    """Raise ``ConsulError`` if ``text`` is not a valid UUID.
+
+    The message matches Consul's error for a failed lookup. ``what`` is the type of ACL
+    record that the message names.
+    """
     if len(text) != 36:
         reason = "index error: UUID must be 36 characters"
     elif not is_uuid(text):
@@ -109,7 +116,10 @@ def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
 def link_policies(
     server: Context, links: Iterable[ACLTokenPolicyLink] | None
 ) -> list[ACLTokenPolicyLink] | None:
-    """Resolve policy links to IDs; raises ``ConsulError`` for an unknown policy."""
+    """Convert policy links, given by name or ID, to links that have only the ID.
+
+    Raises ``ConsulError`` if a policy does not exist.
+    """
     found = _linked(server, POLICIES, links or (), "policy")
     return [ACLTokenPolicyLink(id=one) for one in found] or None
 
@@ -117,7 +127,10 @@ def link_policies(
 def link_roles(
     server: Context, links: Iterable[ACLTokenRoleLink] | None
 ) -> list[ACLTokenRoleLink] | None:
-    """Resolve role links to IDs; raises ``ConsulError`` for an unknown role."""
+    """Convert role links, given by name or ID, to links that have only the ID.
+
+    Raises ``ConsulError`` if a role does not exist.
+    """
     found = _linked(server, ROLES, links or (), "role")
     return [ACLTokenRoleLink(id=one) for one in found] or None
 
@@ -252,6 +265,10 @@ def propose(
 def propose_deletion(
     server: Context, kind: Schema[Plain], field: str, keys: Iterable[str], **more: bool
 ) -> Future[object]:
-    """Propose a Raft command that deletes ACL records; ``more`` adds fields to it."""
+    """Propose a Raft command that deletes the ACL records with these keys.
+
+    ``field`` is the name of the command field that lists the keys. ``more`` holds
+    additional boolean fields of the command.
+    """
     body: Mapping[str, Any] = {field: list(keys), **more}
     return server.log.propose(commands.encode_plain(kind.number + 1, body))

@@ -31,11 +31,14 @@ scan finds it before it expires.
 DELETE_INTERVAL_S: Final = 1.0
 """Tokens that expire within this many seconds are deleted together."""
 BATCH: Final = 256
-"""The number of tokens deleted per Raft command, and scanned between two yields."""
+"""The maximum number of expired tokens that one Raft command deletes.
+
+A scan of the token table also yields to the event loop after this many tokens.
+"""
 
 
 class TokenReaper:
-    """Deletes tokens shortly after they expire.
+    """A leader routine that deletes ACL tokens shortly after they expire.
 
     A secondary datacenter deletes only its local tokens. Replication removes the global
     tokens that the primary datacenter deletes.
@@ -49,13 +52,13 @@ class TokenReaper:
         self._task: Task[None] | None = None
 
     def start(self) -> None:
-        """Start or restart the routine if ACLs are enabled."""
+        """Start or restart the task that deletes expired tokens, if ACLs are on."""
         self.stop()
         if self._server.options.acl.enabled:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
-        """Stop the routine."""
+        """Cancel the task that deletes expired tokens."""
         if self._task is not None:
             self._task.cancel()
             self._task = None

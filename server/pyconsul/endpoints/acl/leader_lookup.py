@@ -29,7 +29,7 @@ tokens are rejected immediately
 
 
 class LeaderTokenLookup:
-    """Checks with the leader for tokens that ``resolver`` does not find locally."""
+    """Asks the leader about ACL tokens that this follower cannot find locally."""
 
     def __init__(
         self,

@@ -52,7 +52,11 @@ from pyconsul.types.messages import Reply
 def login(
     server: Context, args: ACLLoginRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.Login``: validate a bearer token and create a token from binding rules."""
+    """``ACL.Login``: exchange a bearer token for a new ACL token.
+
+    The auth method validates the bearer token. The matching binding rules decide which
+    roles and identities the ACL token gets.
+    """
     check_enabled(server)
     auth = args.auth or ACLLoginParams()
     method = find_method(server, auth.auth_method)

@@ -47,7 +47,7 @@ A batch of this size takes a few milliseconds.
 
 
 class _ListEntry(Protocol):
-    """An entry in a listing from the primary datacenter."""
+    """The summary of one ACL record, as listed by the primary datacenter."""
 
     @property
     def hash(self) -> bytes:
@@ -70,8 +70,9 @@ class _CommandBuilder:
     """The names of the boolean fields that are set to true in the write command."""
 
     def changed(self, state: StateStore, remote: dict[str, _ListEntry]) -> list[str]:
-        """Return the keys of the primary's records that are missing or differ
-        locally.
+        """Return the keys of the ACL records that must be copied from the primary.
+
+        These records are missing in this datacenter or have a different hash.
         """
         table = state.table(self.kind)
         stored = {key: table.find(key) or {} for key in remote}
@@ -98,7 +99,7 @@ class _CommandBuilder:
         ]
 
     def write(self, records: Iterable[R]) -> bytes:
-        """Return the command that stores these records."""
+        """Return the Raft command that stores these ACL records."""
         plain = [to_plain(_without_link_names(one)) for one in records]
         more = dict.fromkeys(self.more, True)
         return commands.encode_plain(self.kind.number, {self.records: plain, **more})
@@ -128,7 +129,10 @@ class PolicyReplicator:
 
 
 class RoleReplicator:
-    """The ``Replicator`` for ACL roles, whose listing has the complete records."""
+    """Replicates ACL roles from the primary datacenter.
+
+    The primary's role list has the complete records, so no further request is needed.
+    """
 
     name = "ACL roles"
     list_call = "ACL.RoleList", ACLRoleListRequest()

@@ -87,7 +87,10 @@ class TokenResolver:
         default_allow: bool,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Create the resolver; ``default_allow`` selects the default ACL policy."""
+        """Create the resolver.
+
+        ``default_allow`` is true if the default ACL policy is ``allow``.
+        """
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
         self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
@@ -144,8 +147,8 @@ class TokenResolver:
     def cells(self, token: str) -> Sequence[Cell]:
         """Return the watch cell that fires when a token or its permissions change.
 
-        It watches the token's own roles and policies. Writes to other ACL records, such
-        as logins, do not fire it.
+        The cell covers the token and its own roles and policies. It does not fire for
+        other ACL writes, such as a login that creates another token.
         """
         return (self._entry(token).cell,)
 

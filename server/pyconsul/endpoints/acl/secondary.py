@@ -29,7 +29,7 @@ DISABLED: Final = "Local tokens are disabled: they need acl.enable_token_replica
 
 
 def _resolves_locally(state: StateStore, secret: str) -> bool:
-    """Return whether local state can decide if this secret is a valid token."""
+    """Return whether this datacenter can validate a token without the primary."""
     found = state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
     return bool(found) or tokens_are_replicated(state)
 
@@ -67,7 +67,11 @@ class SecondaryAclResolver:
         return self._primary.prepare(token)
 
     def resolve(self, token: str) -> Authorizer:
-        """Return a token's authorizer from local state or from the primary's reply."""
+        """Return a token's authorizer.
+
+        The token comes from the local state store or from a lookup in the primary
+        datacenter.
+        """
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.resolve(token)
         return self._primary.resolve(token)

@@ -110,7 +110,10 @@ def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLTok
 
 
 def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
-    """``ACL.TokenRead``: return a token; a lookup by secret needs no permission."""
+    """``ACL.TokenRead``: return an ACL token by its accessor ID or secret ID.
+
+    A lookup by secret ID requires no ACL permission.
+    """
     check_enabled(server)
     table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
@@ -236,7 +239,7 @@ def write(
 def clone(
     server: Context, args: ACLTokenSetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.TokenClone``: create a new token with the same permissions."""
+    """``ACL.TokenClone``: create a token with the permissions of an existing token."""
     check_enabled(server)
     if not authz.acl_write():
         raise PermissionDeniedError

@@ -15,13 +15,18 @@ if TYPE_CHECKING:
 
 CACHE_TTL_S: Final = 300
 RETRY_S: Final = 10
-"""The minimum seconds between fetches of an issuer's keys when a JWT has an unknown
-signing key.
+"""The minimum number of seconds between two fetches of an issuer's public keys.
+
+This interval applies when the keys are fetched again because no cached key verifies a
+JWT.
 """
 
 
 class JwksCache:
-    """Caches each issuer's keys; concurrent logins share one fetch."""
+    """Caches the public keys of each JWT issuer.
+
+    Concurrent logins that need the same issuer's keys share one HTTP request.
+    """
 
     def __init__(self) -> None:
         self._cache: dict[tuple[str, ...], tuple[float, Task[Any]]] = {}

@@ -1,4 +1,4 @@
-"""The ``kubernetes`` auth method, which identifies a token's service account."""
+"""The ``kubernetes`` auth method, for logins with a service account token."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _NAME: Final = "consul.hashicorp.com/service-name"
 
 
 class AccountConfig(msgspec.Struct, frozen=True):
-    """The ``Config`` of a ``kubernetes`` method; ``token`` authenticates API calls."""
+    """The ``Config`` of a ``kubernetes`` auth method.
+
+    ``token`` is the credential with which the server calls the Kubernetes API.
+    """
 
     host: str = msgspec.field(name="Host", default="")
     ca_cert: str = msgspec.field(name="CACert", default="")

@@ -38,7 +38,10 @@ class CAContext(Context, Protocol):
 
 
 def roots(server: CAContext, args: DCSpecificRequest, authz: Authorizer) -> Read:
-    """``ConnectCA.Roots``: return the CA roots without keys; no ACL is required."""
+    """``ConnectCA.Roots``: return the CA root certificates, without private keys.
+
+    No ACL permission is required.
+    """
     server.ca.check_enabled()
     found = public_roots(server.ca)
     if not found.roots and not server.ca.is_primary:
@@ -94,7 +97,10 @@ def sign(server: CAContext, args: CASignRequest, authz: Authorizer) -> Future[Re
 def sign_intermediate(
     server: CAContext, args: CASignRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``ConnectCA.SignIntermediate``: issue a secondary datacenter's CA cert as PEM."""
+    """``ConnectCA.SignIntermediate``: sign a secondary datacenter's CA certificate.
+
+    Returns the intermediate certificate in PEM format.
+    """
     server.ca.check_enabled()
     if not server.ca.is_primary:
         raise ConsulError(

@@ -215,8 +215,8 @@ class CAManager:
     def _provider_in_use(self) -> Provider | None:
         """Return the external CA provider, or ``None`` for the built-in CA.
 
-        The provider comes from the agent's config files until a root exists, and then
-        from the stored CA configuration.
+        Until a CA root exists, the agent's config files select the provider. After
+        that, the stored CA configuration selects it.
         """
         if self._active() is None:
             return provider_of(self.initial_config())
@@ -279,7 +279,10 @@ class CAManager:
         return root, _provider_state(issuer, settings)
 
     async def _issuer(self, config: CAConfiguration, settings: Settings) -> Issuer:
-        """Return the root and key from the configuration, or generate new ones."""
+        """Return the root certificate and private key for the built-in CA.
+
+        If the CA settings have no root certificate, a new root is generated.
+        """
         serial = 0 if settings.root_cert else await self.next_serial()
         domain = trust_domain(config.cluster_id)
         return await asyncio.to_thread(_make_issuer, domain, settings, serial)
@@ -326,9 +329,10 @@ class CAManager:
     async def _change_root(
         self, config: CAConfiguration, settings: Settings, *, should_cross_sign: bool
     ) -> None:
-        """Activate the root for ``config``, optionally cross-signed by the old root.
+        """Make the CA root that ``config`` selects the active root.
 
-        If the root stays the same, only the intermediate signing certificate changes.
+        With ``should_cross_sign``, the old root cross-signs the new root. If the root
+        stays the same, only the intermediate signing certificate changes.
         """
         now, active = time.time_ns(), self.active_root()
         try:
@@ -384,10 +388,11 @@ class CAManager:
                 await self._replace_roots(left, config)
 
     async def renew(self) -> None:
-        """Renew the intermediate certificate from Vault after half of its lifetime.
+        """Renew the Vault-signed intermediate certificate after half of its lifetime.
 
-        Under Consul, Vault signs leaf certificates itself. A cluster migrated from
-        Consul therefore has no intermediate yet, and this method requests one.
+        Consul has Vault sign each leaf certificate. A cluster that was migrated from
+        Consul therefore has no intermediate certificate yet, and this method requests
+        the first one.
         """
         async with self.change_lock:
             config = self.config()
@@ -424,8 +429,9 @@ class CAManager:
             await self._replace_roots(roots, config)
 
     def provider_states(self) -> list[CAProviderState]:
-        """Return the stored provider states, which hold current and old signing
-        keys.
+        """Return the stored CA provider states.
+
+        A provider state is the record that holds a current or former CA signing key.
         """
         found = self._server.state.table(CA_PROVIDER_STATES).all()
         return [from_plain(state, CAProviderState) for state in found]
@@ -438,7 +444,7 @@ class CAManager:
             raise ConsulError("the CA roots were changed concurrently, try again")
 
     def roots_command(self, roots: list[CARoot], config: CAConfiguration) -> bytes:
-        """Return the check-and-set command that replaces the roots and the config."""
+        """Return a check-and-set Raft command that sets the CA roots and config."""
         index = self._server.state.table_index(CA_ROOTS.name)
         index = 0 if index == 1 else index
         return command("set-roots-config", index=index, roots=roots, config=config)

@@ -90,8 +90,9 @@ class CAReplicator:
 
 
 def _is_current(stored: CAProviderState, active: CARoot) -> bool:
-    """Return whether an intermediate is from the active root and not due for
-    renewal.
+    """Return whether the stored intermediate CA certificate can stay in use.
+
+    The certificate must be signed by the active root and not yet be due for renewal.
     """
     from pyconsul.mesh import certificates
 

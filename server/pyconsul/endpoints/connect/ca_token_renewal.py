@@ -23,7 +23,11 @@ _INTERVAL_MAX_S = 3600.0
 
 
 class TokenRenewal:
-    """Renews the Vault token at half of its TTL and when the CA config changes."""
+    """Keeps the Vault token of the CA provider from expiring.
+
+    The token is renewed after half of its TTL, and whenever the CA configuration
+    changes.
+    """
 
     def __init__(
         self, state: StateStore, get_provider: Callable[[], Provider | None]
@@ -38,7 +42,7 @@ class TokenRenewal:
         self._changed.set()
 
     async def run(self) -> None:
-        """Renew the token until the task is cancelled."""
+        """Renew the Vault token periodically until this task is cancelled."""
         while True:
             self._changed.clear()
             cells = self._state.table(CA_CONFIG).as_read(None).cells
@@ -54,7 +58,7 @@ class TokenRenewal:
                     cell.unsubscribe(self)
 
     async def _renew(self) -> float:
-        """Renew the token once; return the seconds until the next attempt."""
+        """Renew the Vault token once and return the seconds until the next attempt."""
         try:
             provider = self._get_provider()
             if provider is None:

@@ -1,9 +1,11 @@
 """The Vault CA provider, which keeps the root's private key in Vault.
 
-Vault signs an intermediate certificate for each datacenter, and that datacenter's
-leader signs leaf certificates with it. So services never wait for Vault, and Vault can
-be unavailable for months. The behaviour was observed on the HTTP API of Vault 2.0's PKI
-secrets engine.
+Vault signs an intermediate certificate for each datacenter. That datacenter's leader
+uses the intermediate to sign leaf certificates. Services therefore never wait for
+Vault, and Vault can be unavailable for months.
+
+This module follows the observed behaviour of the HTTP API of Vault 2.0's PKI secrets
+engine.
 """
 
 from __future__ import annotations
@@ -30,9 +32,9 @@ _NO_CONTENT = 204
 _ERROR_LENGTH_MAX = 300
 _ISSUERS_MAX = 100
 _SHORT = 8
-"""The number of leading trust domain characters to put in a CA's common name.
+"""The number of characters of the trust domain that go into a CA's common name.
 
-A common name is limited to 64 characters.
+The trust domain is truncated because a common name is limited to 64 characters.
 """
 
 
@@ -48,7 +50,10 @@ class Provider(Protocol):
 
     @property
     def identity(self) -> object:
-        """The provider's address and credentials, for comparison only; never log it."""
+        """A value that holds the CA provider's address and credentials.
+
+        Use it only to compare two providers. Never log it, because it contains secrets.
+        """
         ...
 
     def root(self, trust_domain: str, settings: Settings) -> str:
@@ -87,7 +92,11 @@ _FILES = ("cafile", "capath", "certfile", "keyfile")
 
 
 class Vault:
-    """A ``Provider`` for the Vault PKI engine at ``Address`` and ``RootPKIPath``."""
+    """A CA provider that uses a Vault PKI secrets engine.
+
+    The ``Address`` and ``RootPKIPath`` settings of the CA configuration locate the
+    engine.
+    """
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         given = plain_names(config)
@@ -117,8 +126,9 @@ class Vault:
         self._options.verify = not skip_verify
 
     def root(self, trust_domain: str, settings: Settings) -> str:
-        """Return the engine's root certificate, creating the mount and root if
-        needed.
+        """Return the root certificate of the Vault PKI secrets engine.
+
+        If necessary, this method first mounts the engine and generates the root.
         """
         status, found = self._call("GET", f"{self._path}/ca/pem")
         if status == 200 and b"-----BEGIN" in found:

@@ -127,7 +127,10 @@ def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
 
 
 class IntentionFormatContext(Context, Protocol):
-    """A server context that knows the storage format of intentions."""
+    """A server context with access to the migration of legacy intentions.
+
+    The migration decides whether intentions can be stored as config entries yet.
+    """
 
     intentions: IntentionMigration
 
@@ -135,7 +138,10 @@ class IntentionFormatContext(Context, Protocol):
 def apply(
     server: IntentionFormatContext, args: ConfigEntryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ConfigEntry.Apply``: write an entry; return ``False`` if a CAS check fails."""
+    """``ConfigEntry.Apply``: create or update a config entry.
+
+    Returns ``False`` if a check-and-set index does not match, and otherwise ``True``.
+    """
     if args.op not in ("upsert", "upsert-cas"):
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry))
@@ -200,10 +206,11 @@ def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None
 
 
 def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:
-    """Authorize a config entry change; raises ``PermissionDeniedError``.
+    """Raise ``PermissionDeniedError`` unless the token may change a config entry.
 
-    Returns the ``Claims`` to track while the write is in flight, so that later writes
-    are also authorized against it.
+    Returns the write's ``Claims``, which identify the entry and its name. The caller
+    passes them to ``PendingWrites.track``, so that later ACL checks take the
+    uncommitted write into account.
     """
     writes = RecordWrites(authz, server.pending)
     if not writes.config_entry(kind, name):
@@ -231,7 +238,11 @@ def normalise(entry: ConfigEntry) -> ConfigEntry:
 # -- replication from the primary datacenter
 
 CONCURRENT_LOOKUPS = 64
-"""The number of concurrent requests to the primary that confirm entry deletions."""
+"""The maximum number of concurrent config entry lookups in the primary datacenter.
+
+Before replication deletes a local entry, a lookup confirms that ACLs did not merely
+hide the entry from the primary's list.
+"""
 
 
 class ConfigEntryReplicator:
@@ -247,11 +258,13 @@ class ConfigEntryReplicator:
     async def changes(
         self, state: StateStore, remote: list[Row], ask: PrimaryCall
     ) -> list[bytes]:
-        """Return the Raft commands that sync config entries with the primary's list.
+        """Return the Raft commands that make local config entries match the primary's.
 
-        The commands are ordered so that every intermediate state is valid. The
-        primary's listing omits entries that the token may not read. So an entry is
-        deleted only if reading it directly from the primary is not denied.
+        The commands are ordered so that every intermediate state is valid.
+
+        The primary's list omits the entries that the replication token may not read. An
+        entry that is missing from the list is therefore requested by name. If that
+        request is denied, the local entry is kept.
         """
         kinds = KINDS.keys()
         if self._intentions.has_legacy_server():

@@ -40,7 +40,10 @@ _PROXY_DEFAULTS = "proxy-defaults"
 _RESOLVER = "service-resolver"
 _ROUTING_KINDS = (_RESOLVER, "service-splitter", "service-router")
 _ORDER = (_PROXY_DEFAULTS, "service-defaults", *_ROUTING_KINDS)
-"""The kinds that other kinds depend on; they are written first and deleted last."""
+"""The config entry kinds that other kinds depend on.
+
+Entries of these kinds are written first and deleted last.
+"""
 
 
 async def plan_transition(stored: Entries, wanted: Entries) -> list[bytes]:
@@ -106,10 +109,10 @@ class _Trial:
             keys = rejected
 
     def with_remaining(self, target: Entries) -> list[bytes]:
-        """Return all commands that lead to ``target``.
+        """Return all Raft commands that are needed to reach the entries in ``target``.
 
-        The commands that the scratch store accepted come first, and then the writes
-        that are still outstanding.
+        The list starts with the commands that the scratch store has accepted. The
+        writes that are still outstanding follow them.
         """
         keys = _differences(self.entries, target)
         return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]

@@ -41,7 +41,10 @@ _HASH_FIELDS = ("header", "cookie", "query_parameter")
 
 
 def check(kind: str, name: str, fields: Fields) -> None:
-    """Validate an entry and normalize its fields in place; raises ``ConsulError``."""
+    """Validate a config entry and normalize its fields in place.
+
+    Raises ``ConsulError`` if the entry is invalid.
+    """
     if kind == "service-splitter" and not fields["Splits"]:
         raise ConsulError("no splits configured")
     problems = _meta_problems(fields["Meta"] or {})
@@ -330,7 +333,10 @@ def _ingress(name: str, fields: Fields) -> None:
 
 
 def _listener_problem(protocol: str, services: list[Fields], tls: bool) -> str:
-    """Return the first error in a listener's services and hosts, or an empty string."""
+    """Validate the services and hosts of an ingress gateway listener.
+
+    Returns the message of the first error, or an empty string if they are valid.
+    """
     names: set[str] = set()
     declared: set[str] = set()
     for service in services:

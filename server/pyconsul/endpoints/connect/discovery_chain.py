@@ -13,7 +13,10 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 
 
 def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Read:
-    """``DiscoveryChain.Get``: compile the chain of a service, registered or not."""
+    """``DiscoveryChain.Get``: compile and return a service's discovery chain.
+
+    The service does not have to be registered in the catalog.
+    """
     server.ca.check_enabled()
     if not args.name:
         raise ConsulError("Must provide service name")

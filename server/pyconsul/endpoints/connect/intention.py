@@ -149,7 +149,11 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
 
 
 def _can_read(authz: Authorizer, intention: Intention) -> bool:
-    """Return whether the token may read the intentions of the source or destination."""
+    """Return whether the token may read an intention.
+
+    The token needs ``intention:read`` for the source service or for the destination
+    service.
+    """
     return authz.intention_read_either(
         intention.source_name, intention.destination_name
     )

@@ -286,7 +286,11 @@ _WRITES = {
     ("upsert", False): _upsert,
     ("delete", False): _remove,
 }
-"""The handlers, keyed by operation and by whether the request has an ID."""
+"""The functions that handle each type of intention write.
+
+A key is a pair of the operation name and a flag that is true if the request has an
+intention ID.
+"""
 
 
 HANDLERS = {"Intention.Apply": apply}

@@ -134,8 +134,10 @@ class IntentionMigration:
             await asyncio.sleep(_POLL_S)
 
     async def _convert_all(self, *, writes: bool) -> None:
-        """Write the config entries, then delete the legacy records; this is
-        idempotent.
+        """Convert all legacy intentions to config entries.
+
+        The config entries are written before the legacy records are deleted. It is safe
+        to repeat the conversion.
         """
         self._migrating = True
         try:

@@ -119,7 +119,7 @@ def _transparent(proxies: Plain, service: Plain) -> TransparentProxyConfig:
 
 
 class _Upstreams:
-    """Resolves the central settings of one service's upstreams."""
+    """Merges the config entry settings that apply to each upstream of a service."""
 
     def __init__(
         self,
@@ -139,14 +139,17 @@ class _Upstreams:
 
     @property
     def names(self) -> set[str]:
-        """The upstream names whose config entries affect the result."""
+        """The names of the upstreams that the proxy requested or that have
+        overrides.
+        """
         return {*self._requested(), *self._overrides}
 
     def resolved(self, transparent: bool) -> dict[str, Plain]:
-        """Return the non-empty settings of each upstream, sorted by name.
+        """Return a map from each upstream's name to its merged settings.
 
-        The result covers the requested upstreams and those with overrides. It is empty
-        if a non-transparent proxy requests no upstreams.
+        The map is sorted by name and omits upstreams without settings. It covers the
+        upstreams that the proxy requested and the upstreams that have overrides. It is
+        empty if a non-transparent proxy requests no upstreams.
         """
         requested = set(self._requested())
         if not requested and not transparent:

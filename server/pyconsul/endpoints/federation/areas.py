@@ -69,7 +69,10 @@ def read_areas(rows: Iterable[Row]) -> list[Area]:
 def list_areas(
     server: FederationContext, args: AreaQuery, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Area.List``: return the areas, or raise ``NotFoundError`` for an unknown ID."""
+    """``Area.List``: return all network areas, or only the area with a given ID.
+
+    Raises ``NotFoundError`` if the requested ID is unknown.
+    """
     _check_operator(authz)
     options = {
         name: getattr(args, name)
@@ -166,7 +169,8 @@ async def _join(server: FederationContext, args: AreaJoinRequest) -> Reply:
 async def _members(server: FederationContext, args: AreaQuery) -> Reply:
     """``Area.Members``: return the servers in a network area.
 
-    The local datacenter's servers come first, and both groups are sorted by name.
+    The local datacenter's servers come before the peer datacenter's servers. The
+    servers of each datacenter are sorted by name.
     """
     area = await _stored(server, args.id, args.token)
     pool = await server.cluster.areas.pool(area.id)

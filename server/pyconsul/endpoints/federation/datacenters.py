@@ -21,10 +21,11 @@ class FederationContext(ClusterContext, Caller, Protocol):
 def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str]:
     """Return the names of all known datacenters, starting with the local datacenter.
 
-    The others are sorted by median RTT and then by name. A datacenter whose servers
-    have all failed stays listed, because it may recover or be reachable from other
-    servers. A datacenter that left is omitted. Each gossip pool has its own coordinate
-    space, so only the resulting RTTs are compared across pools.
+    The other datacenters are sorted by median RTT and then by name. A datacenter whose
+    servers have all failed stays listed, because it might recover or be reachable from
+    other servers. A datacenter whose servers have all left is omitted. Each gossip pool
+    has its own coordinate space, so RTTs are estimated within each pool and then
+    compared.
     """
     own, cluster = server.options.datacenter, server.cluster
     nearest: dict[str, float] = {}

@@ -80,7 +80,7 @@ def apply(
 
 
 class FederationStateReplicator:
-    """The ``Replicator`` for the federation states that the primary has collected."""
+    """Replicates the federation states of all datacenters from the primary."""
 
     name = "federation-states"
     list_call = "FederationState.List", DCSpecificRequest()

@@ -35,19 +35,19 @@ class GatewaySync:
         self.token = ""
 
     def start(self) -> None:
-        """Start the sync task if Connect is enabled."""
+        """Start the task that publishes the mesh gateways, if Connect is enabled."""
         self.stop()
         if self._server.options.connect.enabled:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
-        """Cancel the sync task."""
+        """Cancel the task that publishes the mesh gateways."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     def fire(self) -> None:
-        """Wake the sync task after a change to the services table."""
+        """Recheck the mesh gateways, because the catalog's services have changed."""
         self._changed.set()
 
     async def _run(self) -> None:

@@ -71,10 +71,11 @@ class Replicator(Protocol):
     async def changes(
         self, state: StateStore, remote: Any, ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the ordered commands that make local state match the primary's list.
+        """Return the Raft commands that make the local records match the primary's.
 
-        If the list has only stubs, use ``ask`` to fetch the changed records. Raises
-        ``FilteredByAclError`` if the list omits records that the primary still has.
+        ``remote`` is the primary datacenter's list of records. If that list has only
+        stubs, an implementation calls ``ask`` to fetch the changed records. Raises
+        ``FilteredByAclError`` if ACLs removed records from the list.
         """
         ...
 
@@ -85,10 +86,11 @@ class Replication:
     def __init__(
         self, server: FederationContext, groups: Sequence[Sequence[Replicator]]
     ) -> None:
-        """Create the routine from ordered groups of replicators.
+        """Create the replication routine from groups of replicators.
 
-        Within a group, each replicator starts after the previous one has succeeded
-        once, because its records refer to that replicator's records.
+        Within a group, a replicator starts only after the previous replicator has
+        succeeded once. The order matters because later records refer to earlier
+        records, as roles refer to policies.
         """
         self._server = server
         self._groups = groups
@@ -137,7 +139,7 @@ class Replication:
         self.progress.clear()
 
     def is_up_to_date(self, name: str) -> bool:
-        """Return whether the named replicator's last round succeeded."""
+        """Return whether the named replicator's last replication attempt succeeded."""
         copy = self.progress.get(name)
         return copy is not None and copy.up_to_date
 
@@ -150,7 +152,7 @@ class Replication:
         )
 
     def _record_status(self, name: str, index: int, error: str = "") -> None:
-        """Record the result of a replication round in ``progress``."""
+        """Store the outcome of one replication attempt in ``self.progress``."""
         before = self.progress[name]
         unchanged = before.up_to_date == (not error)
         now = time.time_ns()
@@ -193,7 +195,9 @@ class Replication:
                 behind.cancel()
 
     def _record_behind(self, name: str) -> None:
-        """Mark a replicator as not up to date because its round is slow or stuck."""
+        """Mark a replicator as not up to date, because applying changes takes too
+        long.
+        """
         before = self.progress.get(name)
         if before is not None and before.up_to_date:
             self.progress[name] = replace(

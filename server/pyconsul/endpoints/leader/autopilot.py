@@ -35,7 +35,10 @@ _log = logging.getLogger("server.autopilot")
 HEALTH_S = 2.0
 CLEANUP_S = 10.0
 NEWCOMER_S = 1.0
-"""Seconds between adding a server and the next cleanup, so the change can commit."""
+"""Seconds between adding a server and the next removal of dead servers.
+
+The delay gives the Raft configuration change time to commit.
+"""
 QUERY_RETRY_S = 2.0
 STATS_TIMEOUT_S = 1.8
 """The timeout in seconds for polling a server's Raft statistics.
@@ -43,7 +46,7 @@ STATS_TIMEOUT_S = 1.8
 It is shorter than ``HEALTH_S``, so that polling rounds do not overlap.
 """
 _SMALL_CLUSTER = 3
-"""The minimum number of servers at which the leader updates its own Raft address."""
+"""The number of Raft peers below which the leader does not update its own address."""
 
 
 def raft_stats(log: Log) -> RaftStats:
@@ -75,9 +78,15 @@ class Autopilot:
         self._clock_ns = clock_ns
         self._timers: dict[str, TimerHandle] = {}
         self._newcomers: set[str] = set()
-        """The IDs of new servers whose ``Status.Leader`` check is in flight."""
+        """The IDs of new servers that have not yet answered a ``Status.Leader`` call.
+
+        The reply shows whether the server belongs to another cluster.
+        """
         self._generation = 0
-        """A generation counter, used to ignore replies from before the last stop."""
+        """A counter that increases each time autopilot stops.
+
+        Replies to requests that were sent under an earlier value are ignored.
+        """
         self._started_s = 0.0
         self._round = 0
         self._stats: dict[str, RaftStats] = {}
@@ -86,8 +95,9 @@ class Autopilot:
     # -- lifecycle and membership events
 
     def start(self) -> None:
-        """Store the initial settings if needed, and start the health and cleanup
-        timers.
+        """Start autopilot's periodic health checks and its removal of dead servers.
+
+        If the cluster has no autopilot settings yet, the agent's settings are stored.
         """
         self.stop()
         self._started_s = self._server.now()
@@ -96,7 +106,7 @@ class Autopilot:
         self._schedule("cleanup", CLEANUP_S, self._clean_up)
 
     def stop(self) -> None:
-        """Cancel the timers and pending changes, and clear the health data."""
+        """Stop autopilot and discard its queued Raft changes and health report."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -109,14 +119,19 @@ class Autopilot:
 
     @property
     def config(self) -> AutopilotConfig:
-        """The stored autopilot settings, or the agent's configured ones if none are
-        stored.
+        """The autopilot settings in effect.
+
+        These are the settings in the state store. Until the state store has any, the
+        agent's configuration applies.
         """
         stored = self._server.state.get_autopilot_config()
         return self._server.options.autopilot if stored is None else stored
 
     def health(self) -> AutopilotHealth:
-        """Return the last polling round's health report, which is initially empty."""
+        """Return the latest health report of the servers.
+
+        The report is empty until the servers have been polled once.
+        """
         return self._health
 
     def servers(self) -> dict[str, ServerMember]:
@@ -132,7 +147,10 @@ class Autopilot:
             self._schedule("cleanup", NEWCOMER_S, self._clean_up)
 
     def _ensure_peer(self, server: ServerMember) -> bool:
-        """Start adding or updating a Raft peer if needed; return whether it started."""
+        """Start adding a server to Raft or updating its address, if that is needed.
+
+        Returns whether a change was started.
+        """
         configuration = self._server.log.configuration
         if not server.id or not configuration.servers:
             return False
@@ -161,10 +179,11 @@ class Autopilot:
         return True
 
     def _check_newcomer(self, server: ServerMember, remote: Remote) -> None:
-        """Add a new server after checking that it does not belong to another cluster.
+        """Add a new server to Raft, unless it belongs to another cluster.
 
-        A server started with ``-bootstrap`` by mistake has log entries that look like
-        this cluster's, so two leaders would share the same followers.
+        A server that was started with ``-bootstrap`` by mistake has log entries that
+        look like this cluster's entries. If it were added, two leaders would share the
+        same followers.
         """
         if server.id in self._newcomers:
             return
@@ -275,7 +294,10 @@ class Autopilot:
         self._timers[name] = loop.call_later(delay_s, run)
 
     def _poll_peers(self) -> None:
-        """Poll all other peers, and update the health report when all have replied."""
+        """Request Raft statistics from the other servers to update the health report.
+
+        The report is updated when every request has succeeded or failed.
+        """
         self._schedule("health", HEALTH_S, self._poll_peers)
         self._round += 1
         members = self.servers()

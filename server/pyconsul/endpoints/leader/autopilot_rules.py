@@ -35,7 +35,7 @@ def is_healthy(
     *,
     heartbeat_ns: int = 0,
 ) -> bool:
-    """Return whether a server with these Raft statistics keeps up with the leader.
+    """Return whether a server is alive and keeps up with the leader's Raft log.
 
     An idle leader contacts its followers only every ``heartbeat_ns``, so that interval
     is added to the last contact threshold.
@@ -63,7 +63,10 @@ def promotions(
     now_ns: int,
     stable_ns: int,
 ) -> list[str]:
-    """Return the IDs of the healthy, stable non-voters that are not read replicas."""
+    """Return the IDs of the non-voting servers that can be promoted to voters.
+
+    A server must have been healthy for ``stable_ns`` and must not be a read replica.
+    """
     return [
         server.id
         for server in servers
@@ -139,7 +142,10 @@ def duplicate_of(configuration: Configuration, server: ServerMember) -> Peer | N
 
 
 def may_replace(configuration: Configuration, peer: Peer) -> bool:
-    """Return whether a peer can safely be removed for a new server at its address."""
+    """Return whether a Raft peer can be removed without endangering the quorum.
+
+    The caller wants to replace the peer with a new server that has the same address.
+    """
     return peer.suffrage != VOTER or (len(configuration.voters()) - 1) // 2 >= 1
 
 
@@ -178,7 +184,10 @@ def promoted(configuration: Configuration, server_id: str) -> Configuration:
 
 
 def by_id(servers: Sequence[ServerMember]) -> dict[str, ServerMember]:
-    """Index servers by ID, preferring a live member when IDs collide."""
+    """Return a map from server ID to server.
+
+    If several gossip members have the same ID, a live member is preferred.
+    """
     found: dict[str, ServerMember] = {}
     for server in servers:
         if server.id and (

@@ -1,8 +1,9 @@
 """Automatic cluster bootstrapping with ``bootstrap_expect``.
 
-Each server with an empty log waits until it sees the expected number of servers, then
-queries them for Raft peers. If none has any peers, it bootstraps with all of them.
-Every server computes the same initial configuration.
+A server with an empty Raft log waits until it sees the expected number of servers. It
+then asks those servers for their Raft peers. If no server reports any peers, it
+bootstraps a cluster that consists of all these servers. Every server computes the same
+initial configuration.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from pyconsul_client.backoff import backoff_delay
 _log = logging.getLogger("server")
 ATTEMPTS = 6
 RETRY_S = 1.0
-"""The initial retry delay in seconds, which doubles with each failed attempt."""
+"""Seconds before the first retry of a failed request for a server's Raft peers.
+
+The delay doubles with each failed attempt.
+"""
 RESTART_S = 60.0
 """Seconds before bootstrapping restarts after all peer queries to a server failed.
 
@@ -41,13 +45,14 @@ class Verdict(Enum):
     WAIT = "wait"
     QUERY_PEERS = "ask"
     CONFLICT = "refused"
-    """The members have conflicting settings, so wait until they change."""
+    """The servers have conflicting bootstrap settings, so bootstrapping must wait."""
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of ``decide``: whether to wait, query the peers or report a conflict.
+    """The next step for a server that is waiting to bootstrap the cluster.
 
-    For a conflict, ``text`` and ``member`` form the log message. Otherwise ``servers``
+    ``verdict`` says whether to wait, query the other servers or report a conflict. For
+    a conflict, ``text`` and ``member`` form the log message. Otherwise ``servers``
     lists the servers to bootstrap with.
     """
 
@@ -103,7 +108,10 @@ def first_configuration(servers: Sequence[ServerMember]) -> Configuration:
 
 
 class Bootable(Protocol):
-    """A Raft log that may still be empty (``net/raft/driver.py``)."""
+    """The interface of a Raft log that can be bootstrapped while it is empty.
+
+    The Raft driver in ``net/raft/driver.py`` implements it.
+    """
 
     @property
     def has_state(self) -> bool:
@@ -116,11 +124,12 @@ class Bootable(Protocol):
 
 
 class Bootstrap:
-    """Drives ``bootstrap_expect`` until the server belongs to a cluster.
+    """Bootstraps the cluster when ``bootstrap_expect`` servers have joined.
 
-    Call ``start`` once the log is writable, and ``on_members`` on every membership
-    change, even before ``start``. At most one task runs. ``expect`` becomes 0 when no
-    work remains.
+    Call ``start`` once the Raft log is writable. Call ``on_members`` on every
+    membership change, even before ``start``. At most one bootstrap attempt runs at a
+    time. ``expect`` is set to 0 when bootstrapping has succeeded or is no longer
+    needed.
     """
 
     def __init__(
@@ -146,7 +155,10 @@ class Bootstrap:
         self._started = False
 
     def start(self) -> None:
-        """Enable bootstrapping once the log is open, and check the current members."""
+        """Enable bootstrapping, and attempt it if enough servers are present.
+
+        Call this method after the Raft log has been opened.
+        """
         self._started = True
         self.on_members()
 

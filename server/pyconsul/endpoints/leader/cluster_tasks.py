@@ -33,10 +33,10 @@ class ClusterContext(Context, Protocol):
 
 
 class ClusterTasks:
-    """Holds the leader's member reconciler, autopilot and the gossip pools they use.
+    """Runs the leader's member reconciliation and autopilot.
 
-    Until ``attach`` is called, each pool contains only this server. ``wan`` is ``None``
-    for a server without a WAN pool.
+    This object also holds the server's gossip pools. Until ``attach`` is called, each
+    pool contains only this server. ``wan`` is ``None`` for a server without a WAN pool.
     """
 
     def __init__(self, server: Context) -> None:
@@ -57,9 +57,10 @@ class ClusterTasks:
         remote: Remote | None,
         segments: SegmentPools | None = None,
     ) -> None:
-        """Replace the placeholder pools with the agent's running gossip pools.
+        """Start using the agent's running gossip pools.
 
-        ``remote`` is the RPC client for calls to other servers.
+        They replace the initial pools, which contain only this server. ``remote`` is
+        the RPC client for calls to other servers.
         """
         self.lan, self.wan = lan, wan
         self.members.pool = self.segments = segments or OneSegment(lan)
@@ -84,14 +85,19 @@ class ClusterTasks:
         self.autopilot.stop()
 
     def wan_pools(self) -> dict[str, Pool]:
-        """Return the gossip pools that span datacenters, keyed by area ID or
-        ``WAN``.
+        """Return the WAN gossip pool and the gossip pools of the network areas.
+
+        The WAN pool has the key ``WAN``, and each other pool has its area ID as the
+        key.
         """
         wan = {} if self.wan is None else {WAN: self.wan}
         return {**wan, **self.areas.pools}
 
     def broadcast_event(self, name: str, payload: bytes) -> None:
-        """Broadcast a user event to every LAN segment; raises ``TooLargeError``."""
+        """Broadcast a user event to every LAN segment.
+
+        Raises ``TooLargeError`` if the event exceeds the size limit.
+        """
         for pool in self.segments.pools.values():
             pool.user_event(name, payload)
 

@@ -1,7 +1,8 @@
 """The interfaces through which leader routines use gossip pools and other servers.
 
-``net/gossip/pool.py`` and ``net/rpc/pool.py`` implement these protocols. A server
-without gossip uses a ``SingleMemberPool`` that contains only itself.
+A server that runs without gossip uses ``SingleMemberPool``, whose only member is the
+server itself. Otherwise the implementations come from ``net/gossip/pool.py`` and
+``net/rpc/pool.py``.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class SegmentPools(Protocol):
 
 
 class AreaPools(Protocol):
-    """The pools of this server's network areas."""
+    """The gossip pools of this server's network areas."""
 
     @property
     def pools(self) -> Mapping[str, Pool]:
@@ -80,7 +81,10 @@ class AreaPools(Protocol):
         ...
 
     async def pool(self, area_id: str) -> Pool:
-        """Return a stored area's pool; raises ``ConsulError`` if it is unavailable."""
+        """Return the gossip pool of a network area.
+
+        Raises ``ConsulError`` if the pool is unavailable.
+        """
         ...
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
@@ -102,9 +106,10 @@ class Remote(Protocol):
 
 
 class ServerMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A gossip member that is a server, with its tags parsed.
+    """A gossip member that is a server, with its Serf tags parsed.
 
-    ``address`` is its RPC ``ip:port``. ``expect`` is 0 if the tag is absent.
+    ``address`` is the server's RPC address as ``ip:port``. ``expect`` is its
+    ``bootstrap_expect`` value, or 0 if it advertises none.
     """
 
     id: str
@@ -158,7 +163,7 @@ class SingleMemberPool:
         return origin() if name == self._name else None
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return no samples, because there are no other members."""
+        """Return no RTT measurements, because the pool has no other members."""
         return ()
 
     def user_event(self, name: str, payload: bytes) -> None:
@@ -186,7 +191,7 @@ class SingleMemberPool:
 
 
 class OneSegment:
-    """The ``SegmentPools`` of a datacenter without network segments."""
+    """The LAN gossip pools of a datacenter that has only the default segment."""
 
     def __init__(self, lan: Pool) -> None:
         self.pools = {"": lan}
@@ -194,7 +199,7 @@ class OneSegment:
 
 
 class NoAreas:
-    """The ``AreaPools`` of a server without gossip, which has no network areas."""
+    """An empty set of network area pools, for a server that runs without gossip."""
 
     pools: Mapping[str, Pool] = {}
 

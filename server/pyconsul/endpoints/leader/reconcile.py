@@ -136,10 +136,10 @@ class MemberReconciler:
         )
 
     def _retire(self, node: Node) -> None:
-        """Mark a node's Serf check critical, so that a new member can take its name.
+        """Set a node's ``serfHealth`` check to critical to release the node's name.
 
         The catalog reserves a name for its node ID until that check is critical.
-        Without this step, the check would never become critical for a member that was
+        Without this step, a new member could never take the name of a member that was
         replaced before gossip detected its failure.
         """
         if self._is_alive(node.id):

@@ -26,12 +26,15 @@ class TombstoneReaper:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Restart the reaper, giving every tombstone a full TTL."""
+        """Start or restart tombstone garbage collection.
+
+        Every existing tombstone is kept for a full TTL from now.
+        """
         self.stop()
         self._tick()
 
     def stop(self) -> None:
-        """Cancel the timer and discard the pending samples."""
+        """Stop tombstone garbage collection and forget the recorded indexes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -53,6 +56,9 @@ class TombstoneReaper:
 
 
 def _ignore_failure(done: Future[object]) -> None:
-    """Ignore a failed reap, which the next leader repeats."""
+    """Ignore the failure of a tombstone ``reap`` command.
+
+    The next leader removes the same tombstones again.
+    """
     if not done.cancelled():
         done.exception()
