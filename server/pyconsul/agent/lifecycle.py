@@ -76,7 +76,7 @@ def node_id(config: AgentConfig) -> str:
 
 
 class Lifecycle:
-    """Builds and runs one agent; ``run`` returns the exit status.
+    """Builds and runs one agent, from startup to shutdown.
 
     If ``signals`` is true, the agent handles the process's signals and must run in the
     main thread.
@@ -99,8 +99,9 @@ class Lifecycle:
         self._systemd = for_this_process() if signals else Notifier({})
 
     async def run(self) -> int:
-        """Run the agent until shutdown and return the exit status; raises
-        ``StartError``.
+        """Run the agent until it shuts down, and return the exit status.
+
+        Raises ``StartError`` if the agent cannot start.
         """
         async with contextlib.AsyncExitStack() as closing:
             try:
@@ -159,9 +160,10 @@ class Lifecycle:
         return parts
 
     def _install_signal_handlers(self, starting: asyncio.Task[Components]) -> None:
-        """Install signal handlers that work both during and after startup.
+        """Install signal handlers that work both during and after the agent's startup.
 
-        With separate handlers, a signal at the end of startup could be lost.
+        If each phase had its own handlers, a signal that arrives between the phases
+        could be lost.
         """
         loop, config = asyncio.get_running_loop(), self._config
         interrupted = not config.skip_leave_on_interrupt

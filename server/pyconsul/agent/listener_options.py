@@ -112,7 +112,10 @@ def listening(network: str, host: str, port: int) -> Generator[None]:
 
 
 def set_socket_permissions(path: str, settings: Mapping[str, Any]) -> None:
-    """Apply the ``unix_sockets`` owner and mode to a socket; raises ``StartError``."""
+    """Set a Unix socket's owner, group and mode from the ``unix_sockets`` settings.
+
+    Raises ``StartError`` if they cannot be set.
+    """
     failing = "Failed setting up socket"
     user, group = settings.get("user"), settings.get("group")
     mode = str(settings.get("mode") or "")

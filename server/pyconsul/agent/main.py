@@ -48,9 +48,9 @@ def agent_main(flags: ParsedFlags) -> int:
 GC_THRESHOLDS = (10_000, 3, 1500)
 """The garbage collector's generation thresholds.
 
-A young-generation collection scans 10,000 objects. After thousands of new connections,
-it scans 50,000, which takes 30 ms. A full collection takes 100 ms with a thousand
-Envoys, so the last threshold is high to make it rare.
+A young-generation collection normally scans 10,000 objects. After thousands of new
+connections, it scans 50,000, which takes 30 ms. A full collection takes 100 ms with a
+thousand Envoys, so the last threshold is high to make full collections rare.
 """
 
 SWITCH_S = 0.0005

@@ -14,9 +14,10 @@ from pyconsul_client.watches.plans import WatchPlan
 
 
 def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
-    """Validate a configuration and return its watch plans.
+    """Validate an agent configuration and return its parsed watch definitions.
 
-    Warnings are appended to ``warnings``. Raises ``StartError``.
+    Warnings are appended to ``warnings``. Raises ``StartError`` if the configuration is
+    invalid.
     """
     plans = read_watches(config.watches, warnings)
     _validate_policies(config)

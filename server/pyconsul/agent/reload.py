@@ -79,7 +79,10 @@ def reloaded(old: AgentConfig, fresh: AgentConfig) -> AgentConfig:
 
 
 def needs_restart(old: AgentConfig, fresh: AgentConfig) -> list[str]:
-    """Return the sorted keys that changed but take effect only after a restart."""
+    """Return the changed configuration keys that take effect only after a restart.
+
+    The keys are sorted.
+    """
     found: list[str] = []
     for one in fields(AgentConfig):
         name = one.name

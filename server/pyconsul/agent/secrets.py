@@ -45,7 +45,7 @@ def _hide_in_url(text: str) -> str:
 def redact_arguments(arguments: Sequence[str]) -> list[str]:
     """Return command-line arguments with the values of secret flags redacted.
 
-    An ``-hcl`` fragment can set any configuration key, so its whole value is redacted.
+    The ``-hcl`` flag can set any configuration key, so its whole value is redacted.
     """
     redacted: list[str] = []
     hide_next = False

@@ -24,15 +24,18 @@ RPC = "internal_rpc"
 
 @dataclass(frozen=True, slots=True)
 class ReceivedTls:
-    """The TLS material that an agent receives from servers, in addition to its
-    files.
+    """The certificates and TLS settings that an agent receives from the servers.
+
+    They supplement the TLS files in the agent's configuration.
     """
 
     certificate: IssuedCertificate | None = None
     servers: str = ""
     """The PEM CA certificates that sign the servers' certificates."""
     agents: str = ""
-    """The PEM mesh roots that sign the agents' auto-encrypt certificates."""
+    """The mesh CA roots, in PEM format, that sign the agents' auto-encrypt
+    certificates.
+    """
     verify_server_hostname: bool = False
     """Whether the servers require agents to verify server host names."""
 
@@ -99,8 +102,9 @@ class LoadedTls:
 class AgentTls:
     """Holds the current TLS contexts for all of the agent's listeners and clients.
 
-    ``load`` reads the files and can fail. ``apply`` then switches all new connections
-    atomically, so a half-written certificate and key pair has no effect.
+    Reloading has two steps. ``load`` reads the files and can fail. ``apply`` then
+    switches all new connections to the new contexts at once. Thus a certificate and key
+    that are only partly written never take effect.
     """
 
     def __init__(self, config: AgentConfig, given: ReceivedTls | None = None) -> None:
@@ -136,7 +140,9 @@ class AgentTls:
         return self._current.given
 
     def paths(self) -> set[Path]:
-        """Return the paths of all configured TLS files, to watch them for changes."""
+        """Return the paths of all configured TLS files, which the agent watches for
+        changes.
+        """
         used = (tls_files(self._current.config, one) for one in (*LISTENERS, ""))
         return {
             Path(path)

@@ -86,7 +86,10 @@ class SigningRequest:
 
 
 def make_key(settings: Settings) -> str:
-    """Generate a private key; an RSA key can take seconds."""
+    """Generate a private key and return it as PEM.
+
+    Generating an RSA key can take several seconds.
+    """
     if settings.key_type == "rsa":
         return key_pem(rsa.generate_private_key(65537, settings.key_bits))
     return key_pem(ec.generate_private_key(_CURVES[settings.key_bits]()))
@@ -119,7 +122,10 @@ def read_key(pem: str) -> PrivateKey:
 
 @lru_cache(maxsize=4)
 def _issuer_key(pem: str) -> PrivateKey:
-    """Return a CA's parsed key, cached because validating an RSA key takes 100 ms."""
+    """Parse a CA's PEM private key.
+
+    The result is cached because validating an RSA key takes 100 ms.
+    """
     return read_key(pem)
 
 
@@ -241,9 +247,10 @@ def make_root(
 
 
 def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
-    """Return the new root certificate cross-signed by the old root.
+    """Return the new root certificate, cross-signed by the old root.
 
-    It lets peers that trust only the old root verify certificates from the new root.
+    With the cross-signed certificate, peers that trust only the old root can verify
+    certificates issued by the new root.
     """
     by, root = read_certificate(old.certificate), read_certificate(new)
     public = _public(root.public_key())

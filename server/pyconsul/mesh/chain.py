@@ -1,14 +1,15 @@
 """The discovery chain compiler, which derives request routing from config entries.
 
-A chain starts at the service's router, or else its splitter, or else its resolver. A
-router leads to the splitters and resolvers of its destinations. Nested splitters are
-flattened. Resolvers follow redirects and end at targets and failover targets. A target
-is a service, or a service subset, in one datacenter.
+A chain starts at the first of these that the service has: a router, a splitter or a
+resolver. A router leads to the splitters and resolvers of its destinations. Nested
+splitters are flattened. Resolvers follow redirects and end at targets and failover
+targets. A target is a service, or a service subset, in one datacenter.
 
 Compilation is pure: equal entries and an equal ``CompileRequest`` give an equal
 ``Chain``. Structures of user-controlled depth are traversed without recursion.
 
-Observed: Consul 1.7.3 and 1.10.11 ``GET /v1/discovery-chain/NAME``.
+The results match the observed responses of Consul 1.7.3 and 1.10.11 to ``GET
+/v1/discovery-chain/NAME``.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ class ChainError(ConsulError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompileRequest:
-    """The parameters of a chain compilation; empty or zero overrides are ignored.
+    """The parameters for compiling a service's discovery chain.
 
-    ``trust_domain`` becomes part of each target's SNI.
+    ``protocol``, ``connect_timeout`` and ``mesh_gateway`` override the config entries
+    unless they are empty or zero. ``trust_domain`` becomes part of each target's SNI.
     """
 
     service: str
@@ -261,9 +263,10 @@ class _Compiler:
         return found
 
     def _nested_splitter(self, service: str, split: Fields) -> str:
-        """Return the service that a split leads to, if its splitter also applies.
+        """Return the name of a split's destination service if that service splits
+        traffic again.
 
-        Returns ``""`` if the split leads directly to a resolver.
+        Return ``""`` if the split leads directly to a resolver.
         """
         onward = split["Service"]
         if onward in ("", service) or split["ServiceSubset"]:
@@ -273,7 +276,11 @@ class _Compiler:
     # -- resolvers
 
     def _resolver(self, target: _Target) -> str:
-        """Return the ID of the resolver node for a target, following redirects."""
+        """Add the resolver node for a target to the discovery chain, and return the
+        node's ID.
+
+        Redirects are followed first.
+        """
         target, resolver = self._follow_redirects(target)
         found = f"resolver:{target.id}"
         if found in self._nodes:
@@ -319,7 +326,12 @@ class _Compiler:
         return end
 
     def _check_final_target(self, target: _Target, resolver: Fields | None) -> None:
-        """Reject an undefined subset, or routing settings on an external service."""
+        """Raise ``ChainError`` if a target is invalid after all redirects were
+        followed.
+
+        A target is invalid if its subset is not defined, or if it is an external
+        service with redirects, subsets or failover.
+        """
         if resolver:
             self._check_external(target.service, resolver)
         subsets: Fields = (resolver or {}).get("Subsets") or {}
@@ -432,16 +444,22 @@ def _has_settings(resolver: Fields) -> bool:
 
 
 def _balancer(resolver: Fields | None) -> LoadBalancer | None:
-    """Return a resolver's load balancer settings.
+    """Return the load balancer settings of a ``service-resolver`` entry, or ``None``.
 
-    Splitter nodes also need them, because requests are hashed before they are split.
+    Splitter nodes also carry these settings, because requests are hashed before they
+    are split.
     """
     balancer = resolver and resolver["LoadBalancer"]
     return from_plain(balancer, LoadBalancer) if balancer else None
 
 
 def _customization(overridden: dict[str, str | int]) -> str:
-    """Return a hash of the overrides, which keeps Envoy cluster names distinct."""
+    """Return the customization hash of a discovery chain, or ``""`` if it has no
+    overrides.
+
+    The hash covers the protocol, timeout and gateway overrides. It gives different
+    Envoy cluster names to chains that differ only in their overrides.
+    """
     if not overridden:
         return ""
     return hashlib.sha256(repr(sorted(overridden.items())).encode()).hexdigest()[:8]

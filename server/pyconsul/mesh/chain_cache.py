@@ -6,10 +6,11 @@ from pyconsul.mesh.chain import Chain, CompileRequest, compile_chain
 from pyconsul.mesh.entries import Find
 
 _PARTS_MAX = 50_000
-"""The maximum total size of the cached chains, which is about 12 MB.
+"""The maximum total size of the cached discovery chains.
 
-The size counts each chain's config entries, graph nodes, routes, splits and targets. A
-typical chain has a size of ten. A cache miss costs about 100 µs.
+A chain's size is the number of its config entries, graph nodes, routes, splits and
+targets. A typical chain has a size of ten, and a full cache uses about 12 MB. A cache
+miss costs about 100 µs.
 """
 
 

@@ -33,7 +33,11 @@ class Entries:
         return found
 
     def protocol(self, service: str) -> str:
-        """Return a service's protocol from service-defaults or else proxy-defaults."""
+        """Return a service's protocol.
+
+        It comes from the service's ``service-defaults`` entry or, if it is not set
+        there, from ``proxy-defaults``. The default is ``tcp``.
+        """
         own = self.find("service-defaults", service)
         if own and own["Protocol"]:
             return own["Protocol"]

@@ -1,10 +1,10 @@
-"""Anti-entropy: synchronizes local services and checks (``state.py``) to the catalog.
+"""Anti-entropy, which syncs the agent's local services and checks to the catalog.
 
-Every change is pushed immediately. A full sync runs every minute plus a random jitter,
-which grows with the cluster size to keep the server load steady. A failed full sync is
-retried with jittered backoff from 1 to 15 seconds, or soon after a server comes up.
-Re-registering an unchanged service also schedules a full sync, because the caller might
-have found it missing from the catalog.
+Every change is pushed immediately. A full sync compares the whole local state with the
+catalog. It runs every minute, plus a random delay that grows with the cluster size to
+keep the server load steady. A failed full sync is retried with jittered backoff from 1
+to 15 seconds, or soon after a server comes up. Re-registering an unchanged service also
+schedules a full sync, because the caller might have found it missing from the catalog.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ RETRY_S = 1.0
 RETRY_MAX_S = 15.0
 SERVER_UP_S = 3.0
 RESYNC_MIN_S = 3.0
-"""The minimum interval between full syncs that re-registrations trigger."""
+"""The minimum seconds between full syncs that re-registering a service can trigger."""
 SCALE_FROM = 128
 """The cluster size above which the random delay between full syncs grows."""
 MAX_STALENESS_NS = 2_000_000_000
@@ -50,7 +50,11 @@ log = logging.getLogger("agent")
 
 
 def scale(members: int) -> int:
-    """Return the factor that lengthens random sync delays in a cluster of this size."""
+    """Return the multiplier for random anti-entropy delays in a cluster of this size.
+
+    The multiplier is 1 up to ``SCALE_FROM`` members and grows by 1 each time the
+    cluster size doubles.
+    """
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
@@ -86,7 +90,10 @@ class AntiEntropy:
         self._wakeup.set()
 
     def request_full_sync(self) -> None:
-        """Request an immediate full sync, as needed when this server becomes leader."""
+        """Request an immediate full sync of the local state to the catalog.
+
+        This is needed, for example, when this server becomes the leader.
+        """
         self._full_wanted = True
         self._wakeup.set()
 
@@ -101,18 +108,25 @@ class AntiEntropy:
     def schedule_full_sync(self) -> None:
         """Schedule a full sync after an unchanged service was registered again.
 
-        The client might have registered it because it is missing from the catalog.
+        The API client might have repeated the registration because the service is
+        missing from the catalog.
         """
         if self._early_sync_at is None:
             self._early_sync_at = max(self._clock(), self._compared_at + RESYNC_MIN_S)
             self._wakeup.set()
 
     def pause(self) -> None:
-        """Suspend syncing during a batch of changes; calls can be nested."""
+        """Suspend syncing to the catalog until ``resume`` is called.
+
+        Use this around a batch of local changes. Calls can be nested.
+        """
         self._paused += 1
 
     def resume(self) -> None:
-        """Undo one ``pause`` call; once all are undone, pending changes are synced."""
+        """Undo one ``pause`` call.
+
+        Once every ``pause`` call is undone, pending changes are synced to the catalog.
+        """
         self._paused -= 1
         if self._paused == 0:
             self.trigger()
@@ -199,11 +213,11 @@ class AntiEntropy:
 
 
 class Pusher:
-    """Makes the concurrent RPC calls that bring out-of-sync entries into the catalog.
+    """Syncs changed local services and checks to the catalog with concurrent RPCs.
 
-    Calls for the same service or check run in order, and the node is registered before
-    its services and checks. A rejected entry does not block other entries. If no server
-    is reachable, the remaining calls are abandoned.
+    RPCs for the same service or check run in order, and the node is registered before
+    its services and checks. If the servers reject one service or check, the others are
+    still synced. If no server is reachable, the remaining RPCs are abandoned.
     """
 
     def __init__(self, local: LocalState, caller: Caller) -> None:
@@ -223,13 +237,16 @@ class Pusher:
         calls.
         """
         self._failed_keys: set[str] = set()
-        """The keys (see ``Step.keys``) of the services and checks whose sync failed.
+        """The keys of the services and checks whose sync to the catalog failed.
 
-        They are not retried until all pending ``push`` calls have finished.
+        The keys come from ``Step.keys``. These services and checks are not retried
+        until all pending ``push`` calls have finished.
         """
         self._waiting: dict[int, list[_Push]] = {}
-        """The ``push`` calls that wait for each service or check entry, by its
-        ``id()``.
+        """The ``push`` calls that are waiting for a local service or check to be
+        synced.
+
+        The key is the ``id()`` of the service's or check's entry in the local state.
         """
         self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
@@ -252,9 +269,9 @@ class Pusher:
         return push.ok
 
     async def run_exclusive(self, work: SlicedWork[None]) -> None:
-        """Run ``work`` once no sync calls are in flight.
+        """Run ``work`` once no catalog sync RPCs are in flight.
 
-        No sync call starts until it has finished.
+        No new sync RPC starts until ``work`` has finished.
         """
         ready: Future[None] = asyncio.get_running_loop().create_future()
         self._exclusive_queue.append(ready)
@@ -273,8 +290,10 @@ class Pusher:
             self._pump()
 
     def _pump(self) -> None:
-        """Start a waiting ``run_exclusive`` job, or as many sync calls as the limit
-        allows.
+        """Start the next pending catalog sync work.
+
+        A waiting ``run_exclusive`` job has priority. If there is none, sync RPCs are
+        started until ``MAX_CALLS`` are in flight.
         """
         if self._holder is not None or (self._exclusive_queue and self._calls):
             return
@@ -382,8 +401,8 @@ class Pusher:
         self._waiting.clear()
 
     def _settle(self, step: Step, *, ok: bool) -> None:
-        """Report the result of a sync call to the ``push`` calls that wait for its
-        entries.
+        """Report the result of a sync RPC to the ``push`` calls that are waiting for
+        it.
         """
         for entry in step.entries():
             if ok and self._local.needs_sync(entry):
@@ -393,8 +412,10 @@ class Pusher:
             self._release(id(entry), ok=ok)
 
     def _settle_gone(self) -> None:
-        """Report success to the ``push`` calls that wait for entries now in sync or
-        removed.
+        """Stop waiting for services and checks that no longer need to be synced.
+
+        They are already in sync or have been removed, so they count as successes for
+        the pending ``push`` calls.
         """
         for push in {push for pushes in self._waiting.values() for push in pushes}:
             for key, entry in list(push.left.items()):
@@ -409,8 +430,8 @@ class Pusher:
 class _Push:
     """The state of one pending ``Pusher.push`` call.
 
-    It keeps references to the entries that it waits for, so that their ``id()`` values
-    are not reused.
+    It holds references to the service and check entries that are still being synced, so
+    that their ``id()`` values are not reused.
     """
 
     __slots__ = ("done", "left", "ok")
@@ -421,7 +442,10 @@ class _Push:
         self.ok = True
 
     def attempted(self, key: int, *, ok: bool) -> None:
-        """Record the sync result of the entry whose ``id()`` is ``key``."""
+        """Record whether one service or check was synced to the catalog.
+
+        ``key`` is the ``id()`` of its entry in the local state.
+        """
         self.left.pop(key, None)
         self.ok = self.ok and ok
         if not self.left:

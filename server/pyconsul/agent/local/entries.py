@@ -1,4 +1,6 @@
-"""The records of the local state: service entries, check entries and sync steps."""
+"""The records of the agent's local state, and the RPCs that sync them to the
+catalog.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from pyconsul.types.records import HealthCheck, NodeService
 
 @dataclass(slots=True)
 class ServiceEntry:
-    """A local service with its ACL token and sync state."""
+    """A local service, its ACL token, and whether it is in sync with the catalog."""
 
     service: NodeService
     token: str = ""
@@ -20,10 +22,10 @@ class ServiceEntry:
 
 @dataclass(slots=True)
 class CheckEntry:
-    """A local check with its ACL token and sync state.
+    """A local check, its ACL token, and whether it is in sync with the catalog.
 
-    ``critical_since`` is when it became critical. ``defer_until`` is when a deferred
-    output change must be pushed.
+    ``critical_since`` is when the check became critical. A change of only the check's
+    output is synced after a delay, and ``defer_until`` is when that delay ends.
     """
 
     check: HealthCheck
@@ -83,7 +85,7 @@ class Spellings:
             self._ids.pop(name.lower(), None)
 
     def others(self, name: str) -> tuple[str, ...]:
-        """Return the IDs that differ from this one only by case."""
+        """Return the IDs in the set that differ from ``name`` only by case."""
         return tuple(one for one in self._ids.get(name.lower(), ()) if one != name)
 
     def conflicts(self) -> list[tuple[str, ...]]:
@@ -117,7 +119,11 @@ class Step:
         return found
 
     def permission(self, node: str) -> str:
-        """Return the ACL permission that the call needs, in ``acl explain`` syntax."""
+        """Return the ACL permission that this sync RPC needs, such as
+        ``service:write:web``.
+
+        The string has the syntax that ``pyconsul acl explain`` accepts.
+        """
         name = self.service.service.service if self.service else ""
         for _, check in self.checks:
             name = name or check.service_name

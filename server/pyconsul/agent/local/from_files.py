@@ -1,6 +1,7 @@
 """Validation of the services and checks that configuration files define.
 
-Startup, reload and ``pyconsul validate`` all use it, so they report the same errors.
+Startup, reload and ``pyconsul validate`` all use this module, so they report the same
+errors.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ def validate_definitions(config: AgentConfig) -> None:
 
 
 def with_token(definition: D, token: str) -> D:
-    """Return a service or check definition with ``token`` set, unless it has one."""
+    """Return a service or check definition with its ACL token defaulted to ``token``.
+
+    A definition that already has a token is returned unchanged.
+    """
     if definition.token or not token:
         return definition
     return replace(definition, token=token)

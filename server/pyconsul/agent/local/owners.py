@@ -1,4 +1,4 @@
-"""Look up what local services and checks belong to, for ACL checks on writes."""
+"""Lookups that tell which ACL permission is needed to overwrite a local record."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
 
 
 class LocalOwners:
-    """Finds what a local record belongs to, for ACL checks; implements ``Owners``.
+    """Finds the service or node that a local record belongs to, for ACL checks.
 
-    A service ID belongs to a service name, and a check belongs to a service ID.
+    A service ID belongs to a service name, and a check belongs to a service ID. This
+    class implements the ``Owners`` interface.
 
     IDs are also matched case-insensitively, because the catalog ignores case. A new
     local ID would replace, and later remove, every catalog record whose ID differs from
@@ -22,10 +23,11 @@ class LocalOwners:
         self._local = local
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the names that the existing local records matching ``key`` belong to.
+        """Return the services or the node that the local records matching ``key``
+        belong to.
 
-        These are service names for a service key, service IDs for a check key, and the
-        node name for a node key.
+        If ``key`` is a service ID, the result holds service names. If it is a check ID,
+        the result holds service IDs. If it is a node, the result holds the node name.
         """
         if key.kind is RecordKind.SERVICE:
             return self._service_names(key.name)

@@ -1,11 +1,11 @@
 """Persistence of an agent's services and checks across restarts.
 
-Each object is one JSON file, named by the SHA-256 of its ID, readable only by the
-owner, and replaced atomically. Unreadable files are skipped. When an event loop is
-running, a thread pool does the writes. Writes to one file are ordered, and superseded
-pending writes are dropped.
+Each service or check is one JSON file, named by the SHA-256 of its ID. The files are
+readable only by their owner and are replaced atomically. Unreadable files are skipped.
+When an event loop is running, a thread pool does the writes. Writes to one file are
+ordered, and superseded pending writes are dropped.
 
-A registration has several files and must not be half applied on a full disk. So
+A registration has several files and must not be half applied on a full disk. Therefore
 ``stage`` first writes all of them under temporary names, and ``commit`` renames them.
 """
 
@@ -38,7 +38,10 @@ log = logging.getLogger("agent")
 T = TypeVar("T")
 MAX_FILE = 1 << 20
 THREADS = 4
-"""The number of concurrent writes; the disk can batch their syncs."""
+"""The number of threads that write files.
+
+Concurrent writes let the disk batch their ``fsync`` calls.
+"""
 
 
 class StoredService(Record, frozen=True, kw_only=True):
@@ -85,7 +88,10 @@ _Change = bytes | StagedFile | None
 
 
 class Persistence:
-    """Stores services and checks under ``data_dir``; does nothing if that is empty."""
+    """Stores the agent's services and checks in files under ``data_dir``.
+
+    If no ``data_dir`` is configured, nothing is stored.
+    """
 
     def __init__(self, data_dir: str) -> None:
         self._root = data_dir
@@ -94,7 +100,9 @@ class Persistence:
         """The latest queued change for each path."""
         self._writing: dict[str, _Change] = {}
         self._unflushed: set[str] = set()
-        """The paths with a pending change that no ``flush`` has covered yet."""
+        """The paths of the files with a pending write or deletion since the last
+        ``flush``.
+        """
         self._flushes: list[_Flush] = []
 
     @property
@@ -156,7 +164,7 @@ class Persistence:
         )
 
     def drop_check(self, check_id: str) -> None:
-        """Delete a persisted check and its state."""
+        """Delete a persisted check and, for a TTL check, its persisted result."""
         self._remove("checks", check_id)
         self._remove("checks/state", check_id)
 
@@ -191,11 +199,10 @@ class Persistence:
         return os.path.join(self._root, kind, sha256(key.encode()).hexdigest())
 
     def flush(self) -> Future[None] | None:
-        """Return a future that resolves once the file changes since the last call are
-        done.
+        """Return a future for the file writes and deletions queued since the last call.
 
-        Return ``None`` if no such change is pending. The future fails with ``OSError``
-        if one of the changes fails.
+        The future resolves when all of them are done, or fails with ``OSError`` if one
+        of them fails. Return ``None`` if none of them is still pending.
         """
         left, self._unflushed = self._unflushed, set()
         if not left:
@@ -318,7 +325,11 @@ class _Flush:
         self.done = done
 
     def ended(self, path: str, error: BaseException | None) -> bool:
-        """Record a finished or failed write; return whether the flush is complete."""
+        """Record that the write of ``path`` has finished or failed.
+
+        Return whether the flush is over, because all of its writes are done or one has
+        failed.
+        """
         self.left.discard(path)
         if self.done.done():
             return True

@@ -1,4 +1,7 @@
-"""Validation of service, check and sidecar definitions, and conversion to records."""
+"""Validation of service, check and sidecar definitions.
+
+This module also converts the definitions to catalog records.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +210,10 @@ def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
 def plan_service(
     definition: ServiceDefinition, token: str, node: str
 ) -> PlannedService:
-    """Return the records of a service and its checks, with IDs and names assigned."""
+    """Return the catalog records of a service and its checks, without registering them.
+
+    Checks that lack an ID or a name get a default one.
+    """
     service = service_record(definition)
     given = definition.all_checks
     planned: list[PlannedCheck] = []
@@ -231,7 +237,9 @@ def plan_service(
 def check_record(
     definition: CheckDefinition, service: NodeService | None, node: str
 ) -> HealthCheck:
-    """Return the catalog record for a separately registered check."""
+    """Return the catalog record for a check that is not embedded in a service
+    definition.
+    """
     return HealthCheck(
         node=node,
         check_id=definition.key or definition.name,
@@ -255,9 +263,9 @@ def sidecar_definition(
 ) -> ServiceDefinition | None:
     """Return the definition of a service's sidecar proxy, with defaults filled in.
 
-    Return ``None`` if the service has no sidecar. If the sidecar sets no port, it keeps
-    its previous port (``kept_port``, 0 for none) or gets the lowest of ``ports`` that
-    is not in ``in_use``.
+    Return ``None`` if the service has no sidecar. A sidecar that sets no port keeps its
+    previous port, ``kept_port``. If ``kept_port`` is 0, the sidecar gets the lowest
+    port in ``ports`` that is not in ``in_use``.
     """
     given = parent.connect and parent.connect.sidecar_service
     if not given:

@@ -1,9 +1,10 @@
-"""The agent's local services and checks, and their sync state.
+"""The agent's local services and checks, and whether they are in sync with the catalog.
 
-The agent owns these records, and the catalog holds a copy. Each entry records whether
-the copy matches (``in_sync``) and whether it must be removed (``deleted``). ``compare``
-marks the entries that differ from the catalog, ``steps`` yields the calls that fix
-them, and ``done`` or ``blocked`` records each outcome.
+The agent is authoritative for these records, and the catalog holds a copy. Each entry
+records whether the copy matches (``in_sync``) and whether the copy must be removed
+(``deleted``). ``compare`` marks the entries that differ from the catalog. ``steps``
+yields the RPCs that update the catalog, and ``done`` or ``blocked`` records the outcome
+of each RPC.
 
 This module does no I/O. Callers supply the monotonic time in seconds and a ``Random``.
 """
@@ -187,7 +188,11 @@ class LocalState:
         return True
 
     def expose_check(self, check_id: str, port: int) -> bool:
-        """Set a check's exposed proxy port (0 for none); return whether it changed."""
+        """Set the proxy port through which a check is exposed; 0 means that it is not
+        exposed.
+
+        Return whether the port changed.
+        """
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted or entry.check.exposed_port == port:
             return False
@@ -198,9 +203,10 @@ class LocalState:
         return True
 
     def update_check(self, check_id: str, status: str, output: str, now: float) -> bool:
-        """Record a check's status and output; return whether anti-entropy must wake up.
+        """Record a check's status and output.
 
-        If only the output changed, the sync is deferred by 0.5 to 1.5 times
+        Return whether the caller must trigger anti-entropy. If only the output changed,
+        the sync to the catalog is deferred by 0.5 to 1.5 times
         ``check_update_interval``, so that checks with changing output do not cause
         constant writes.
         """
@@ -238,13 +244,17 @@ class LocalState:
             self.node_in_sync = False
 
     def next_deferred(self) -> float | None:
-        """Return when the next deferred check output must be synced, or ``None``."""
+        """Return the earliest time at which a check's changed output must be synced.
+
+        Output changes are synced to the catalog after a delay. Return ``None`` if no
+        such change is pending.
+        """
         return min(
             (e.defer_until or 0.0 for _, e in self._deferred_checks()), default=None
         )
 
     def release_deferred(self, now: float) -> bool:
-        """Mark as out of sync the checks whose deferred output is due at ``now``.
+        """Mark checks as out of sync if the delay for syncing their output has ended.
 
         Return whether there were any such checks.
         """
@@ -258,7 +268,11 @@ class LocalState:
         return found
 
     def _deferred_checks(self) -> list[tuple[str, CheckEntry]]:
-        """Return the (ID, entry) of each check whose output sync is deferred."""
+        """Return the checks whose changed output is waiting to be synced to the
+        catalog.
+
+        Each item is a (check ID, entry) pair.
+        """
         found = [
             (key, entry)
             for key in self._deferred
@@ -302,9 +316,10 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> SlicedWork[None]:
-        """Do the work of ``compare`` in steps that let the event loop run in between.
+        """Mark the records that differ from the catalog as out of sync, incrementally.
 
-        The local state can change between the steps.
+        This generator does the work of ``compare`` and yields regularly to let the
+        event loop run. The local state can change while the generator is suspended.
         """
         own = self.options
         self.node_in_sync = (
@@ -388,7 +403,7 @@ class LocalState:
     def needs_sync(self, entry: ServiceEntry | CheckEntry | None) -> bool:
         """Return whether a service or check entry is out of sync with the catalog.
 
-        If ``entry`` is ``None``, the question is about the node itself.
+        If ``entry`` is ``None``, return whether the node itself is out of sync.
         """
         if entry is None:
             return not self.node_in_sync
@@ -433,9 +448,9 @@ class LocalState:
         return services, checks
 
     def done(self, step: Step) -> None:
-        """Mark the entries of a successful sync RPC as in sync.
+        """Mark the services and checks that a successful RPC has synced as in sync.
 
-        Entries that changed while the RPC was running stay out of sync.
+        A service or check that changed while the RPC was running stays out of sync.
         """
         if step.node:
             self.node_in_sync = True

@@ -1,7 +1,7 @@
 """The agent's own ACL tokens, from configuration files or the API.
 
-With ``acl.enable_token_persistence``, tokens set through the API survive a restart and
-override the files.
+If ``acl.enable_token_persistence`` is set, tokens set through the API survive a restart
+and override the tokens in configuration files.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ _STORED_AS: Final = {"agent_recovery": "agent_master"}
 class AgentTokens:
     """Holds the secrets of the agent's own ACL tokens.
 
-    ``known`` maps the secret of the agent recovery token, which needs no server to
-    resolve, to its authorizer.
+    ``known`` maps the agent recovery token's secret to its authorizer, so that the
+    agent can resolve this token without a server.
     """
 
     def __init__(self, config: AgentConfig) -> None:
@@ -93,8 +93,10 @@ class AgentTokens:
         return self._secrets.get("replication", "")
 
     def apply_config(self, given: Mapping[str, str]) -> None:
-        """Apply the configured tokens at start or reload; persisted tokens override
-        them.
+        """Apply the ACL tokens from the configuration, at startup or on reload.
+
+        A token that was set through the API and persisted overrides the configured
+        token.
         """
         if self._file is None:
             self._set.clear()

@@ -1,10 +1,12 @@
 """Log formatters for text, JSON and syslog.
 
-A text line is ``<RFC 3339 UTC, ms> [LEVEL] <name>: <message>: k=v k=v``. A message
-template that ends in ``key=%s`` pairs, such as ``"Synced service: service=%s"``,
-defines structured fields. They become separate keys in JSON, and in text they are
-quoted if they contain whitespace. Values can be user input, so they are escaped to
-prevent forged log lines and terminal control codes.
+A text line has the form ``<time> [LEVEL] <name>: <message>: k=v k=v``. The time is RFC
+3339 in UTC, with milliseconds.
+
+A message template that ends in ``key=%s`` pairs, such as ``"Synced service:
+service=%s"``, defines structured fields. In JSON, each field is a separate key. In
+text, a value is quoted if it contains whitespace. Values can be user input, so they are
+escaped to prevent forged log lines and terminal control codes.
 """
 
 from __future__ import annotations
@@ -73,8 +75,9 @@ def _parts(record: logging.LogRecord) -> tuple[str, list[tuple[str, bool, Any]]]
 
 
 def module_name(logger: str) -> str:
-    """Return a logger's display name, such as ``agent.http`` for
-    ``pyconsul.http.x``.
+    """Return the name that log lines show for a Python logger.
+
+    For example, the logger ``pyconsul.http.x`` is shown as ``agent.http``.
     """
     if not logger.startswith("pyconsul."):
         return logger
@@ -115,7 +118,11 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each record as one JSON line, for ``-log-json`` and ``logjson``."""
+    """Formats each log record as one line of JSON.
+
+    It is used for the ``-log-json`` flag and for the ``logjson`` parameter of
+    ``/v1/agent/monitor``.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record as a JSON object."""

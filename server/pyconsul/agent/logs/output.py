@@ -1,7 +1,7 @@
 """Log destinations: stdout, a file, syslog and live streams.
 
-A stream (``/v1/agent/monitor``) can use a more verbose level than the process log. Slow
-readers lose lines.
+A live stream (``/v1/agent/monitor``) can use a more verbose level than the process log.
+If a client reads its stream too slowly, lines are dropped.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class _StreamHandler(logging.Handler):
 class LogOutput:
     """Manages the process's log handlers and live log streams.
 
-    Handlers without a formatter get a text or JSON formatter. ``accept`` filters
-    records when several agents share a process.
+    Handlers without a formatter get a text or JSON formatter. If several agents share a
+    process, the function ``accept`` selects the log records that belong to this agent.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """Authorization of mesh connections from a local cache of intentions.
 
-Proxies make a request for every connection, so a client agent caches each requested
-service's intentions and watches them. A server reads its own state. The cache keeps
-serving while no server is reachable.
+Proxies request authorization for every connection. A client agent therefore caches and
+watches the intentions of each destination service that it is asked about. The cache
+keeps serving while no server is reachable. A server reads the intentions from its own
+state store.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ class Authorization:
     async def decide(self, target: str, uri: str, token: str) -> Decision:
         """Decide whether the service with certificate URI ``uri`` may call ``target``.
 
-        Raises ``NotAServiceError`` for an invalid URI, or ``ConsulError``.
+        Raises ``NotAServiceError`` for an invalid URI, and ``ConsulError`` if the
+        intentions cannot be read.
         """
         config = self._config
         entry = IntentionMatchEntry(namespace=NAMESPACE, name=target)

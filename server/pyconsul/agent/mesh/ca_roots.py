@@ -1,4 +1,7 @@
-"""Watching of a datacenter's active CA root with one shared blocking query."""
+"""Detection of CA root rotation in a datacenter.
+
+All callers that wait for a rotation share one blocking query.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,11 @@ _CA_INIT_WAIT = 5 * SECOND
 
 
 class RootsWatcher:
-    """Watches the CA roots, from the first ``wait_for_rotation`` call until
-    ``stop``."""
+    """Watches a datacenter's CA roots with a blocking query, to detect a rotation.
+
+    The query starts at the first ``wait_for_rotation`` call and runs until ``stop`` is
+    called.
+    """
 
     def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
         self._caller = caller

@@ -119,10 +119,11 @@ class LeafCertCache:
         return len(self._entries)
 
     async def get(self, key: LeafKey, min_index: int = 0, wait: int = 0) -> IssuedCert:
-        """Return a service's valid leaf certificate; raises ``ConsulError``.
+        """Return a valid leaf certificate for the service in ``key``.
 
-        If its index is not above ``min_index``, wait up to ``wait`` nanoseconds for the
-        next certificate.
+        If the cached certificate's index is not above ``min_index``, wait up to
+        ``wait`` nanoseconds for the next certificate. Raises ``ConsulError`` if the
+        token is denied or no certificate can be issued.
         """
         until = asyncio.get_running_loop().time() + (wait or WAIT) / SECOND
         if key.datacenter not in self._roots:
@@ -159,7 +160,7 @@ class LeafCertCache:
     def _use(self, key: LeafKey) -> _CacheEntry:
         """Return the cache entry for ``key`` and mark it as recently used.
 
-        If it has no valid certificate, a new certificate is requested in the
+        If the entry has no valid certificate, a new certificate is requested in the
         background.
         """
         now = asyncio.get_running_loop().time()
@@ -218,10 +219,10 @@ class LeafCertCache:
     # -- one certificate
 
     async def _renew_loop(self, entry: _CacheEntry) -> None:
-        """Issue a certificate and keep renewing it while it is in use.
+        """Issue a leaf certificate and keep renewing it while it is in use.
 
-        Raises ``ConsulError`` if there is no valid certificate and none can be issued,
-        or if the token no longer permits it.
+        Raises ``ConsulError`` if there is no valid certificate and none can be issued.
+        It also raises if the ACL token is deleted or loses ``service:write``.
         """
         loop = asyncio.get_running_loop()
         key, backoff = entry.key, Backoff(_RETRY_S, _RETRY_S_MAX, self._random.random)
@@ -295,10 +296,10 @@ class LeafCertCache:
 
 
 async def _until_valid(issued: IssuedCert) -> None:
-    """Wait until a new certificate becomes valid, if the CA's clock is slightly ahead.
+    """Wait until a new certificate's validity period starts.
 
-    Raise ``ConsulError`` if the certificate has expired or starts too far in the
-    future.
+    This is needed if the CA's clock is slightly ahead of the agent's clock. Raise
+    ``ConsulError`` if the certificate has expired or starts too far in the future.
     """
     early = issued.valid_after - time.time_ns()
     if 0 < early <= _SKEW_MAX:

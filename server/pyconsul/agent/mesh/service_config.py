@@ -1,7 +1,8 @@
 """Watching of the central configuration of local proxies.
 
-A watch starts when a proxy's configuration is first requested, and stops when it is
-unused. Until a server responds, the HTTP API shows only the proxy's registration.
+The central configuration comes from config entries such as ``proxy-defaults``. A watch
+starts when a proxy's configuration is first requested, and stops after an hour without
+requests. Until a server responds, the HTTP API shows the proxy as it was registered.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ class ProxySettings:
     def configured(
         self, service: NodeService, token: str
     ) -> NodeService | Future[NodeService]:
-        """Return a service merged with its central configuration, read with ``token``.
+        """Return a local service with its central configuration merged in.
 
-        The result is a future while the first response is pending.
+        The configuration is read with the ACL token ``token``. Until the servers first
+        respond, the result is a future.
         """
         found = self._ensure_watch(service, token)
         if found is None or found.first.done():

@@ -29,7 +29,11 @@ TIMED = {
 
 
 class MeteredCaller:
-    """Wraps a ``Caller`` to count all calls and to time the methods in ``TIMED``."""
+    """Wraps an RPC ``Caller`` to record metrics for its calls.
+
+    All calls are counted. Durations are recorded only for the methods listed in
+    ``TIMED``.
+    """
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Metrics collectors for the gossip pools and the HTTP and DNS servers.
 
-``Collectors`` registers them with a ``Telemetry``, which polls them once per interval.
-Role-specific collectors come from ``AgentDelegate.register_metrics``.
+A collector is a function that sets gauges. The agent calls each collector once per
+metrics interval.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ class Collectors:
 
     def __init__(self, telemetry: Telemetry) -> None:
         self.collectors = telemetry.collectors
-        """The collectors, which are polled once per interval."""
+        """The functions that set gauges; each is called once per metrics interval."""
         self.metrics = telemetry.metrics
         self._members = MemberCounts(telemetry.metrics)
         self.subscribers: Callable[[], int] = lambda: 0
         """Returns how many blocking queries wait for an identical query's result."""
 
     def metered(self, caller: Caller, name: str) -> Caller:
-        """Wrap a caller so that its calls are counted in the metric ``name``."""
+        """Return ``caller`` in a wrapper that counts its RPC calls in the metric
+        ``name``.
+        """
         return MeteredCaller(caller, self.metrics, name, time.perf_counter)
 
     def add_pools(

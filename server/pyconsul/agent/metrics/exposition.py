@@ -55,8 +55,9 @@ def prometheus_text(
 ) -> str:
     """Render metrics in the Prometheus text format.
 
-    Counters and sums are cumulative. Quantiles are computed from ``recent`` and are
-    ``NaN`` without samples, as in Prometheus summaries.
+    Counters and sums are cumulative. Quantiles are computed from the samples in
+    ``recent``. As in Prometheus summaries, a quantile is ``NaN`` if there are no recent
+    samples.
     """
     found = [
         Metric(name, kind, sanitize_name(name), value, labels)
@@ -78,7 +79,11 @@ def prometheus_text(
 
 
 def quantile(ordered: list[float], share: float) -> float:
-    """Return the quantile ``share`` (0 to 1) of the sorted values, or NaN if empty."""
+    """Return a quantile of the sorted list ``ordered``, or NaN if the list is empty.
+
+    ``share`` selects the quantile and is between 0 and 1. For example, 0.5 selects the
+    median.
+    """
     if not ordered:
         return math.nan
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]

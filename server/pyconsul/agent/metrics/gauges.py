@@ -117,7 +117,7 @@ class MemberCounts:
         self._events = metrics.counter("serf.events")
 
     def __call__(self, event: MemberEvent | UserEvent) -> None:
-        """Count one pool event."""
+        """Add a gossip membership event or user event to the corresponding counter."""
         if isinstance(event, UserEvent):
             self._events.add()
             return
@@ -171,7 +171,10 @@ class RaftGauges:
 
 
 def member_gauges(members: Callable[[], list[Mapping[str, str]]]) -> Collector:
-    """Return a collector that counts servers and clients from live members' tags."""
+    """Return a metrics collector that reports the numbers of live servers and clients.
+
+    ``members`` returns the gossip tags of each live member.
+    """
 
     def collect(metrics: Metrics) -> None:
         tags = members()

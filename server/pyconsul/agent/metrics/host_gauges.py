@@ -1,7 +1,7 @@
 """Host memory, CPU and disk gauges (``telemetry.enable_host_metrics``).
 
 Values come from ``/proc`` and ``statvfs``, and unavailable values are omitted. CPU
-usage is a percentage of the time since the previous collection.
+usage is reported as a percentage of the time since the gauges were last collected.
 """
 
 from __future__ import annotations
@@ -86,7 +86,11 @@ class HostGauges:
 
 
 def cpu_times(lines: Sequence[str]) -> Times:
-    """Parse ``/proc/stat`` into each CPU's clock ticks per state, such as idle."""
+    """Parse the lines of ``/proc/stat`` and return the time counters of each CPU.
+
+    Each counter is the number of clock ticks that the CPU has spent in one state, such
+    as user or idle.
+    """
     found: Times = {}
     for line in lines:
         name, _, rest = line.partition(" ")

@@ -13,7 +13,9 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def process_metrics() -> list[Metric]:
-    """Return this process's metrics from ``/proc``, or none if it is unavailable."""
+    """Return this process's Prometheus metrics, or ``[]`` if ``/proc`` cannot be
+    read.
+    """
     try:
         # The fields after the parenthesized name, starting with the state (proc(5)).
         with open("/proc/self/stat", "rb") as file:

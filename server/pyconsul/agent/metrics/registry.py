@@ -1,8 +1,9 @@
 """The metrics registry: counters, gauges and samples in ten-second intervals.
 
 Names are dotted (``consul.http.request``), labels are name-value pairs, and times are
-in milliseconds. Callers look up a ``Series`` once and keep it, so a measurement costs
-only a few additions. The registry has no clock; ``rotate`` ends an interval.
+in milliseconds. Callers look up a ``Series`` once and keep it, so recording a
+measurement costs only a few additions. The registry does not read the clock. The caller
+ends each interval by calling ``rotate``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ Key = tuple[str, Labels]
 
 
 class Series:
-    """A counter or sample series, with per-interval and cumulative aggregates."""
+    """The aggregated values of one counter or sampled metric.
+
+    It keeps aggregates, such as count and sum, for the current interval and since
+    startup.
+    """
 
     __slots__ = (
         "all_count",
@@ -126,7 +131,10 @@ class Filter:
         self._default = default
 
     def allows(self, name: str) -> bool:
-        """Return whether a metric name, without the host name, passes the filter."""
+        """Return whether the metric with this name is reported.
+
+        ``name`` must not include the host name that gauge names can contain.
+        """
         for prefix, verdict in self._rules:
             if name.startswith(prefix):
                 return verdict
@@ -230,11 +238,11 @@ class Metrics:
     def totals(
         self, since: int
     ) -> tuple[list[tuple[Key, float]], list[tuple[Key, int, float]]]:
-        """Return the cumulative totals of the series updated since interval number
-        ``since``.
+        """Return the cumulative totals of all recently updated counters and samples.
 
-        The result is a list of (key, total) for the counters and a list of (key, count,
-        sum) for the samples.
+        A series is included if it was updated in interval number ``since`` or later.
+        The result is two lists: (key, total) for each counter, and (key, count, sum)
+        for each sample series.
         """
 
         def recent(table: dict[Key, Series]) -> list[Series]:

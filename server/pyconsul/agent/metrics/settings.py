@@ -12,7 +12,10 @@ from pyconsul.types.durations import SECOND
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TelemetrySettings:
-    """Metric sinks, naming and filtering settings; addresses are ``host:port``."""
+    """The settings for naming and filtering metrics and for sending them to sinks.
+
+    Sink addresses have the form ``host:port``.
+    """
 
     prefix: str = "consul"
     disable_hostname: bool = False

@@ -1,8 +1,9 @@
 """Metric sinks: statsd and DogStatsD over UDP, and statsite over TCP.
 
-Metrics are sent once per interval, with many lines per datagram. For samples, a bounded
-subset is sent with its sample rate (``@0.1``). As in statsd's own clients, metrics that
-cannot be sent are lost. The agent never waits for a sink.
+Metrics are sent once per interval, with many lines per datagram. For a sampled metric,
+only a limited number of values are sent, together with the sample rate (such as
+``@0.1``). As in statsd's own clients, metrics that cannot be sent are lost. The agent
+never waits for a sink.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class Sink(Protocol):
 
 
 class UdpSink:
-    """Sends metrics over UDP to statsd, or to DogStatsD with a different formatter."""
+    """Sends metrics over UDP to statsd or DogStatsD.
+
+    The function ``line`` formats each metric for the chosen protocol.
+    """
 
     def __init__(self, address: str, line: Line = statsd_line) -> None:
         self.address = address

@@ -1,7 +1,8 @@
-"""The telemetry loop, which polls collectors, rotates intervals and feeds sinks.
+"""The telemetry loop, which collects the agent's metrics and sends them to sinks.
 
-Gauges are polled once per interval (``collectors``), and events are counted where they
-occur. Intervals start at multiples of ten seconds of Unix time.
+Metrics are aggregated in ten-second intervals, which start at multiples of ten seconds
+of Unix time. Gauges are polled once per interval, and events are counted when they
+occur.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ _LOGGED_MAX = 10
 
 
 class Telemetry:
-    """An agent's metrics registry, collectors and sinks; ``clock`` is Unix time."""
+    """Collects an agent's metrics and sends them to the configured sinks.
+
+    ``clock`` returns the Unix time in seconds.
+    """
 
     def __init__(
         self,
@@ -70,7 +74,9 @@ class Telemetry:
     # -- lifecycle
 
     def start(self) -> None:
-        """Schedule the next interval rotation; requires a running event loop."""
+        """Schedule the end of the current metrics interval; requires a running event
+        loop.
+        """
         delay = INTERVAL_S - self._clock() % INTERVAL_S
         self._timer = asyncio.get_running_loop().call_later(delay, self._due)
 
@@ -96,7 +102,11 @@ class Telemetry:
         self.tick()
 
     def tick(self) -> Interval:
-        """End the current interval and send it to the sinks and streams."""
+        """End the current metrics interval and return its metrics.
+
+        The metrics are also sent to the sinks, such as statsd, and to streaming HTTP
+        clients.
+        """
         self._collect()
         ended = self._last = self.metrics.rotate(self._number)
         self._number = self._now()
@@ -156,7 +166,9 @@ class Telemetry:
         return json_view(shown)
 
     def prometheus(self) -> str | None:
-        """Return the metrics in Prometheus format, or ``None`` if that is disabled."""
+        """Return the metrics in Prometheus format, or ``None`` if Prometheus is
+        disabled.
+        """
         retention = self.settings.retention_intervals
         if retention <= 0:
             return None

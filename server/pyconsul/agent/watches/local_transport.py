@@ -58,8 +58,10 @@ class LocalTransport:
     get = fetch
 
     def lane(self) -> LocalTransport:
-        """Return this transport, which needs no separate connection for blocking
-        queries.
+        """Return this same transport for use by a blocking query.
+
+        Unlike a socket transport, it needs no separate connection for each blocking
+        query.
         """
         return self
 

@@ -1,7 +1,4 @@
-"""Parsing of configured watches, with the same rules as ``pyconsul watch``.
-
-``runner.py`` runs the resulting plans.
-"""
+"""Parsing of configured watches, with the same rules as ``pyconsul watch``."""
 
 from __future__ import annotations
 
@@ -16,7 +13,11 @@ from pyconsul_client.watches.plans import WatchPlan, read_plans
 def read_watches(
     watches: Iterable[Mapping[str, Any]], warnings: list[str]
 ) -> list[WatchPlan]:
-    """Parse watch definitions into plans; raises ``StartError``."""
+    """Parse the watch definitions in the agent configuration into ``WatchPlan``
+    objects.
+
+    Raises ``StartError`` if a definition is invalid.
+    """
     try:
         return read_plans(watches, warnings)
     except OptionsError as error:

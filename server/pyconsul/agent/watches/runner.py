@@ -1,6 +1,7 @@
-"""Execution of configured watches with the machinery of ``pyconsul watch``.
+"""Execution of the watches in the agent configuration.
 
-The watches call the agent's HTTP API in process and report to the agent's log.
+The watches use the same implementation as ``pyconsul watch``. They call the agent's
+HTTP API in process and report to the agent's log.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Watch the data that Envoy configurations are built from, on the agent's event loop.
 
-Each such *input*, for example the CA roots or a service's instances, has one watch that
-all proxies share. The xDS thread reads the values in ``DataSources.known``, so they are
-always replaced whole and never mutated. An error never replaces a value, so proxies
-keep their configuration while the servers are unreachable.
+Each piece of data, such as the CA roots or a service's instances, is called an *input*.
+An input has one watch that all proxies share. Another thread reads the values in
+``DataSources.known``, so a value is always replaced and never mutated. A failed query
+does not discard the last value, so proxies keep their configuration while the servers
+are unreachable.
 """
 
 from __future__ import annotations
@@ -133,9 +134,10 @@ class DataSources:
         self._unsubscribe = agent.on_service_change(self._schedule_refresh)
 
     def use(self, added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
-        """Update the reference counts of added and dropped configuration inputs.
+        """Start or stop watching data that Envoy configurations are built from.
 
-        An input's watch starts with its first reference and stops with its last.
+        Each key in ``added`` gains a reference, and each key in ``dropped`` loses one.
+        The data for a key is watched for as long as the key has references.
         """
         for input_key in added:
             users = self._users[input_key] = self._users.get(input_key, 0) + 1
@@ -185,9 +187,10 @@ class DataSources:
             self._start_watch(key)
 
     def report_failure(self, key: InputKey, error: ConsulError) -> None:
-        """Handle a failed query for an Envoy configuration input.
+        """Handle a failed query for data that Envoy configurations are built from.
 
-        The input keeps its last value, or is marked as unavailable if it has none.
+        The last value for ``key`` is kept. If there is no value yet, the data is marked
+        as unavailable.
         """
         now = asyncio.get_running_loop().time()
         if key not in self.known:
@@ -201,7 +204,10 @@ class DataSources:
             )
 
     def publish(self, key: InputKey, value: Any) -> None:
-        """Store a configuration input's value; notify the xDS thread if it changed."""
+        """Store a new value of data that Envoy configurations are built from.
+
+        If the value for ``key`` has changed, the thread that serves xDS is notified.
+        """
         old = self.known.get(key)
         if key not in self._users or (old is not None and old[0] == value):
             return
@@ -246,10 +252,11 @@ class DataSources:
             self._refresh_proxy(service_id)
 
     def _refresh_proxy(self, service_id: str) -> None:
-        """Pass a proxy's registration, merged with its central configuration, to xDS.
+        """Publish a local proxy's settings for use in its Envoy configuration.
 
-        This happens only if they have changed. A deregistered proxy keeps its last
-        settings until it is registered again.
+        The settings are the proxy's registration merged with its central configuration.
+        They are published only if they have changed. A deregistered proxy keeps its
+        last settings until it is registered again.
         """
         agent, now = self._agent, asyncio.get_running_loop().time()
         service = agent.service(service_id)

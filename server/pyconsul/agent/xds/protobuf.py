@@ -1,4 +1,7 @@
-"""Encoding and decoding of xDS messages; imported when the first Envoy connects."""
+"""Encoding and decoding of xDS protobuf messages.
+
+This module is not imported until the first Envoy connects.
+"""
 
 from __future__ import annotations
 
@@ -93,9 +96,10 @@ def _reason(refusal: str) -> str:
 
 
 def resource(name: str, version: str, content: Plain) -> bytes:
-    """Encode one xDS resource as a part of a ``DeltaDiscoveryResponse``.
+    """Encode one xDS resource for inclusion in a ``DeltaDiscoveryResponse``.
 
-    ``response`` concatenates such parts. Raises ``ValueError``.
+    The function ``response`` builds the full message by concatenating such encoded
+    resources. Raises ``ValueError`` if ``content`` is not a valid resource.
     """
     try:
         item: Plain = {"name": name, "version": version, "resource": content}

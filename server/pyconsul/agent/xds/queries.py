@@ -37,18 +37,26 @@ catalog.
 
 
 class InputQuery(NamedTuple):
-    """An RPC that fetches data for Envoy configurations, with its result converter."""
+    """An RPC that fetches data for Envoy configurations, and how to convert its
+    result.
+    """
 
     method: str
     args: QueryOptions
     read: Callable[[Any], Any]
-    """Converts the RPC result to the stored value, or ``None`` if it is not ready."""
+    """A function that converts the RPC result to the value that configurations use.
+
+    It returns ``None`` if the data is not ready yet, for example while the CA is
+    initializing.
+    """
     blocks: bool = True
     """Whether the method supports blocking queries; otherwise it is polled."""
 
 
 def input_query(key: InputKey, datacenter: str) -> InputQuery:
-    """Return the RPC query that fetches the Envoy configuration input ``key``."""
+    """Return the RPC that fetches the data identified by ``key``, such as the CA
+    roots.
+    """
     return _QUERIES[key.what](key, key.datacenter or datacenter)
 
 

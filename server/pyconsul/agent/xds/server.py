@@ -129,7 +129,10 @@ class XdsServer:
         asyncio.get_running_loop().add_reader(one, self._begin)
 
     def _begin(self) -> None:
-        """Start the xDS thread when the first Envoy connects; pass it the sockets."""
+        """Start the thread that serves xDS, and give it the listening sockets.
+
+        This is called when the first Envoy connects.
+        """
         loop = asyncio.get_running_loop()
         for one, _ in self._waiting:
             loop.remove_reader(one)
@@ -205,9 +208,10 @@ class _Thread:
             self._thread.join(_END_S)
 
     def changed(self, keys: list[InputKey]) -> None:
-        """Tell the xDS thread which Envoy configuration inputs have changed.
+        """Tell the xDS thread that the data identified by ``keys`` has changed.
 
-        This is called from the agent's event loop.
+        The thread then updates the Envoy configurations that use the data. This method
+        is called from the agent's event loop.
         """
 
         def notify() -> None:

@@ -1,8 +1,8 @@
-"""The xDS streams that send each Envoy its configuration, in the xDS thread.
+"""The xDS streams that send each Envoy its configuration.
 
-When an input of the configurations changes, such as the CA roots or a service's
-instances, the affected proxies are queued. They are updated one per loop iteration, so
-a large number of proxies does not block the streams.
+This code runs in a separate thread. When data such as the CA roots or a service's
+instances changes, the affected proxies are queued. One proxy is updated per event loop
+iteration, so a large number of proxies does not block the streams.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ _OLDEST = (1, 15, 0)
 _TOKEN = b"x-consul-token"
 
 Use = Callable[[Iterable[InputKey], Iterable[InputKey]], None]
-"""A function that starts watching the configuration inputs in its first argument.
+"""A function that changes which data is watched for Envoy configurations.
 
-It also releases the inputs in its second argument.
+Its first argument lists the keys of newly needed data. Its second argument lists the
+keys of data that a proxy no longer needs.
 """
 
 
@@ -59,8 +60,9 @@ class _ProxyState:
     def __init__(self, proxy_id: str) -> None:
         self.id = proxy_id
         self.keys: set[InputKey] = set()
-        """The keys of all inputs watched for this proxy, including its streams' ACL
-        checks.
+        """The keys of all data that is watched for this proxy.
+
+        They include the keys for the ACL checks of the proxy's xDS streams.
         """
         self.streams: set[Stream] = set()
         self.configuration: Configuration | None = None
@@ -90,7 +92,10 @@ class Proxies:
         self.stream_ids = itertools.count()
 
     def changed(self, keys: Iterable[InputKey]) -> None:
-        """Queue an update for each proxy whose configuration uses a changed input."""
+        """Queue an update for each proxy whose Envoy configuration uses changed data.
+
+        ``keys`` identifies the data that has changed.
+        """
         for changed_key in keys:
             self._builder.changed(changed_key)
             for one in self._dependents.get(changed_key, ()):
@@ -161,8 +166,8 @@ class Proxies:
     ) -> list[Stream]:
         """Return the proxy's authorized xDS streams, and end its denied streams.
 
-        The key of each stream's ACL check is added to ``keys``, so that the check is
-        watched.
+        For each stream, the key that identifies its ACL check is added to ``keys``. The
+        agent then keeps rechecking the stream's token.
         """
         allowed: list[Stream] = []
         for stream in list(one.streams):
@@ -214,7 +219,10 @@ class Proxies:
 
 
 class Stream:
-    """The delta xDS stream of one Envoy; implements ``BidiHandler``."""
+    """The delta xDS stream of one Envoy.
+
+    This class implements ``BidiHandler``, the interface for bidirectional gRPC streams.
+    """
 
     def __init__(self, proxies: Proxies, call: Call) -> None:
         self._proxies = proxies
@@ -273,9 +281,11 @@ class Stream:
         self._proxies.add(self, node.id)
 
     def permission_key(self, proxy: Proxy) -> InputKey:
-        """Return the input key of the ACL check for this stream's token and a proxy.
+        """Return the key that identifies this stream's ACL check for a proxy.
 
-        Each stream has its own key, so a new stream never relies on an earlier check.
+        The check tests whether the stream's token has ``service:write`` on the proxied
+        service. Each stream has its own key, so a new stream never relies on an earlier
+        stream's result.
         """
         settings = proxy.service.proxy or {}
         service = settings.get("DestinationServiceName") or proxy.service.service

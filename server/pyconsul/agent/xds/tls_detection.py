@@ -67,7 +67,9 @@ class TlsDetector(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start the timeout for a new connection."""
+        """Start the timer that limits the wait for the first byte and the TLS
+        handshake.
+        """
         self._transport = cast("asyncio.Transport", transport)
         self._remote = peer_address(transport.get_extra_info("peername"))
         loop = asyncio.get_running_loop()
@@ -78,7 +80,11 @@ class TlsDetector(asyncio.Protocol):
         self._stop_waiting()
 
     def data_received(self, data: bytes) -> None:
-        """Select TLS or plaintext by the first byte, or reject the connection."""
+        """Detect from the first byte whether the client uses TLS, and hand over the
+        connection.
+
+        A plaintext connection is closed unless plaintext is allowed for this client.
+        """
         if data[0] == _HANDSHAKE:
             inside = secured = TlsConnection(self._mode.tls.grpc_context(), self._make)
             secured.ready.add_done_callback(self._on_handshake)

@@ -26,7 +26,7 @@ from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("agent.envoy")
 PAUSE_S = 0.05
-"""Changes within this many seconds are batched."""
+"""Seconds to pause between blocking queries, so that rapid changes are batched."""
 _WAIT = 10 * MINUTE
 _POLL_S = 10.0
 """The maximum seconds between polls of RPCs that do not support blocking queries."""
@@ -42,16 +42,18 @@ ALLOWED, DENIED, NOT_FOUND = "", "permission denied", "ACL not found"
 
 
 class InputSink(Protocol):
-    """Receives the values and errors from the watches on Envoy configuration inputs."""
+    """Receives the results of the watches on data for Envoy configurations."""
 
     def publish(self, key: InputKey, value: Any) -> None:
-        """Store the new value of the Envoy configuration input named by ``key``."""
+        """Store a new value for the data that ``key`` identifies, such as the CA
+        roots.
+        """
         ...
 
     def report_failure(self, key: InputKey, error: ConsulError) -> None:
-        """Record that a configuration input's query failed.
+        """Record that the query for the data that ``key`` identifies has failed.
 
-        The input's last value stays valid.
+        The last value of the data stays valid.
         """
         ...
 
@@ -61,7 +63,8 @@ async def watch_query(
 ) -> None:
     """Run an RPC query repeatedly and publish each result to ``sink`` under ``key``.
 
-    Blocking queries are used if the method supports them. Otherwise it is polled.
+    Blocking queries are used if the RPC method supports them. Otherwise the method is
+    polled.
     """
     watch = Watch(
         caller,

@@ -10,7 +10,10 @@ from pyconsul.types.records import CheckServiceNode, ServiceAddress
 
 _HOST_NAME = re.compile(r"(?=.*[a-z])[\w-]+(\.[\w-]+)*\.?", re.ASCII | re.IGNORECASE)
 _IPV4 = re.compile(r"((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])\.){4}")
-"""Matches an IPv4 address with a dot appended, much faster than ``ipaddress``."""
+"""Matches an IPv4 address that has a dot appended.
+
+This is much faster than parsing the address with ``ipaddress``.
+"""
 
 
 def is_ip(host: str) -> bool:
@@ -39,7 +42,10 @@ def pipe(path: str) -> Plain:
 
 
 def instance_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
-    """Return an instance's host and port, preferring its WAN address if ``wan``."""
+    """Return a service instance's host and port.
+
+    If ``wan`` is true, the instance's WAN address is preferred.
+    """
     node, service = instance.node, instance.service
     host, port = service.address or node.address, service.port
     if not wan:

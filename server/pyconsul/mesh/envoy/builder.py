@@ -63,7 +63,11 @@ Encode = Callable[[str, str, Plain], bytes]
 
 
 class BuiltFragment:
-    """The encoded xDS resources of one config fragment, and the data that it read."""
+    """The result of one function that builds part of an Envoy configuration.
+
+    Such a function is called a fragment. The result holds the encoded xDS resources and
+    records the data that the function read.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -100,14 +104,17 @@ class Configuration(NamedTuple):
     resources: dict[str, dict[str, Resource]]
     """The resources by type URL and name."""
     listed: BuiltFragment
-    """Records the data that was read to decide which config fragments the proxy
-    needs.
+    """A record of the data that was read to decide which parts the configuration
+    has.
     """
     parts: list[tuple[Fragment, BuiltFragment]]
     input_keys: set[InputKey]
     """The keys of all data, such as certificates, that the configuration depends on."""
     is_complete: bool
-    """Whether all resources are listed, so that Envoy may delete any others."""
+    """Whether the configuration lists all of the proxy's resources.
+
+    Only then may Envoy be told to delete resources that are not listed.
+    """
     is_pending: bool
     """Whether some data for the configuration is still being fetched for the first
     time.
@@ -134,7 +141,10 @@ class ConfigBuilder:
         self._readers: dict[InputKey, WeakSet[BuiltFragment]] = {}
 
     def changed(self, input_key: InputKey) -> None:
-        """Mark the cached config fragments that depend on ``input_key`` as stale."""
+        """Mark the cached parts of Envoy configurations that use changed data as stale.
+
+        ``input_key`` identifies the data that has changed.
+        """
         for built in self._readers.pop(input_key, ()):
             built.is_stale = True
 
@@ -144,7 +154,7 @@ class ConfigBuilder:
         """Build and return a proxy's xDS configuration from the data that is available.
 
         ``before`` is the previous configuration. If it belongs to the same proxy, its
-        unchanged fragments are reused. If nothing has changed, ``before`` itself is
+        unchanged parts are reused. If nothing has changed, ``before`` itself is
         returned.
         """
         if before is None or before.proxy is not proxy or before.listed.is_stale:
@@ -179,9 +189,10 @@ class ConfigBuilder:
         )
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
-        """Determine which config fragments a proxy needs.
+        """Determine which functions (fragments) must run to build a proxy's xDS
+        resources.
 
-        Returns a record of the data that was read to decide this, and the list of
+        Return a record of the data that was read to decide this, and the list of
         fragments.
         """
         parts: list[Fragment] = []
@@ -254,10 +265,11 @@ def _cluster_names(content: Plain) -> Iterator[str]:
 def _patched(
     before: Configuration, built: list[tuple[Fragment, BuiltFragment]]
 ) -> Configuration | None:
-    """Return ``before`` with rebuilt resources swapped in, if only contents changed.
+    """Return a copy of the configuration ``before`` with the resources from ``built``.
 
-    This fast path covers health changes, which affect many proxies. Unchanged resource
-    types keep their dict objects. Returns ``None`` if a full rebuild is needed.
+    This is a fast path for changes that affect only the contents of existing resources,
+    such as health changes, which affect many proxies. Resource types without changes
+    keep their dict objects. Return ``None`` if a full rebuild is needed.
     """
     resources = dict(before.resources)
     for (_, old), (_, new) in zip(before.parts, built, strict=True):

@@ -38,7 +38,11 @@ def upstream_chain(inputs: Inputs, upstream: Upstream) -> CompiledDiscoveryChain
 
 
 def cluster_name(chain: CompiledDiscoveryChain, target: DiscoveryTarget) -> str:
-    """Return a target's cluster name, prefixed with the chain's customization hash."""
+    """Return the Envoy cluster name for a discovery chain target.
+
+    If the chain was compiled with overrides, the name starts with the chain's
+    customization hash.
+    """
     if chain.customization_hash:
         return f"{chain.customization_hash}~{target.name}"
     return target.name
@@ -92,8 +96,8 @@ def active_target(
 
     Mesh gateways route by SNI, and a cluster has only one SNI. Failover through a
     gateway therefore picks the first target with healthy instances instead of using
-    priorities. Returns ``None`` if no target is known to be healthy and the instances
-    of some target could not be fetched.
+    Envoy priorities. Return ``None`` if the choice cannot be made, because no target is
+    known to be healthy and the instances of at least one target could not be fetched.
     """
     default: DiscoveryTarget | None = all_targets[0]
     if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):

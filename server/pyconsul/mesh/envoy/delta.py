@@ -1,8 +1,9 @@
 """The incremental (delta) xDS protocol state for one Envoy, without I/O.
 
 Resources are sent in dependency order: a cluster, its endpoints, and then the listeners
-and routes that use it. Removals come last. Responses never wait for an ACK, because
-Envoy acknowledges clusters only after it receives their endpoints.
+and routes that use it. Removals come last. The server never waits for an ACK before it
+sends the next response, because Envoy acknowledges clusters only after it receives
+their endpoints.
 """
 
 from __future__ import annotations
@@ -166,9 +167,9 @@ class DeltaStream:
     def _handle_nack(self, found: list[Response], response: Response) -> None:
         """Handle a response that Envoy rejected, adding any new responses to ``found``.
 
-        Envoy rejects a whole response if a single value is invalid. The resources of a
-        larger response are therefore resent one by one. A resource that was sent alone
-        is marked as rejected.
+        Envoy rejects a whole response if a single value is invalid. If the response had
+        several resources, they are therefore resent one by one. If it had only one
+        resource, that resource is marked as rejected.
         """
         kind, one = response.kind, self._subscribed[response.kind]
         resources = [x for x in response.resources if one.sent.get(x.name) == x.version]
@@ -200,7 +201,11 @@ class DeltaStream:
         return found
 
     def _changed(self, kind: str) -> list[Resource]:
-        """Return the resources that Envoy lacks and can use now; mark them as sent."""
+        """Return the new or changed resources of type ``kind`` to send to Envoy now.
+
+        They are marked as sent. A resource whose dependencies are not ready is held
+        back.
+        """
         one = self._subscribed.get(kind)
         if one is None:
             return []

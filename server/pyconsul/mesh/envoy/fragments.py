@@ -13,7 +13,10 @@ from pyconsul.mesh.envoy.inputs import Inputs, Plain
 
 
 class Fragment(NamedTuple):
-    """A deferred call, ``make(inputs, *args)``, that returns xDS resources."""
+    """A function that builds part of an Envoy configuration, with its arguments.
+
+    The call ``make(inputs, *args)`` returns a list of xDS resources.
+    """
 
     make: Callable[..., list[Plain]]
     args: tuple[Any, ...] = ()

@@ -46,8 +46,9 @@ _ANYWHERE = "0.0.0.0"
 _TIMEOUT = 5 * SECOND
 _PORT_SUFFIX = re.compile(r":[0-9]+$")
 _USER_TAGS = frozenset(("lan", "wan", "virtual"))
-"""The address tags that users set, unlike the tags that the agent adds
-(``lan_ipv4``).
+"""The names of the tagged addresses that users set.
+
+Tagged addresses that the agent adds, such as ``lan_ipv4``, are not included.
 """
 Bound = tuple[tuple[str, str, int], ...]
 """The name, host and port of each address that a gateway listens on."""
@@ -57,7 +58,9 @@ Bound = tuple[tuple[str, str, int], ...]
 
 
 def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return the configuration fragments of an ingress gateway."""
+    """Return the functions (fragments) that build an ingress gateway's xDS
+    resources.
+    """
     service = proxy.service
     config: Plain = (service.proxy or {}).get("Config") or {}
     host = text(config, "bind_address") or service.address or _ANYWHERE
@@ -111,9 +114,10 @@ def _ingress(
 def _domains(behind: Behind, port: int) -> list[list[str]]:
     """Return the virtual host domains of each service behind an ingress listener.
 
-    Each host appears with and without the listener's port. Envoy rejects all routes of
-    a port if a domain is repeated, ignoring case. A configured host therefore takes
-    precedence over an equal one that is derived by adding the port.
+    Each host is listed both with and without the listener's port. Envoy rejects all
+    routes of a port if two domains are equal when case is ignored, so duplicates are
+    dropped. For example, a configured host ``web:8080`` takes precedence over the same
+    domain derived from the host ``web``.
     """
     listed = [
         ("*",) if "*" in hosts else hosts or (f"{to.name}.ingress.*",)
@@ -152,7 +156,9 @@ def _dns_names(inputs: Inputs, entry: Plain) -> tuple[str, ...]:
 
 
 def terminating(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return the configuration fragments of a terminating gateway."""
+    """Return the functions (fragments) that build a terminating gateway's xDS
+    resources.
+    """
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     served = tuple(
@@ -171,7 +177,9 @@ def _name(one: GatewayService) -> str:
 
 
 class _HashableService:
-    """A hashable wrapper that lets a ``GatewayService`` be a fragment argument."""
+    """A hashable wrapper for a ``GatewayService``, so that it can be part of a cache
+    key.
+    """
 
     __slots__ = ("one",)
 
@@ -239,10 +247,11 @@ def _cluster(
     only_passing: bool = False,
     more: Plain | None = None,
 ) -> list[Plain]:
-    """Return a gateway's cluster and its endpoints, which can be host names.
+    """Return the xDS resources for one of a gateway's clusters and its endpoints.
 
-    Envoy resolves host names only in a DNS cluster, so that type is used while a host
-    name is among the healthy instances, or among all instances if none is healthy.
+    Envoy resolves host names only in a DNS cluster. A DNS cluster is therefore used if
+    a healthy instance has a host name as its address. If no instance is healthy, all
+    instances are considered. Otherwise an EDS cluster is used.
     """
     more = more or {}
     instances = unless_unavailable(read_instances)
@@ -317,7 +326,7 @@ def _terminating(
 
 
 def mesh(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return the configuration fragments of a mesh gateway."""
+    """Return the functions (fragments) that build a mesh gateway's xDS resources."""
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     here = inputs.settings.datacenter
@@ -331,7 +340,10 @@ def mesh(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
 
 
 def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
-    """Return a local service's clusters and endpoints, if it has mesh instances."""
+    """Return a mesh gateway's clusters and endpoints for a service in its datacenter.
+
+    The result is empty if the service has no mesh-capable instances.
+    """
     if not inputs.instances(service):
         return []
     found: list[Plain] = []

@@ -59,7 +59,9 @@ class Completeness(Enum):
     PARTIAL = "partial"
     """Some data could not be fetched, but the resource still has healthy endpoints."""
     PLACEHOLDER = "placeholder"
-    """The resource serves no traffic, and only lets a new Envoy finish starting."""
+    """The resource serves no traffic. It exists only so that a new Envoy can finish
+    starting.
+    """
 
 
 COMPLETENESS = "@completeness"
@@ -116,7 +118,10 @@ class Settings(NamedTuple):
 
 
 class Inputs:
-    """Provides cluster data to one xDS config fragment and records what it reads."""
+    """Provides data, such as certificates, to a function that builds xDS resources.
+
+    Every read is recorded, so that the resources can be rebuilt when the data changes.
+    """
 
     def __init__(
         self, known: Mapping[InputKey, Any], settings: Settings, token: str
@@ -165,8 +170,10 @@ class Inputs:
         *,
         connect: bool = True,
     ) -> list[CheckServiceNode]:
-        """Return a service's instances, or its mesh-capable instances if
-        ``connect``.
+        """Return the instances of a service.
+
+        If ``connect`` is true, return the instances that accept mesh connections for
+        the service.
         """
         if datacenter == self.settings.datacenter:
             datacenter = ""

@@ -38,9 +38,10 @@ def network(inputs: Inputs, service: str) -> Plain:
 
 
 def secure_requests(inputs: Inputs, service: str, manager: Plain) -> Plain:
-    """Return an HTTP connection manager filter that normalizes and authorizes requests.
+    """Return the HTTP connection manager ``manager`` with intention enforcement added.
 
-    The RBAC filter goes after the gRPC filters and before any other HTTP filter.
+    The result normalizes each request and authorizes it with an RBAC filter. The RBAC
+    filter is placed after the gRPC filters and before any other HTTP filter.
     """
     rules = {
         "name": "envoy.filters.http.rbac",
