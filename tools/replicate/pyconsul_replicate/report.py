@@ -49,7 +49,7 @@ class Counters(msgspec.Struct, kw_only=True):
     done_index: int = 0
     """The source index up to which all changes are replicated."""
     behind_since: float = 0.0
-    """The Unix time at which the destination was last known to be up to date.
+    """The Unix time at which the destination fell behind or its lag became unknown.
 
     It is 0 while the destination is up to date.
     """

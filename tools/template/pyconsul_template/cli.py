@@ -1,8 +1,9 @@
-"""The ``pyconsul-template`` command.
+"""The entry point of the ``pyconsul-template`` command.
 
-Exit status: 0 for success or a stop signal (12 with ``-exit-code-compat``), 13 for
-invalid flags, 14 for a failed run (template, command, missing data) and 15 for an
-invalid configuration. With ``-exec``, the status is otherwise the child's.
+The exit status is 0 after success or a stop signal. With ``-exit-code-compat``, a stop
+signal gives 12 instead. Invalid flags give 13. A template error, a failed command or
+missing data gives 14, and an invalid configuration gives 15. With ``-exec``, the tool
+exits with the child's status when the child exits.
 """
 
 from __future__ import annotations
@@ -59,10 +60,11 @@ def main() -> None:
 
 
 def should_reap(argv: Sequence[str], *, is_first: bool) -> bool:
-    """Return whether to run an init process: ``-reap`` if given, else ``is_first``.
+    """Return whether to start an init process that reaps zombie processes.
 
-    ``is_first`` means that this process is PID 1. The flag is read before normal flag
-    parsing, because the tool itself runs as a child of the init process.
+    The ``-reap`` flag in ``argv`` decides. Without the flag, the result is
+    ``is_first``, which means that this process is PID 1. The flag is read before normal
+    flag parsing, because the tool itself runs as a child of the init process.
     """
     for word in argv:
         name, _, value = word.lstrip("-").partition("=")

@@ -1,4 +1,4 @@
-"""Errors of templates, output files, commands and whole runs."""
+"""The exception classes of the template tool."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ class TemplateError(Exception):
 
 
 class DataError(TemplateError):
-    """A valid template failed on a bad value, so a later value might succeed.
+    """A valid template failed because of a value that it read.
 
-    ``origin`` lists the keys that the value came from, if they are known.
+    The render might succeed once the data changes. ``origin`` lists the KV keys that
+    the value came from, if they are known.
     """
 
     def __init__(self, path: str, line: int | None, text: str, origin: str) -> None:
@@ -51,7 +52,7 @@ class OutputError(Exception):
 
 
 class RejectedOutputError(OutputError):
-    """An output check rejected the new content, so the existing file stays."""
+    """A rendered file failed validation, so the existing file was not replaced."""
 
     def __init__(self, text: str, *, is_blank: bool) -> None:
         """Create the error; ``is_blank`` means that the content was rejected as
@@ -61,12 +62,16 @@ class RejectedOutputError(OutputError):
         self.is_blank = is_blank
 
     def is_fatal(self, on_empty: str, *, once: bool) -> bool:
-        """Return whether the rejection aborts the run."""
+        """Return whether this validation failure must stop the tool.
+
+        Empty output is fatal if the ``on_empty`` setting is ``fail``. Any other failure
+        is fatal only with ``once``.
+        """
         return on_empty == "fail" if self.is_blank else once
 
 
 class CommandError(Exception):
-    """The command failed, timed out or could not be started."""
+    """A configured command failed, timed out or could not be started."""
 
 
 class RunError(Exception):
@@ -74,7 +79,10 @@ class RunError(Exception):
 
 
 class UnavailableFunction:
-    """Stands for a template function that always fails; ``check`` reports its uses."""
+    """A stub for a denied or unsupported template function; calling it raises an error.
+
+    The ``check`` subcommand reports every call to such a function.
+    """
 
     def __init__(self, reason: str) -> None:
         self.reason = reason

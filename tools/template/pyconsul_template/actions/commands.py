@@ -1,8 +1,9 @@
-"""Run each distinct template command once per render pass, with retry or rollback.
+"""Run the commands of the templates whose output files have changed.
 
-A failed command is retried with backoff until it succeeds, because the file on disk is
-newer than the one the service has loaded. With ``rollback`` the previous files are
-restored, and the command runs once more so that the service loads them.
+A command that several templates share runs only once per render pass. A failed command
+is retried with backoff until it succeeds, because the service has not yet loaded the
+new file. If ``rollback`` is set, the previous files are restored instead, and the
+command runs once more so that the service loads them.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ class Change(Struct, frozen=True):
 
 
 class _ScheduledCommand(Struct):
-    """A command to run at the end of the pass."""
+    """A template command that is waiting to run, with the file changes that caused
+    it.
+    """
 
     plan: TemplatePlan
     changes: list[Change] = field(default_factory=list[Change])
@@ -75,7 +78,9 @@ class _Retry(Struct):
 
 
 class Commands:
-    """Runs the templates' commands."""
+    """Schedules, runs and retries the commands that follow a change of an output
+    file.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._environment = server_environment(settings)
@@ -112,10 +117,11 @@ class Commands:
         )
 
     async def run(self, *, at_end: bool = False) -> None:
-        """Run the commands that are due; raise ``RunError`` if a failure is fatal.
+        """Run the scheduled template commands and any retries that are due.
 
-        While the last reloaded service is not yet healthy, the commands stay scheduled,
-        unless ``at_end`` is set.
+        If the service that was last reloaded is not healthy yet, the commands are
+        postponed. ``at_end`` means that the tool is stopping, so they run regardless.
+        Raises ``RunError`` if a command fails and its failure is fatal.
         """
         now = anyio.current_time()
         for command, retry in list(self._retries.items()):
@@ -138,15 +144,21 @@ class Commands:
             raise RunError(f"command {'; '.join(failed)}")
 
     def next_retry(self) -> float | None:
-        """Return the time of the next retry, or ``None`` if no retry can run."""
+        """Return the time at which the next failed command will be retried.
+
+        Returns ``None`` if no command has failed, or while commands are waiting for a
+        reloaded service to become healthy.
+        """
         if self.gate.is_closed:
             return None
         return min((retry.at for retry in self._retries.values()), default=None)
 
     async def _may_run(self, at_end: bool) -> bool:
-        """Return whether a command can run now, or must wait for a service's health.
+        """Return whether the next command can run now.
 
-        In once mode, this waits for the service and then returns ``True``.
+        A command must wait until the previously reloaded service is healthy, unless
+        ``at_end`` is set. With ``-once``, this method does the waiting and then returns
+        ``True``.
         """
         if at_end or not self.gate.is_closed:
             return True
@@ -220,12 +232,15 @@ class Commands:
 
 
 def server_environment(settings: Settings) -> dict[str, str]:
-    """Return the variables that point a program to the same agent and Vault."""
+    """Return environment variables with the tool's Consul and Vault settings.
+
+    They let a command or child process connect to the same servers as the tool.
+    """
     return {**consul_environment(settings.consul), **settings.vault.exported}
 
 
 def consul_environment(consul: Options) -> dict[str, str]:
-    """Return the ``CONSUL_*`` variables that point a program to the same agent."""
+    """Return the connection options as ``CONSUL_*`` environment variables."""
     environment = {"CONSUL_HTTP_ADDR": consul.url}
     if consul.socket_path:
         environment["CONSUL_HTTP_ADDR"] = f"unix://{consul.socket_path}"

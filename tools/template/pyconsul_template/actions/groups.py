@@ -1,8 +1,9 @@
-"""Notify groups: run the commands of several templates once all are written.
+"""Notify groups, which delay the commands of several templates to run them together.
 
-When templates of a group change together, each after its own quiescence period, their
-commands run once. The group waits for members whose timer is running, and then for a
-short window without another write. This module does no I/O.
+The templates of a group can have different ``wait`` periods, so one data change can
+update their files at different times. The group first waits for the pending renders of
+its templates. It runs their commands once no file has been written for a short quiet
+period. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pyconsul_template.settings.plans import NONE, GroupPlan
 
 
 class Timers(Protocol):
-    """The engine's render schedule, as notify groups need it."""
+    """An interface that reports which templates have been rendered or will be soon."""
 
     def is_rendered(self, index: int) -> bool:
         """Return whether a template has been rendered completely at least once."""
@@ -35,9 +36,9 @@ class Timers(Protocol):
 
 
 class _Deferred(Struct):
-    """The file changes whose commands a notify group has deferred, by path.
+    """The file changes of one notify group whose commands have not run yet.
 
-    It also holds the times of the first and the last change.
+    ``first_at`` and ``last_at`` are the times of the first and the latest change.
     """
 
     first_at: float
@@ -46,7 +47,11 @@ class _Deferred(Struct):
 
 
 class Groups:
-    """Defers the commands of all notify groups. Times are monotonic seconds."""
+    """Delays the commands of templates that belong to a notify group.
+
+    A notify group is a set of templates whose commands run together after all their
+    files are written. Times are monotonic seconds.
+    """
 
     def __init__(self, plans: Sequence[GroupPlan], *, once: bool) -> None:
         """Set up the notify groups; with ``once``, commands skip the quiet period."""
@@ -55,7 +60,10 @@ class Groups:
         self._held: dict[str, _Deferred] = {}
 
     def accept(self, change: Change, now: float) -> bool:
-        """Defer a change for its group; return ``False`` if it belongs to no group."""
+        """Delay the command of a changed file until its notify group is ready.
+
+        Returns ``False``, and delays nothing, if the file's template is in no group.
+        """
         name = change.plan.group
         if not name:
             return False
@@ -76,7 +84,11 @@ class Groups:
         return name in self._held
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Remove and return the deferred file changes whose commands are due."""
+        """Return the file changes of each notify group whose delay has ended.
+
+        The changes are removed from their groups, and the caller must run their
+        commands.
+        """
         found: list[Change] = []
         for name in list(self._held):
             at = self._release_at(name, timers)
@@ -85,12 +97,17 @@ class Groups:
         return found
 
     def release_all(self) -> list[Change]:
-        """Remove and return all deferred changes, for shutdown."""
+        """Return all delayed file changes, so that their commands can run at
+        shutdown.
+        """
         held, self._held = self._held, {}
         return [change for one in held.values() for change in one.changes.values()]
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which ``release`` might return changes."""
+        """Return the earliest time at which a notify group's commands can run.
+
+        Returns ``None`` if no group has delayed commands with a known deadline.
+        """
         times = (self._release_at(name, timers) for name in self._held)
         return min((at for at in times if at is not None), default=None)
 

@@ -1,8 +1,9 @@
 """Turn the difference between two HAProxy configurations into stats socket commands.
 
-Adding or removing a server, or changing its address, weight or ``disabled`` flag, works
-at runtime. Any other change needs a reload. Source: HAProxy's management guide, "add
-server", "del server", "set server", "show servers state". This module does no I/O.
+HAProxy can add or remove a server at runtime, and can change a server's address, weight
+or ``disabled`` flag. Any other change needs a reload. The commands follow HAProxy's
+management guide ("add server", "del server", "set server", "show servers state"). This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -87,12 +88,12 @@ class Backend(Struct, frozen=True):
         return [name for name in self.old if name not in self.new]
 
     def keeps_order(self, *, counts: bool) -> bool:
-        """Return whether the update neither adds nor reorders servers whose order
-        matters.
+        """Return whether a runtime update would keep the servers in the required order.
 
-        ``counts`` means that the order of all servers matters. Otherwise, only the
-        order of the ``backup`` servers does, because HAProxy uses only the first of
-        them.
+        If ``counts`` is true, the order of all servers matters. Otherwise only the
+        order of the ``backup`` servers matters, because HAProxy uses the first
+        available backup. The result is ``False`` if the new configuration adds or
+        reorders such servers.
         """
         before, after = (
             [name for name in one if counts or "backup" in one[name].params]
@@ -106,7 +107,11 @@ Update = tuple[Backend, ...]
 
 
 def diff_configs(old: bytes, new: bytes) -> Update | None:
-    """Return the runtime update from ``old`` to ``new``; ``None`` requires a reload."""
+    """Compare two HAProxy configuration files and return the changed backends.
+
+    Returns ``None`` if the changes cannot be applied at runtime, so that HAProxy must
+    be reloaded.
+    """
     before, after = _parse_config(old), _parse_config(new)
     if before is None or after is None or before.lines != after.lines:
         return None
@@ -139,7 +144,10 @@ def diff_configs(old: bytes, new: bytes) -> Update | None:
 
 
 def _makes_order_matter(words: list[str]) -> bool:
-    """Return whether a line, possibly in ``defaults``, makes server order matter."""
+    """Return whether an HAProxy configuration line makes the order of servers matter.
+
+    This is true of ``balance first`` and of ``default-server`` with ``backup``.
+    """
     text = " ".join(words[1:])
     return (words[0] == "balance" and "first" in text) or (
         words[0] == "default-server" and "backup" in text

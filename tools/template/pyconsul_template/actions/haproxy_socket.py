@@ -1,4 +1,4 @@
-"""Update servers at runtime through HAProxy's stats socket and verify the result."""
+"""Update HAProxy's backend servers through its stats socket, without a reload."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class HaproxyError(Exception):
 
 
 class Haproxy:
-    """A client for one HAProxy, which starts a new worker process on each reload."""
+    """A client for the stats socket of one HAProxy instance."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -90,7 +90,7 @@ class Haproxy:
         return len(commands)
 
     async def _wait_for_reload(self) -> None:
-        """Wait until the last reload is done."""
+        """Wait until HAProxy's new worker process responds after a reload."""
         old, self._old_worker = self._old_worker, ""
         if not old:
             return

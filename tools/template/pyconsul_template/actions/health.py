@@ -1,9 +1,9 @@
-"""Wait until a reloaded service is healthy before the next reload.
+"""Delay the next reload until the previously reloaded service is healthy.
 
-The status comes from the local agent. For a service, the checks of all its local
-instances and of the node must pass. For a check, only its own status matters. The
-status must stay passing for a period, because a check still has its old status right
-after a reload.
+The health status comes from the local agent. If a service is configured, the checks of
+all its local instances and of the node must pass. If a single check is configured, only
+that check must pass. The status must stay passing for some time, because a check still
+shows its old status right after a reload.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def is_healthy(
     services: Mapping[str, AgentService],
     checks: Mapping[str, HealthCheck],
 ) -> bool:
-    """Return whether the plan's service or check is registered and passing."""
+    """Return whether the service or check that ``plan`` names exists and is passing."""
     if plan.check:
         check = checks.get(plan.check)
         return check is not None and check.status == PASSING
@@ -47,8 +47,9 @@ def is_healthy(
 
 
 async def wait_healthy(consul: Options, plan: HealthPlan) -> bool:
-    """Wait until the plan's service or check is healthy; return ``False`` on
-    timeout.
+    """Wait until the service or check that ``plan`` names is healthy.
+
+    Returns ``True`` once it is healthy, or ``False`` if the timeout expires first.
     """
     log.info("the next reload waits until %s is healthy", plan.name)
     try:
@@ -88,9 +89,10 @@ class HealthGate:
     """Blocks further reloads until the service that was last reloaded is healthy."""
 
     def __init__(self, consul: Options) -> None:
-        """Start with reloads allowed.
+        """Create a gate that initially allows reloads.
 
-        Callers can set ``on_open``, which is called whenever reloads are allowed again.
+        Callers can set the ``on_open`` callback, which is called whenever reloads are
+        allowed again.
         """
         self._consul = consul
         self._task: asyncio.Task[bool] | None = None

@@ -19,8 +19,9 @@ from pyconsul_template.settings.plans import Command
 
 
 async def run_command(command: Command, environment: Mapping[str, str]) -> None:
-    """Run a command; raise ``CommandError`` unless it exits with 0 within its
-    timeout.
+    """Run a command with the additional environment variables ``environment``.
+
+    Raises ``CommandError`` if the command cannot start, fails or exceeds its timeout.
     """
     whole = command.environment({**os.environ, **environment})
     try:

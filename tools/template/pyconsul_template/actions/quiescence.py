@@ -43,7 +43,10 @@ class Quiescence:
         self._first_at = None
 
     def due_at(self, timers: Timers) -> float | None:
-        """Return when to apply the pending changes, or ``None`` if there are none."""
+        """Return the time at which the debounce delay of the pending changes ends.
+
+        Returns ``None`` if no change is pending.
+        """
         if self._first_at is None:
             return None
         due = (timers.due_at(index) for index in self._members)

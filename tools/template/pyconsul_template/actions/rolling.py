@@ -1,8 +1,8 @@
-"""Rolling reloads: notify children one at a time, waiting for each to be healthy.
+"""Reload child processes one at a time, waiting for each to become healthy.
 
-A child without a ``healthy`` setting delays no other child. A child with that setting
-must become healthy after its start and after each reload, before any child is notified
-of the next change.
+A child with a ``healthy`` setting must become healthy after it starts and after each
+reload. Until then, no other reload begins. A child without that setting does not delay
+the other children.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ class RollingReloader:
             self._add(child, _STARTED)
 
     def changed(self, child: Child, action: str) -> None:
-        """Notify a child of a change, immediately or after the children queued before
-        it.
+        """Reload or restart a child process, as ``action`` says, after a file change.
+
+        If other children are queued, this child waits for its turn.
         """
         if child.plan.health is None and self._task is None:
             child.changed(force=action == RESTART)

@@ -1,6 +1,5 @@
-"""Go templates (``.ctmpl``), parsed with text/template's grammar and run as Python.
+"""An implementation of Go's text/template language for ``.ctmpl`` templates.
 
-``lexer`` and ``parser`` build a syntax tree, and ``compiler`` turns it into Python
-functions. ``functions`` defines the template functions, ``values`` implements Go's
-value semantics, and ``template`` binds a program to a data source.
+A template is parsed into a syntax tree and compiled to Python functions. The package
+also provides Go's value semantics and consul-template's template functions.
 """

@@ -21,7 +21,10 @@ from pyconsul_template.errors import GoExecError
 
 
 def index(value: Any, *keys: Any) -> Any:
-    """Return ``value[key][key]...``; a missing map key gives the zero value."""
+    """Implement Go's ``index`` function, which returns ``value[key1][key2]...``.
+
+    A missing map key gives the zero value of the map's element type.
+    """
     if value is None:
         raise GoExecError("index of untyped nil")
     for key in keys:
@@ -64,7 +67,10 @@ def _position(key: Any, size: int, *, is_bound: bool = False) -> int:
 
 
 def slice_(value: Any, *bounds: Any) -> Any:
-    """Return ``value[a:b]``; strings are sliced by bytes."""
+    """Implement Go's ``slice`` function, which returns ``value[start:end]``.
+
+    ``bounds`` holds the optional indexes. Strings are sliced by bytes.
+    """
     if value is None:
         raise GoExecError("slice of untyped nil")
     if len(bounds) > 3:
@@ -101,7 +107,10 @@ def length(value: Any) -> int:
 
 
 def _text(values: Sequence[Any]) -> str:
-    """Format values as actions print them, with the spacing of ``print``."""
+    """Concatenate values as Go's ``print`` does, for the escaping functions.
+
+    Each value is formatted as it would appear in the template's output.
+    """
     return print_values(*map(escaper_operand, values))
 
 
@@ -138,8 +147,9 @@ def urlquery(*values: Any) -> str:
 
 
 def call(function: Any, *args: Any) -> Any:
-    """Implement ``call``, which always fails because templates get no function
-    values.
+    """Implement Go's ``call`` function, which always raises an error here.
+
+    It cannot succeed, because the template data never contains a function.
     """
     del args
     if function is None:

@@ -41,7 +41,10 @@ _ZEROS: dict[str, Callable[[], Any]] = {"S": Strings, "l": list, "m": dict, "p":
 
 
 def _has_type(kind: str, value: Any) -> bool:
-    """Return whether a value that passed the class check has the Go type ``kind``."""
+    """Return whether a value has the Go type that the type letter ``kind`` stands for.
+
+    The caller has already checked the value's Python class.
+    """
     match kind:
         case "l":
             return not isinstance(value, Strings)
@@ -61,7 +64,11 @@ class Function(Struct, frozen=True):
     kinds: str
 
     def _signature(self) -> tuple[str, int, int | None]:
-        """Return the type letters and the minimum and maximum number of arguments."""
+        """Return the parameter types and the minimum and maximum number of arguments.
+
+        The types are a string with one letter per parameter. The maximum is ``None``
+        for a variadic function.
+        """
         last, kinds = self.kinds[-1:], self.kinds.rstrip("?*")
         if last == "*":
             return kinds, len(kinds) - 1, None
@@ -80,12 +87,17 @@ class Function(Struct, frozen=True):
         return ""
 
     def kind(self, number: int) -> str:
-        """Return the type letter of the parameter at index ``number``."""
+        """Return the type of the parameter at index ``number``, such as ``s`` for
+        string.
+        """
         kinds, _, _ = self._signature()
         return kinds[min(number, len(kinds) - 1)] if kinds else "a"
 
     def constant(self, number: int, value: Any) -> Any:
-        """Convert a constant to its parameter's type: ``3.0`` for an int becomes 3."""
+        """Convert a literal argument to the type of the parameter at index ``number``.
+
+        For example, ``3.0`` becomes ``3`` for an integer parameter.
+        """
         kind = self.kind(number)
         if kind == "i" and isinstance(value, float) and value.is_integer():
             return int(value)
@@ -95,9 +107,11 @@ class Function(Struct, frozen=True):
 
 
 def checked_call(function: Function, count: int) -> Callable[..., Any]:
-    """Return a wrapper that type-checks a template function's ``count`` arguments.
+    """Wrap a template function so that the types of its arguments are checked.
 
-    The wrapper returns ``PENDING`` if an argument's data has not arrived yet.
+    ``count`` is the number of arguments in the call. If an argument is the placeholder
+    ``PENDING``, because its data has not arrived yet, the wrapper returns that
+    placeholder.
     """
     kinds = [function.kind(number) for number in range(count)]
     classes = [_CLASSES[kind] for kind in kinds]

@@ -1,9 +1,9 @@
-"""Compile a Go template's syntax tree to Python, one or more functions per definition.
+"""Compile the syntax tree of a Go template to Python functions.
 
-No template text reaches the generated source: constants, field names and functions are
-objects in its globals, and all other names are generated. Each source line belongs to
-one operation, so a traceback maps to a position in the template
-(``Program.positions``).
+The main body and each ``define`` block become one or more functions. No template text
+appears in the generated source code: constants, field names and template functions are
+passed as globals with generated names. Each generated line belongs to one template
+operation, so a traceback can be mapped to a position in the template.
 """
 
 from __future__ import annotations
@@ -80,8 +80,9 @@ class Position(Struct, frozen=True):
 
 
 class Program(Struct, frozen=True):
-    """A compiled template. Running ``codes`` defines the functions named in
-    ``bodies``.
+    """A Go template that has been compiled to Python code objects.
+
+    Executing ``codes`` defines one Python function for each entry of ``bodies``.
     """
 
     codes: tuple[CodeType, ...]
@@ -110,10 +111,10 @@ class Program(Struct, frozen=True):
 def compile_tree(
     tree: Tree, functions: Mapping[str, Function], *, strict: bool
 ) -> Program:
-    """Compile a syntax tree; ``strict`` makes a missing map key an error.
+    """Compile the syntax tree of a Go template to Python code.
 
-    Only the signatures of ``functions`` are used, so all templates with the same text
-    can share the program.
+    ``strict`` makes a missing map key an error. Only the signatures of ``functions``
+    are used, so all templates with the same text can share the result.
     """
     return _Compiler(tree, functions, strict=strict).program()
 
@@ -224,7 +225,11 @@ class _Compiler:
     # Statements
 
     def _block(self, nodes: list[Node], dot: str) -> None:
-        """Emit a list of statements; ``dot`` is the Python name that holds the dot."""
+        """Generate the Python code for a list of template statements.
+
+        ``dot`` is the name of the Python variable that holds the template's current
+        value (``.``).
+        """
         start = len(self._lines)
         for piece in pieces(nodes):
             if piece.is_separate:
@@ -355,7 +360,10 @@ class _Compiler:
         self._depth -= 1
 
     def _cached_range(self, node: Branch, lookup: Command, dot: str) -> None:
-        """Emit a loop whose output is cached while its list is unchanged."""
+        """Generate the code for a ``range`` loop that caches its output.
+
+        The cached output is reused for as long as ``lookup`` returns the same list.
+        """
         cache, known = self._new("C"), self._new("m")
         items, inner = self._new("r"), self._new("d")
         parts, extend, iterations = self._new("w"), self._new("x"), self._new("n")

@@ -70,7 +70,10 @@ def json_string(text: str, *, escape: bool) -> str:
 
 
 def json_float(value: float) -> str:
-    """Encode a float as JSON, with an exponent only from 1e21 up or below 1e-6."""
+    """Encode a float as a JSON number, as Go does.
+
+    Exponent notation is used only if the magnitude is at least 1e21 or below 1e-6.
+    """
     if not math.isfinite(value):
         raise GoExecError(f"json: unsupported value: {float_text(value)}")
     size = abs(value)
@@ -146,7 +149,10 @@ def _json(value: Any, indent: str, line: str, *, escape: bool) -> Iterable[str]:
 
 
 def yaml_of(value: Any) -> str:
-    """Return YAML in yaml.v2's layout, without surrounding whitespace."""
+    """Encode a value as YAML, in the layout of Go's yaml.v2 library.
+
+    Leading and trailing whitespace is removed.
+    """
     return to_yaml(_yaml_value(value, 0)).strip()
 
 
@@ -158,7 +164,10 @@ class _YamlFloat(float):
 
 
 def _yaml_value(value: Any, depth: int) -> Any:
-    """Prepare a value for YAML: Go's float format, and record fields in order."""
+    """Convert a template value to the types that the YAML encoder accepts.
+
+    Floats get Go's number format, and the fields of a record keep their order.
+    """
     if depth > DEPTH_MAX:
         raise GoExecError(f"nested deeper than {DEPTH_MAX}")
     if isinstance(value, dict):
@@ -187,7 +196,10 @@ def _yaml_value(value: Any, depth: int) -> Any:
 
 
 def toml_of(value: Any) -> str:
-    """Return TOML: plain values first, then tables, keys sorted."""
+    """Encode a value as TOML with sorted keys.
+
+    Within each table, the plain values come before the subtables.
+    """
     if not isinstance(value, dict | msgspec.Struct):
         return _toml(plain(value))
     lines: list[str] = []

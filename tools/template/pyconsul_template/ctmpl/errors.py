@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class GoSyntaxError(Exception):
-    """The text is not a valid template; ``line`` counts from 1."""
+    """A Go template has a syntax error. ``line`` is its line number, starting at 1."""
 
     def __init__(self, line: int, text: str) -> None:
         self.line = line

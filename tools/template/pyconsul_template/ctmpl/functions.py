@@ -34,7 +34,10 @@ _ALIASES = {"key_exists": "keyExists", "key_or_default": "keyOrDefault"}
 
 
 class Environment:
-    """State shared by the functions of one template."""
+    """The state that the functions of one Go template share.
+
+    It includes the ``scratch`` values and the queued ``writeToFile`` calls.
+    """
 
     def __init__(
         self,
@@ -58,8 +61,9 @@ class Environment:
         self._writes.clear()
 
     def commit(self) -> tuple[Written, ...]:
-        """Perform the queued ``writeToFile`` calls; use only after a complete
-        render.
+        """Write the files that ``writeToFile`` queued, and return those that changed.
+
+        Call this only after a render that had all its data.
         """
         return tuple(filter(None, map(apply_write, self._writes)))
 
@@ -250,8 +254,10 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
 
 
 def function_table(environment: Environment) -> Mapping[str, Function]:
-    """Return one template's functions; denylisted functions raise an error when
-    called.
+    """Return the functions that a Go template can call, by name.
+
+    A function that matches ``function_denylist`` is replaced by one that raises an
+    error.
     """
     lookups = environment.lookups
     table = _PURE | {

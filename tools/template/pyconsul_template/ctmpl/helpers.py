@@ -204,7 +204,11 @@ def join(separator: str, values: Any) -> str:
 
 
 def split_to_map(items: str, inner: str, text: str) -> dict[str, Any]:
-    """Parse ``a=1,b=2`` into a map, skipping parts without the separator ``inner``."""
+    """Parse text such as ``a=1,b=2`` into a map.
+
+    ``items`` is the separator between pairs (``,``), and ``inner`` is the separator
+    between a key and its value (``=``). A part without ``inner`` is skipped.
+    """
     parts = split(items, text)
     if not inner:
         return {"": parts[-1]} if parts else {}
@@ -242,7 +246,10 @@ def regex_match(pattern: str, text: str) -> bool:
 
 
 def regex_replace_all(pattern: str, replacement: str, text: str) -> str:
-    """Return the text with each match replaced; ``$1`` and ``${1}`` are groups."""
+    """Replace each match of a regular expression in the text.
+
+    In ``replacement``, ``$1`` or ``${1}`` stands for the first capture group.
+    """
     return compile_regex(pattern).replace_all(text, replacement)
 
 
@@ -269,22 +276,23 @@ def _titled(word: str) -> str:
 
 
 def to_upper(text: str) -> str:
-    """Return the text in upper case, letter by letter."""
+    """Convert text to upper case as Go does, without changing its length."""
     if text.isascii():
         return text.upper()
     return "".join(_single_char(char, char.upper()) for char in text)
 
 
 def to_lower(text: str) -> str:
-    """Return the text in lower case, letter by letter."""
+    """Convert text to lower case as Go does, without changing its length."""
     if text.isascii():
         return text.lower()
     return "".join(char.lower()[:1] for char in text)
 
 
 def _single_char(char: str, changed: str) -> str:
-    """Return ``changed`` if it is one character; otherwise keep ``char``, as Go
-    does.
+    """Return the case-converted form ``changed`` of ``char`` if it is one character.
+
+    Otherwise, return ``char``. For example, Go does not convert ``ß`` to ``SS``.
     """
     return changed if len(changed) == 1 else char
 
@@ -331,7 +339,11 @@ def contains_any(needles: list[Any], values: Any) -> bool:
 
 
 def timestamp(layout: str = "", zone: str = "UTC") -> str:
-    """Format the current time in ``zone`` as RFC 3339, ``"unix"`` or a Go layout."""
+    """Return the current time in the time zone ``zone``, formatted with ``layout``.
+
+    ``layout`` is a Go time layout, or ``"unix"`` for a Unix timestamp. The default
+    format is RFC 3339.
+    """
     now = datetime.now(UTC)
     if layout == "unix":
         return str(int(now.timestamp()))
@@ -368,8 +380,10 @@ def explode(pairs: Sequence[Any] | None) -> dict[str, Any]:
 
 
 def explode_map(flat: dict[str, Any]) -> dict[str, Any]:
-    """Convert a map with ``a/b`` keys to nested maps; a key ``a/`` also becomes a
-    map.
+    """Convert a flat map to nested maps by splitting its keys at slashes.
+
+    For example, ``{"a/b": 1}`` becomes ``{"a": {"b": 1}}``. A key that ends with a
+    slash creates a map, and its value is ignored.
     """
     root: dict[str, Any] = {}
     for key in keys_sorted(flat):
@@ -393,8 +407,10 @@ def replace_all(old: str, new: str, text: str) -> str:
 
 
 def by_key(found: Any) -> dict[str, Any]:
-    """Group KV pairs by their first path segment, and remove it from each pair's
-    key.
+    """Group KV pairs by the first path segment of their keys.
+
+    For example, the pair with the key ``a/b`` is put in the group ``a`` with the key
+    ``b``.
     """
     return {
         top: {

@@ -19,7 +19,7 @@ _WHITE = " \t\r\n"
 
 
 class Kind:
-    """Token types. Most are also group names in the token pattern below."""
+    """The types of the tokens in a Go template."""
 
     # Not an Enum, for speed: templates can have hundreds of thousands of tokens.
     TEXT = "TEXT"
@@ -103,10 +103,12 @@ def line_starts(text: str) -> list[int]:
 
 
 def tokens(text: str, left: str, right: str) -> tuple[list[Token], GoSyntaxError]:
-    """Return a template's tokens and the error that follows the last token.
+    """Split a Go template into tokens, using the delimiters ``left`` and ``right``.
 
-    The parser raises that error if it gets that far. The tokens of a valid template end
-    with ``Kind.END``. Raises ``GoSyntaxError`` if the text is too long.
+    Returns the tokens and a syntax error that the parser must raise if it reads past
+    the last token. If the text is invalid, the tokens stop at the invalid part, and the
+    error describes that part. Otherwise the last token is ``Kind.END``. Raises
+    ``GoSyntaxError`` if the text is too long.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise GoSyntaxError(1, f"template is over {TEXT_CHARS_MAX} characters")

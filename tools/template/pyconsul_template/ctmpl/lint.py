@@ -1,7 +1,7 @@
-"""Find unavailable functions and nonexistent fields in a Go template, without data.
+"""Find unavailable functions and nonexistent fields in a Go template.
 
-Like ``jinja/lint.py``, this also covers branches that run only with data. The types of
-the dot and of variables are tracked through ``range``, ``with`` and ``index``.
+The check is static, so it needs no data and covers every branch. It tracks the types of
+variables and of the current value (``.``) through ``range``, ``with`` and ``index``.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from pyconsul_template.data.lookup_types import RETURN_TYPES, RecordType
 
 
 def find_errors(tree: Tree, unavailable: Mapping[str, str]) -> list[tuple[int, str]]:
-    """Return the line and message of each error.
+    """Check a Go template statically, and return each error's line and message.
 
-    ``unavailable`` maps the functions that always fail to their messages.
+    ``unavailable`` maps the names of denied or unsupported functions to the error
+    message for calling them.
     """
     reader = _Reader(unavailable)
     for body in (tree.body, *tree.definitions.values()):
@@ -43,7 +44,10 @@ class _Reader:
         self._variables: dict[int, RecordType | None] = {}
 
     def body(self, body: Iterable[Node], dot: RecordType | None) -> None:
-        """Check nodes in which the dot has the record type ``dot``."""
+        """Check a list of template nodes for errors.
+
+        ``dot`` is the type of the current value (``.``), or ``None`` if it is unknown.
+        """
         for node in body:
             match node:
                 case Action():

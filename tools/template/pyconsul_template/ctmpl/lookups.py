@@ -1,4 +1,4 @@
-"""Lookups that exist only in Go templates or behave differently there."""
+"""The Consul and Vault lookup functions, adapted for Go templates."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ class GoLookups(AllLookups):
         return found if found is PENDING else Strings(found)
 
     def go_ls(self, prefix: str) -> Any:
-        """Return the KV pairs with no slash after the prefix, as consul-template
+        """Return the KV pairs directly under ``prefix``, as consul-template's ``ls``
         does.
+
+        The prefix is matched as given, without an appended slash.
         """
         return self.ls(prefix, raw=True)
 
@@ -44,8 +46,10 @@ class GoLookups(AllLookups):
         return self.tree(prefix, raw=True, safe=True)
 
     def go_node(self, name: str = "", dc: str = "") -> Any:
-        """Return a node with its services; an unknown node gives an empty, truthy
-        record.
+        """Return a catalog node with its services.
+
+        An unknown node gives an empty record that is true in conditions, as in
+        consul-template.
         """
         found = self.node(name, dc=dc.removeprefix("@"))
         return NodeNotFound() if found is None else found
@@ -56,7 +60,11 @@ class GoLookups(AllLookups):
         return found if found is PENDING else Strings(found)
 
     def go_ca_leaf(self, service: str) -> Any:
-        """Return a service's leaf certificate, with its validity fields as times."""
+        """Return a service's leaf certificate.
+
+        Its ``ValidAfter`` and ``ValidBefore`` fields are converted to ``datetime``
+        values.
+        """
         leaf = self.ca_leaf(service)
         if leaf is PENDING or not leaf:
             return leaf
@@ -64,9 +72,10 @@ class GoLookups(AllLookups):
         return leaf | {name: datetime.fromisoformat(leaf[name]) for name in fields}
 
     def go_env(self, name: str, default: str = "") -> str:
-        """Return an environment variable, or ``default`` if it is unset.
+        """Return the value of an environment variable, or ``default`` if it is unset.
 
-        An unset ``CONSUL_*`` connection variable gives the tool's own setting instead.
+        If a connection variable such as ``CONSUL_HTTP_ADDR`` is unset, the result is
+        the value that the tool is configured with.
         """
         return self.env(name, self.tool_environment.get(name, default))
 

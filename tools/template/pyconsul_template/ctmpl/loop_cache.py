@@ -1,9 +1,9 @@
 """Find the loops of a Go template whose output can be cached.
 
-The body of such a loop reads only its own items, so its output depends only on the list
-that the lookup returns. That list is cached until its data changes, and the output can
-be cached for as long. When one service among a thousand changes, only one loop runs
-again.
+A loop can be cached if it iterates over a Consul lookup, such as ``service``, and its
+body reads only the loop's items. Its output is then reused until the lookup's result
+changes. For example, if one of a thousand services changes, only that service's loop
+runs again.
 """
 
 from __future__ import annotations
@@ -59,8 +59,10 @@ ENTRIES_MAX = 16_384
 def cache_output(
     cache: LoopOutputs, key: Any, items: Any, parts: Iterable[str], iterations: int
 ) -> str:
-    """Join ``parts``, cache the text as the loop's output for ``items``, and return
-    it.
+    """Join a loop's output ``parts``, store the text in ``cache`` and return it.
+
+    ``key`` identifies the arguments of the lookup, and ``items`` is the list that the
+    loop iterated over.
     """
     text = "".join(parts)
     if items.__class__ is list:
@@ -71,8 +73,9 @@ def cache_output(
 
 
 def cacheable_lookup(node: Branch) -> Command | None:
-    """Return the lookup that a loop iterates over if the loop is cacheable, else
-    None.
+    """Return the Consul lookup call that a ``range`` loop iterates over.
+
+    Returns ``None`` if the loop's output cannot be cached.
     """
     if node.kind != "range" or len(node.pipe.commands) != 1:
         return None
@@ -99,7 +102,10 @@ def has_loop(nodes: list[Node]) -> bool:
 
 
 def jumps_of(nodes: list[Node]) -> set[str]:
-    """Return which of ``break`` and ``continue`` jump out of a block."""
+    """Return the ``break`` and ``continue`` keywords in ``nodes``, as a set.
+
+    Keywords that belong to a loop nested inside ``nodes`` are ignored.
+    """
     found: set[str] = set()
     for node in nodes:
         if isinstance(node, Jump):
@@ -111,9 +117,10 @@ def jumps_of(nodes: list[Node]) -> set[str]:
 
 
 def _nodes(nodes: list[Node], own: set[int]) -> bool:
-    """Return whether a block reads only its dot and the variables in ``own``.
+    """Return whether a loop body depends only on the current item and local variables.
 
-    The variables that the block declares are added to ``own``.
+    ``own`` holds the indexes of the local variables. The variables that the body
+    declares are added to it.
     """
     return all(_node(node, own) for node in nodes)
 

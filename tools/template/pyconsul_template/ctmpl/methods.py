@@ -15,7 +15,11 @@ from pyconsul_template.functions import gotime
 
 
 class Scratch:
-    """A template's key/value store for one render; its setters print nothing."""
+    """The ``scratch`` store, in which a template keeps values during one render.
+
+    The methods that set a value return an empty string, so they add nothing to the
+    output.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -24,35 +28,49 @@ class Scratch:
         return f"&{{{{{{0 0}} 0 0 0 0}} {printed(self.values)}}}"
 
     def has(self, key: str) -> bool:
-        """Return whether ``key`` was set: ``scratch.Key``."""
+        """Implement ``scratch.Key``, which returns whether ``key`` has been set."""
         return key in self.values
 
     def get(self, key: str) -> Any:
-        """Return a value, or nil if the key is not set: ``scratch.Get``."""
+        """Implement ``scratch.Get``, which returns the value of ``key``, or nil if
+        unset.
+        """
         return self.values.get(key)
 
     def set(self, key: str, value: Any) -> str:
-        """Set a value: ``scratch.Set``."""
+        """Implement ``scratch.Set``, which stores ``value`` under ``key``."""
         self.values[key] = value
         return ""
 
     def set_new(self, key: str, value: Any) -> str:
-        """Set a value unless the key exists: ``scratch.SetX``."""
+        """Implement ``scratch.SetX``, which stores ``value`` only if ``key`` is
+        unset.
+        """
         self.values.setdefault(key, value)
         return ""
 
     def map_set(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map: ``scratch.MapSet``."""
+        """Implement ``scratch.MapSet``, which sets ``name`` in the map stored at
+        ``key``.
+        """
         self._map(key)[name] = value
         return ""
 
     def map_set_new(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map unless the name exists: ``scratch.MapSetX``."""
+        """Implement ``scratch.MapSetX``, which adds ``name`` to the map stored at
+        ``key``.
+
+        If the map already has an entry ``name``, that entry is unchanged.
+        """
         self._map(key).setdefault(name, value)
         return ""
 
     def map_values(self, key: str) -> list[Any]:
-        """Return a map's values sorted by name: ``scratch.MapValues``."""
+        """Implement ``scratch.MapValues``, which lists the values of the map at
+        ``key``.
+
+        The values are sorted by their keys in that map.
+        """
         found = self._map(key)
         return [found[name] for name in keys_sorted(found)]
 

@@ -1,4 +1,4 @@
-"""The syntax tree of a Go template. ``at`` is an offset into the template text."""
+"""The node classes of a Go template's syntax tree."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Struct, field
 
 
 class Node(Struct):
-    """The base class of all syntax tree nodes."""
+    """The base class of syntax tree nodes; ``at`` is the node's offset in the text."""
 
     at: int
 
@@ -29,7 +29,11 @@ class Dot(Node):
 
 
 class Variable(Node):
-    """A variable such as ``$x``; ``slot`` is its index in the template, 0 for ``$``."""
+    """A reference to a template variable, such as ``$x``.
+
+    ``slot`` is a number that identifies the variable's declaration. The root variable
+    ``$`` has slot 0.
+    """
 
     name: str
     slot: int
@@ -56,8 +60,9 @@ class Command(Node):
 
 
 class Pipe(Node):
-    """A pipeline, in which each command gets the previous result; it can set
-    variables.
+    """A pipeline of commands, each of which receives the previous command's result.
+
+    The final result is assigned to the variables in ``declared``, if there are any.
     """
 
     commands: list[Command]
@@ -73,7 +78,7 @@ class Text(Node):
 
 
 class Action(Node):
-    """A pipeline whose value is printed, unless it sets variables."""
+    """A ``{{ pipeline }}`` action, which prints a value or assigns it to variables."""
 
     pipe: Pipe
 

@@ -124,10 +124,11 @@ class _Parser:
     # Structure
 
     def _list(self, ends: tuple[str, ...]) -> tuple[list[Node], Token | None]:
-        """Parse up to ``{{end}}`` or ``{{else}}``; return the nodes and the keyword's
-        token.
+        """Parse template nodes until the next ``{{end}}`` or ``{{else}}``.
 
-        If ``ends`` is empty, the end of the text also ends the list.
+        Returns the nodes and the token of that keyword. If the text ends first and
+        ``ends`` is empty, the token is ``None``. If ``ends`` is not empty, the end of
+        the text is a syntax error.
         """
         found: list[Node] = []
         while True:
@@ -244,10 +245,10 @@ class _Parser:
         return Branch(word.at, word.text, pipe, body, otherwise, chained=depth > 0)
 
     def _leave_body(self, mark: int) -> None:
-        """Restore the variables that the body shadowed, before its ``else`` branch.
+        """Restore the outer variables that a block's body has shadowed.
 
-        As in Go, a variable declared only in the body is not a parse error in that
-        branch.
+        This is called before the block's ``else`` branch is parsed. As in Go, variables
+        that only the body declares stay in scope for the parser.
         """
         outer = {variable.name for variable in self._scope[:mark]}
         self._scope[mark:] = [v for v in self._scope[mark:] if v.name not in outer]
@@ -268,7 +269,9 @@ class _Parser:
         return otherwise
 
     def _chained(self, word: Token) -> Branch:
-        """Parse an ``else if``; a chain of them compiles to flat ``elif`` branches."""
+        """Parse an ``else if`` or ``else with`` branch, limiting the length of the
+        chain.
+        """
         self._chain += 1
         if self._chain > CHAIN_MAX:
             raise self._error(f"over {CHAIN_MAX} branches of one {word.text}")
@@ -302,10 +305,11 @@ class _Parser:
         return pipe
 
     def _declarations(self, context: str, names: list[Token]) -> bool:
-        """Parse a pipeline's leading ``$a, $b :=``, and append the variables to
-        ``names``.
+        """Parse the variable declarations at the start of a pipeline, such as ``$a
+        :=``.
 
-        Returns ``False`` if they are assigned with ``=`` instead of declared.
+        The variables are appended to ``names``. Returns ``False`` if they are
+        reassigned with ``=``, and ``True`` otherwise.
         """
         while True:
             start = self._next

@@ -28,7 +28,7 @@ PIECE_NODES = 256
 
 
 class Piece(Struct):
-    """A run of consecutive statements."""
+    """A group of consecutive template statements that are compiled together."""
 
     nodes: list[Node] = field(default_factory=list[Node])
     slots: set[int] = field(default_factory=set[int])
@@ -38,9 +38,9 @@ class Piece(Struct):
 
 
 def pieces(nodes: list[Node]) -> Iterator[Piece]:
-    """Split statements into consecutive runs that can be compiled separately.
+    """Split template statements into groups that are compiled as separate functions.
 
-    A short list stays a single run, which is compiled inline.
+    A short list is returned as a single group, which is compiled inline.
     """
     if len(nodes) <= 2 * PIECE_NODES:
         yield Piece(nodes, is_separate=False)

@@ -1,8 +1,8 @@
-"""Go's ``printf``: verbs, flags, width, precision and argument indexes.
+"""An implementation of Go's ``printf``, following the documentation of ``fmt``.
 
-As in Go, a bad format raises no error but appears in the output: ``%!d(string=x)``,
-``%!d(BADINDEX)``, ``%!s(MISSING)`` and ``%!(EXTRA int=1)``. ``verbs.py`` formats the
-individual values. Source: the documentation of fmt.
+It supports verbs, flags, width, precision and argument indexes. As in Go, an invalid
+format raises no error. Instead, the output contains a marker such as ``%!d(string=x)``,
+``%!d(BADINDEX)``, ``%!s(MISSING)`` or ``%!(EXTRA int=1)``.
 """
 
 from __future__ import annotations

@@ -31,7 +31,10 @@ def _version(text: str) -> _Version:
 
 
 def semver(text: str) -> Labelled:
-    """Parse a version into a record of its parts that prints as the full version."""
+    """Parse a semantic version into fields such as ``Major``, ``Minor`` and ``Patch``.
+
+    In a template, the result prints as the full version string.
+    """
     match = _VERSION.fullmatch(text.strip())
     major, minor, patch, _ = _version(text)
     before, build = (match[4] or "", match[5] or "") if match else ("", "")
@@ -50,7 +53,10 @@ _SPAN = re.compile(r"(\S+)\s+-\s+(\S+)")
 
 
 def semver_compare(constraint: str, text: str) -> bool:
-    """Return whether a version satisfies ``>=1.2, <2 || ^3.1 || 4.1 - 4.5``."""
+    """Return whether the semantic version ``text`` satisfies ``constraint``.
+
+    An example of a constraint is ``>=1.2, <2 || ^3.1 || 4.1 - 4.5``.
+    """
     version = _version(text)
     found = False
     for part in _SPAN.sub(r">=\1 <=\2", constraint).split("||"):

@@ -81,4 +81,8 @@ FORMATTERS: dict[str, tuple[Callable[..., str], str]] = {
     "println": (println_values, "a*"),
     "printf": (printf, "sa*"),
 }
-"""``spew_sNAME`` returns the text, and ``spew_NAME`` prints it."""
+"""The implementation and parameter types of each ``spew`` function.
+
+For each name, such as ``dump``, ``spew_sdump`` returns the text and ``spew_dump``
+prints it to stdout.
+"""

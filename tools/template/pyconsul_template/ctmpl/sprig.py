@@ -1,6 +1,8 @@
-"""The most common sprig functions, which templates call as ``sprig_<name>``.
+"""The most common functions of the sprig library, for use in templates.
 
-Source: sprig's documentation. The input value is the last argument.
+Templates call them as ``sprig_<name>``. They follow sprig's documentation. Each
+function takes the value to process as its last argument, so that it works in a
+pipeline.
 """
 
 from __future__ import annotations
@@ -84,8 +86,9 @@ def to_int(value: Any) -> int:
 
 
 def _whole_text(text: str) -> int:
-    """Parse an integer in Go syntax (``0x1f``, ``017``, ``1_000``, ``2.0``), or return
-    0.
+    """Parse an integer in Go syntax, or return 0 if the text is invalid.
+
+    Valid examples are ``0x1f``, ``017``, ``1_000`` and ``2.0``.
     """
     if text.isdecimal() and text[0] != "0":
         return found if (found := int(text[:20])) < helpers.WORD // 2 else 0

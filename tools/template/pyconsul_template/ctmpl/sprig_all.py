@@ -1,7 +1,6 @@
-"""The full table of sprig functions; uncommon functions are imported on first call.
+"""The table of all sprig functions that templates can call.
 
-A template calls the ``GENERATORS`` through ``GeneratedValues``, which keeps their
-results between renders.
+The less common functions are imported on their first call.
 """
 
 from __future__ import annotations
@@ -111,7 +110,10 @@ _CERTIFICATES = {
     "genSignedCertWithKey": ("signed", "saaims"),
 }
 GENERATORS = (*_RANDOM, *_CERTIFICATES)
-"""The functions whose results are random or slow to compute."""
+"""The names of the sprig functions whose results are cached between renders.
+
+These functions are random or slow to compute.
+"""
 _ALIASES = {
     "date_in_zone": "dateInZone",
     "date_modify": "dateModify",

@@ -1,7 +1,7 @@
 """Less common sprig string functions: case, wrapping, encodings, paths and URLs.
 
-This module is imported when a template calls one of them. Source: sprig's
-documentation. The input value is the last argument.
+This module is imported when a template first calls one of them. The functions follow
+sprig's documentation. Most take the string to process as their last argument.
 """
 
 from __future__ import annotations
@@ -85,27 +85,31 @@ def untitle(text: str) -> str:
 
 
 def snake_case(text: str) -> str:
-    """Return ``FirstName`` as ``first_name``."""
+    """Convert text to snake case, so that ``FirstName`` becomes ``first_name``."""
     return _WORD_ENDS.sub("_", text).lower()
 
 
 def kebab_case(text: str) -> str:
-    """Return ``FirstName`` as ``first-name``."""
+    """Convert text to kebab case, so that ``FirstName`` becomes ``first-name``."""
     return _WORD_ENDS.sub("-", text).lower()
 
 
 def camel_case(text: str) -> str:
-    """Convert ``http_server`` to ``HttpServer``.
+    """Convert text to camel case, so that ``http_server`` becomes ``HttpServer``.
 
-    One separator is removed from each run between words. Leading and trailing
-    separators stay.
+    If several separators stand between two words, only one is removed. Leading and
+    trailing separators are kept.
     """
     words = re.sub(r"[^\s_-]+", _camel_word, text)
     return re.sub(r"(?<=[^\s_-])([\s_-]*)[\s_-](?=[^\s_-])", r"\1", words)
 
 
 def _camel_word(word: re.Match[str]) -> str:
-    """Capitalize a word, and lowercase the rest of a leading run of capitals."""
+    """Capitalize one word for ``camel_case``.
+
+    For example, ``http`` and ``HTTP`` both become ``Http``, and ``myName`` becomes
+    ``MyName``.
+    """
     text = word[0]
     end = 1
     while text[0].isupper() and text[end : end + 1].isupper():
@@ -114,12 +118,15 @@ def _camel_word(word: re.Match[str]) -> str:
 
 
 def wrap(width: Any, text: str) -> str:
-    """Wrap text at ``width`` columns without breaking longer words."""
+    """Wrap text at ``width`` columns. A word longer than a line is not split."""
     return _wrapped(to_int(width), "\n", text, cuts_words=False)
 
 
 def wrap_with(width: Any, line_end: str, text: str) -> str:
-    """Wrap text at ``width`` columns with ``line_end``, breaking longer words."""
+    """Wrap text at ``width`` columns, using ``line_end`` as the line break.
+
+    A word that is longer than a line is split.
+    """
     return _wrapped(to_int(width), line_end, text, cuts_words=True)
 
 
@@ -146,8 +153,9 @@ def _wrapped(width: int, line_end: str, text: str, *, cuts_words: bool) -> str:
 
 
 def split_n(separator: str, count: Any, text: str) -> StringMap:
-    """Split a string into at most ``count`` parts, as a map with keys ``_0``,
-    ``_1``...
+    """Split a string at ``separator`` into at most ``count`` parts.
+
+    Returns a map whose keys are ``_0``, ``_1`` and so on.
     """
     most = to_int(count)
     if not most:
@@ -159,7 +167,10 @@ def split_n(separator: str, count: Any, text: str) -> StringMap:
 
 
 def sequence(*values: Any) -> str:
-    """Return the space-separated numbers of the Unix ``seq [first [step]] last``."""
+    """Return a sequence of integers, separated by spaces, like the ``seq`` command.
+
+    The arguments are ``[first [step]] last``.
+    """
     numbers = [to_int(value) for value in values]
     match numbers:
         case [last]:
@@ -194,12 +205,12 @@ def base32_decode(text: str) -> str:
 
 
 def sha512(text: str) -> str:
-    """Return the SHA-512 in hexadecimal."""
+    """Return the SHA-512 hash of a string in hexadecimal."""
     return hashlib.sha512(go_bytes(text)).hexdigest()
 
 
 def adler32(text: str) -> str:
-    """Return the Adler-32 checksum in decimal."""
+    """Return the Adler-32 checksum of a string in decimal."""
     return str(zlib.adler32(go_bytes(text)))
 
 
@@ -212,7 +223,10 @@ def regex_literal(pattern: str, text: str, replacement: str) -> str:
 
 
 def regex_split(pattern: str, text: str, count: Any) -> Strings:
-    """Return the parts between matches, at most ``count`` unless it is negative."""
+    """Split text at the matches of a regular expression.
+
+    The result has at most ``count`` parts. A negative ``count`` means no limit.
+    """
     compiled, most = compile_regex(pattern), to_int(count)
     if not most:
         return Strings()

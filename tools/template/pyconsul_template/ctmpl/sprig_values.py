@@ -1,7 +1,7 @@
 """Less common sprig functions for numbers, lists, maps, types and times.
 
-This module is imported when a template calls one of them. Source: sprig's
-documentation. The input value is the last argument.
+This module is imported when a template first calls one of them. The functions and their
+argument order follow sprig's documentation.
 """
 
 from __future__ import annotations
@@ -33,7 +33,11 @@ def _exact(value: Any) -> Decimal:
 
 
 def _exactly(compute: Callable[[Decimal, Decimal], Decimal]) -> Callable[..., float]:
-    """Return a float function that uses decimal arithmetic, so 1.1 + 2.2 is 3.3."""
+    """Return a template function that combines its arguments with ``compute``.
+
+    The function returns a float but uses decimal arithmetic, so that 1.1 + 2.2 is
+    exactly 3.3.
+    """
 
     def apply(first: Any, *others: Any) -> float:
         found = _exact(first)
@@ -84,7 +88,11 @@ def _rounded(value: Any, compute: Callable[[float], int]) -> float:
 
 
 def rounded(value: Any, places: Any, half: Any = 0.5) -> float:
-    """Round to ``places`` decimals; a fraction of at least ``half`` rounds up."""
+    """Round a number to ``places`` decimal places.
+
+    ``half`` is the threshold for rounding up: the number is rounded up if the discarded
+    fraction is at least ``half``.
+    """
     number, scale = float(to_float(value)), 10.0 ** to_int(places)
     scaled = number * scale
     if not math.isfinite(scaled) or not scale:
@@ -280,7 +288,7 @@ def ago(moment: Any) -> str:
 
 
 def duration(seconds: Any) -> str:
-    """Return seconds as a Go duration: 95 is ``1m35s``."""
+    """Format a number of seconds as a Go duration; for example, 95 gives ``1m35s``."""
     return format_duration(to_int(seconds) * SECOND)
 
 
@@ -291,8 +299,9 @@ _UNITS = (
 
 
 def duration_rounded(value: Any) -> str:
-    """Format a duration, or the time since a moment, rounded down to its largest
-    unit.
+    """Format a duration with only its largest unit, so that ``2h10m`` gives ``2h``.
+
+    If ``value`` is a time, the duration between that time and now is used.
     """
     if isinstance(value, datetime):
         seconds = abs((datetime.now(UTC) - to_datetime(value)).total_seconds())

@@ -1,4 +1,4 @@
-"""A Go template bound to a data source. Errors have the form ``file:line: text``."""
+"""Load, compile and render Go templates, with errors as ``file:line: text``."""
 
 from __future__ import annotations
 
@@ -140,10 +140,11 @@ class GoTemplate:
         return {name: names[python] for name, python in program.bodies.items()}
 
     def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> Rendered:
-        """Render with the currently available data; raise ``TemplateError`` on failure.
+        """Render the template with the data that has arrived so far.
 
-        The dot is ``variables["item"]``, or nil. Errors are suppressed while data is
-        missing, because the missing data probably caused them.
+        The template's initial value (``.``) is ``variables["item"]``, or nil if there
+        is no item. Raises ``TemplateError`` on failure. Errors are suppressed while
+        data is missing, because the missing data probably caused them.
         """
         lookups = self._lookups
         lookups.begin()
@@ -178,7 +179,9 @@ class GoTemplate:
         return self._lookups.files
 
     def key_timeouts(self) -> Mapping[Entry, float]:
-        """Return no timeouts for missing keys, because Go templates cannot set them."""
+        """Return an empty mapping, because only Jinja2 templates can set key
+        timeouts.
+        """
         return self._lookups.key_timeouts
 
     def source_files(self) -> frozenset[Path]:

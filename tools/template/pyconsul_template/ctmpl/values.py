@@ -1,10 +1,14 @@
 """Go's value semantics in Python: fields, type names, comparison, ranges and printing.
 
-A Go string is ``str`` (invalid UTF-8 bytes become surrogates), a number is ``int`` or
-``float``, a slice is ``list``, a map is ``dict`` and nil is ``None``. ``Strings`` and
-``StringMap`` hold only strings, because Go treats them as distinct types. Records are
-structs, which are always true and use consul-template's field names. A class lists its
-argumentless methods in ``GO_METHODS``, and a map gives its zero value in ``GO_ZERO``.
+A Go string is a ``str``, in which invalid UTF-8 bytes become surrogates. A number is an
+``int`` or ``float``, a slice is a ``list``, a map is a ``dict`` and nil is ``None``.
+``Strings`` and ``StringMap`` represent ``[]string`` and ``map[string]string``, which
+are distinct types in Go.
+
+Records, such as service instances, are msgspec structs. They are always true in
+conditions and use consul-template's field names. A class can list in ``GO_METHODS`` the
+methods that templates call without arguments. A map class can define in ``GO_ZERO`` the
+value of a missing key.
 """
 
 from __future__ import annotations
@@ -97,7 +101,10 @@ class Loop:
 
 
 class NodeNotFound(msgspec.Struct, frozen=True):
-    """The result of ``node`` for an unknown node: truthy, with a nil ``Node``."""
+    """The result of the ``node`` template function for a node that does not exist.
+
+    It is true in conditions, and its ``Node`` field is nil.
+    """
 
     node: None = msgspec.field(name="Node", default=None)
     services: tuple[NodeService, ...] = msgspec.field(name="Services", default=())
@@ -178,7 +185,7 @@ def type_name(value: object) -> str:
 
 
 def keys_sorted(value: Mapping[Any, Any]) -> list[Any]:
-    """Return a map's keys in Go's order."""
+    """Return a map's keys sorted, which is how Go templates iterate over a map."""
     try:
         return sorted(value)
     except TypeError:
@@ -227,9 +234,9 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 
 
 class FieldGetters(dict[type, Getter]):
-    """Maps each value class to the function that reads one named field from its values.
+    """A cache of the functions that read the template field ``name`` from a value.
 
-    The functions are created on first use.
+    It is keyed by the value's Python class. Each function is created on first use.
     """
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:
@@ -478,7 +485,10 @@ def float_text(value: float) -> str:
 
 
 def struct_values(value: msgspec.Struct) -> Iterable[tuple[str, Any]]:
-    """Yield a record's fields as (consul-template name, value), in Go's order."""
+    """Yield the (name, value) pair of each field of a record.
+
+    The names and their order are the same as in consul-template.
+    """
     kind = type(value)
     wire = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
     for field in FIELD_ORDER.get(kind, kind.__struct_fields__):
@@ -526,7 +536,10 @@ def printed(value: Any) -> str:
 
 
 def action_text(value: Any) -> str:
-    """Format a value as an action prints it; pointers are dereferenced."""
+    """Format a value as ``{{ value }}`` prints it in a Go template.
+
+    Nil gives ``<no value>``, and a record is printed without the leading ``&``.
+    """
     if value is None:
         return "<no value>"
     if isinstance(value, Loop):
@@ -536,15 +549,21 @@ def action_text(value: Any) -> str:
 
 
 def escaper_operand(value: Any) -> Any:
-    """Convert nil and records to the text that an action prints; keep other values."""
+    """Prepare one argument of the ``html``, ``js`` or ``urlquery`` function.
+
+    Nil and records are converted to the text that ``{{ value }}`` would print. Other
+    values are returned unchanged.
+    """
     if isinstance(value, msgspec.Struct):
         return _RecordText(action_text(value))
     return action_text(value) if value is None else value
 
 
 class _RecordText(str):
-    """A record's text, which ``print`` does not treat as a string when adding
-    spaces.
+    """The printed form of a record, distinguished from an ordinary string.
+
+    Go's ``print`` puts a space between two operands only if neither is a string, so a
+    record must not count as a string.
     """
 
     __slots__ = ()

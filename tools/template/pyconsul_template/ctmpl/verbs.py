@@ -25,7 +25,9 @@ _WORD = 1 << 64
 
 
 class Spec(Struct):
-    """Flags, width and precision of one directive, in characters."""
+    """The flags, width and precision of one ``printf`` directive, such as
+    ``%-8.2f``.
+    """
 
     width: int | None = None
     precision: int | None = None
@@ -54,7 +56,11 @@ class Spec(Struct):
                 self.zero = not self.minus
 
     def use_value_flags(self) -> None:
-        """Reinterpret the ``+`` and ``#`` flags for the ``v`` verb."""
+        """Convert the ``+`` and ``#`` flags to their special meanings for the ``%v``
+        verb.
+
+        ``%+v`` prints field names, and ``%#v`` prints Go syntax.
+        """
         self.names, self.syntax = self.plus, self.sharp
         self.plus = self.sharp = False
 
@@ -143,7 +149,7 @@ def _padded(text: str, spec: Spec) -> str:
 
 
 def _padded_plain(text: str, spec: Spec) -> str:
-    """Return the text padded, but never with zeros."""
+    """Pad the text to the directive's width with spaces, ignoring the ``0`` flag."""
     if spec.width is None:
         return text
     return text.ljust(spec.width) if spec.minus else text.rjust(spec.width)

@@ -1,7 +1,8 @@
 """The ``writeToFile`` function, with which a template writes additional files.
 
-Files are written only after a complete render, and never through a symbolic link. They
-must be under ``sandbox_path``, or else ``destination_root``, if either is set.
+Files are written only after a complete render, and never through a symbolic link. If
+``sandbox_path`` is set, the files must be inside that directory. Otherwise they must be
+inside ``destination_root``, if that is set.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from pyconsul_template.errors import GoExecError
 
 
 class Write(Struct, frozen=True):
-    """A file to write; ``user`` and ``group`` are IDs, or -1 to leave them
-    unchanged.
+    """A file write that a template has requested with ``writeToFile``.
+
+    ``user`` and ``group`` are the numeric IDs of the file's owner. A value of -1 leaves
+    that ID unchanged.
     """
 
     path: Path

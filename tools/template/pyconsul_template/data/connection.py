@@ -1,8 +1,9 @@
-"""The Consul client and its views, which survive a configuration reload.
+"""The connection to Consul and its cached query results, kept across reloads.
 
-If a reload leaves the connection settings unchanged, all data is reused. Nothing is
-fetched again, so the reload succeeds even while the agent is unreachable. If only the
-credentials change, the previous results are used until new ones arrive.
+If a configuration reload leaves the connection settings unchanged, all results are
+reused. Nothing is fetched again, so the reload succeeds even while the agent is
+unreachable. If only the credentials change, the previous results are used until new
+ones arrive.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def _lanes(settings: Settings) -> int | None:
 
 
 def view_rules(settings: Settings) -> Rules:
-    """Return the timing and consistency settings of the views."""
+    """Return the timeout, retry and consistency settings for blocking queries."""
     return Rules(
         poll_interval=ONCE_POLL_S if renders_once(settings) else POLL_S,
         wait=settings.query_wait_s,
@@ -69,7 +70,7 @@ def view_rules(settings: Settings) -> Rules:
 
 
 class Connection:
-    """A Consul client and its views, shared by successive runs."""
+    """A Consul client and its blocking queries, which can outlive a settings reload."""
 
     def __init__(
         self,
@@ -107,7 +108,10 @@ class Connection:
         self.task = asyncio.create_task(self._hold())
 
     def results_for(self, options: Options) -> dict[Query, Any]:
-        """Return the results if ``options`` have the same agent and namespace."""
+        """Return the current query results, for reuse by a connection with ``options``.
+
+        The result is empty if ``options`` refers to a different agent or namespace.
+        """
         own = self.client.options
         names = ("url", "socket_path", "namespace")
         is_same = all(getattr(own, name) == getattr(options, name) for name in names)

@@ -1,8 +1,10 @@
-"""Deduplication: one instance queries Consul, and identical instances read its results.
+"""Deduplication mode, in which one instance queries Consul and shares the results.
 
-Instances with the same templates share a KV prefix under ``prefix``, named after a
-digest of the templates' text. ``lock`` elects the leader. ``data/`` holds the leader's
-results, compressed and split to fit KV values, and ``data/head`` holds their digest.
+Instances with the same templates use a common KV prefix, which is named after a digest
+of the templates' text. They elect a leader with the key ``lock`` under that prefix. The
+leader writes its query results under ``data/``, compressed and split into chunks, and
+writes their digest to ``data/head``. The other instances read the results from there.
+
 Each instance renders its own files, so environments and local files can differ. Results
 that depend on the queried agent are never shared.
 """
@@ -41,7 +43,11 @@ Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """The content of ``data/head``, with which followers validate the data's chunks."""
+    """The content of the key ``data/head``, which describes the shared query results.
+
+    Followers use its chunk count and digest to verify that they have read all chunks of
+    the same version.
+    """
 
     version: int
     pieces: int
@@ -76,8 +82,9 @@ def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
 
 
 def unpack(values: Mapping[str, bytes]) -> dict[Key, _Shared] | None:
-    """Decode the shared query results; return ``None`` if the values are
-    inconsistent.
+    """Decode the query results that the deduplication leader stored in KV values.
+
+    Returns ``None`` if the values are incomplete, corrupt or in an unsupported format.
     """
     try:
         head = msgspec.json.decode(values["head"], type=_Head)
@@ -102,7 +109,11 @@ def is_shareable(query: Query) -> bool:
 
 
 class SharedResult:
-    """The result of one query, from this instance's view or from the leader."""
+    """The result of one query in deduplication mode.
+
+    It comes either from this instance's own blocking query or from the data that the
+    leader has published.
+    """
 
     __slots__ = ("_data", "_index", "_is_shared", "_query", "inner")
 
@@ -133,7 +144,9 @@ class SharedResult:
 
     @property
     def omission(self) -> str:
-        """Why this instance's last response lacked results, or ``""``."""
+        """Why ACLs might have hidden results in this instance's last response, or
+        ``""``.
+        """
         return getattr(self.inner, "omission", "")
 
     @property
@@ -144,7 +157,10 @@ class SharedResult:
         return self._index
 
     def share(self) -> _Shared | None:
-        """Return the result in publishable form, or ``None`` if there is none yet."""
+        """Return the result in the form that the leader publishes for its followers.
+
+        Returns ``None`` if no result has arrived yet.
+        """
         if not self.ready:
             return None
         data = self.data
@@ -173,7 +189,11 @@ class SharedResult:
 
 
 class DedupViews:
-    """A replacement for ``Views`` that shares query results between instances."""
+    """Provides query results to templates in deduplication mode.
+
+    The elected leader runs the blocking queries and publishes their results in the KV
+    store. The other instances read the results from there.
+    """
 
     def __init__(
         self,
@@ -312,7 +332,10 @@ class DedupViews:
 
 
 def templates_digest(settings: Settings) -> str:
-    """Return the digest that identifies instances with the same templates."""
+    """Return a digest of the text and syntax options of all configured templates.
+
+    Instances with the same digest share their query results.
+    """
     digest = hashlib.sha256()
     for plan in settings.templates:
         source = plan.source

@@ -1,6 +1,6 @@
-"""Lookups beyond the catalog and KV: service mesh, prepared queries, events, sessions.
+"""Template functions that read the service mesh, prepared queries, events and more.
 
-Results without a record type are returned as the agent's JSON, with its field names.
+Most of them return the agent's JSON response with its original field names.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ def or_empty_list(found: Any) -> Any:
 
 
 def _completed(found: Any, key: str, **defaults: Any) -> list[dict[str, Any]]:
-    """Sort a list of objects by ``key``, and add the fields that the agent omits."""
+    """Sort JSON objects by the field ``key``, and fill missing fields from
+    ``defaults``.
+    """
     items: list[dict[str, Any]] = found or []
     return sorted((defaults | item for item in items), key=lambda item: item[key])
 
@@ -80,7 +82,7 @@ def _query_instances(found: Any) -> list[Instance]:
 
 
 class AllLookups(VaultLookups, NomadLookups):
-    """All lookup functions of a template."""
+    """All the template functions that read data from Consul, Vault, Nomad or a URL."""
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
         """Return the lookup functions by their template names."""
@@ -210,7 +212,10 @@ class AllLookups(VaultLookups, NomadLookups):
         return self._read_path(f"/v1/session/info/{session_id}", _first, dc)
 
     def coordinate(self, node: str | None = None, *, dc: str = "") -> Any:
-        """Return the network coordinates of a node's segments, or of all nodes."""
+        """Return the network coordinates of ``node``, one for each network segment.
+
+        Without ``node``, the coordinates of all nodes are returned.
+        """
         if node is not None and not node:
             return empty_result(node, [])
         path = f"/v1/coordinate/node/{node}" if node else "/v1/coordinate/nodes"

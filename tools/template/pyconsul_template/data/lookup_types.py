@@ -21,7 +21,11 @@ from pyconsul_template.data.records import (
 
 
 class RecordType(Struct, frozen=True):
-    """The static type of a value: a record, or a list of records if ``is_list``."""
+    """The type of a template value, as inferred by the template linter.
+
+    The value is a list of ``kind`` records if ``is_list`` is true, and otherwise a
+    single record.
+    """
 
     kind: type[Struct]
     is_list: bool = True

@@ -1,9 +1,10 @@
-"""The functions with which a template reads Consul, the environment and files.
+"""The lookup functions, with which a template reads Consul, the environment and files.
 
-Each lookup records the query that it used. Data that has not arrived yet gives
-``PENDING`` and makes the render incomplete. So does a missing key, unless the template
-supplies a default. An empty name, such as an unset variable, gives an empty result
-without a query.
+Each Consul lookup records the query that it used. If the data has not arrived yet, the
+lookup returns the placeholder ``PENDING`` and the render's output is discarded. A
+missing key has the same effect, unless the template supplies a default. A lookup with
+an empty name, for example from an unset variable, returns an empty result without
+querying Consul.
 """
 
 from __future__ import annotations
@@ -87,9 +88,10 @@ def strip_scope(text: str) -> str:
 
 
 def empty_result(name: Any, value: Any) -> Any:
-    """Return the result of a lookup that was given an empty or pending ``name``.
+    """Return the result of a lookup whose ``name`` argument is empty or not yet known.
 
-    The result is ``PENDING`` if the name is pending, and otherwise ``value``.
+    If ``name`` is the ``PENDING`` placeholder, the placeholder is returned. Otherwise
+    the result is ``value``.
     """
     return name if name is PENDING else value
 
@@ -100,8 +102,9 @@ def is_nameless(service: str) -> bool:
 
 
 class Lookups:
-    """The lookup functions of one template, which track the current render's
-    queries.
+    """The functions with which one template reads Consul, the environment and files.
+
+    The object also records which queries and files the current render has used.
     """
 
     def __init__(
@@ -173,8 +176,10 @@ class Lookups:
     def error(
         self, error: Exception, path: str, line: int | None, text: str
     ) -> TemplateError:
-        """Convert a render exception to a template error that lists the offending
-        keys.
+        """Convert an exception from a render to a ``TemplateError``.
+
+        If a function failed on a value from the KV store, the error lists the keys that
+        hold this value.
         """
         if self.reads_secrets:
             text = redacted(error, text)
@@ -211,11 +216,12 @@ class Lookups:
         required: bool = False,
         timeout: str | float = 0,
     ) -> Any:
-        """Return a key's value; without a ``default``, a missing key blocks rendering.
+        """Return the value of a KV key.
 
-        With ``required``, a missing key is an immediate error. With ``timeout`` (a Go
-        duration or seconds), it is an error after that time. As in consul-template, the
-        default also replaces an empty value.
+        If the key is missing and no ``default`` is given, the template is not written
+        until the key exists. With ``required``, a missing key is an immediate error.
+        With ``timeout`` (a Go duration or seconds), it is an error after that time. As
+        in consul-template, the default also replaces an empty value.
         """
         entry = self._key_entry(path, dc)
         if entry is None:
@@ -237,7 +243,7 @@ class Lookups:
         return self._absent(entry) if value is None else value
 
     def key_or_default(self, path: str, default: Any, *, dc: str = "") -> Any:
-        """Return a key's value, ``default`` when it is absent or empty."""
+        """Return a key's value, or ``default`` if the key is missing or empty."""
         return self.key(path, default, dc=dc)
 
     def key_exists(self, path: str, *, dc: str = "") -> Any:
@@ -315,13 +321,14 @@ class Lookups:
         filter: str = "",
         peer: str = "",
     ) -> Any:
-        """Return a service's instances; only passing ones unless a status is given.
+        """Return the instances of a service. By default, only passing ones are
+        included.
 
-        ``name`` is ``[tag.]name[@dc][~near][|status,...]``. If ``tag`` is given, even
-        as an empty string, ``name`` is only the name and can contain dots. If
-        ``tag.name`` matches no instance but a service has that full name, that service
-        is used. ``status`` is ``any`` or a list of ``passing``, ``warning``,
-        ``critical`` and ``maintenance``.
+        ``name`` has the form ``[tag.]name[@dc][~near][|status,...]``. If the ``tag``
+        argument is given, even as an empty string, ``name`` is taken literally and can
+        contain dots. If ``tag.name`` matches no instance but a service has that full
+        name, that service is used. ``status`` is ``any`` or a comma-separated list of
+        ``passing``, ``warning``, ``critical`` and ``maintenance``.
         """
         status = status or ",".join(filters)
         if peer:
@@ -350,7 +357,7 @@ class Lookups:
         return found
 
     def _dotted(self, use: _ServiceCall, filter: str) -> Any:
-        """Look up ``tag.name`` as a service name that contains a dot."""
+        """Retry a ``tag.name`` lookup with the whole string as the service name."""
         listed = self.services(dc=use.dc)
         if listed is PENDING:
             return listed
@@ -414,8 +421,9 @@ class Lookups:
     def checks(
         self, service: str | None = None, *, state: str = "any", dc: str = ""
     ) -> Any:
-        """Return a service's health checks or, without a service, all checks in a
-        state.
+        """Return the health checks of ``service``.
+
+        If no service is given, return all checks that have the status ``state``.
         """
         if not (state if service is None else service):
             return empty_result(service, [])
@@ -423,8 +431,9 @@ class Lookups:
         return self._read(self._source.entry(query), check_list)
 
     def node(self, name: str = "", *, dc: str = "") -> Any:
-        """Return a node with its services, or ``None``; the default is the agent's
-        node.
+        """Return a catalog node with its services, or ``None`` if it does not exist.
+
+        If ``name`` is empty, the local agent's node is returned.
         """
         found, scope = self._parsed("node", _NODE, name), self._scope("node", name)
         wanted = found["name"]
@@ -437,8 +446,10 @@ class Lookups:
         return self._read(self._source.entry(query), node_detail)
 
     def nodes(self, where: str = "", *, dc: str = "", near: str = "") -> Any:
-        """Return the catalog's nodes, sorted by name, or by round-trip time from
-        ``near``.
+        """Return the nodes in the catalog, sorted by name.
+
+        If ``near`` names a node, they are sorted by round-trip time from that node
+        instead.
         """
         found = self._parsed("nodes", _NODE, where)
         near = near or found["near"] or ""
@@ -472,7 +483,10 @@ class Lookups:
     # Lookups outside Consul
 
     def env(self, name: str, default: str = "", *, required: bool = False) -> str:
-        """Return an environment variable, ``default`` when it is unset."""
+        """Return the value of an environment variable, or ``default`` if it is unset.
+
+        With ``required``, an unset variable raises an error.
+        """
         value = os.environ.get(name)
         if value is None and required:
             raise BadLookupError(f"env: {name} is not set")
@@ -508,9 +522,11 @@ class Lookups:
         return self._source.entry(_scoped(self._queries.kv_key(name, dc), scope))
 
     def _scope(self, what: str, text: str) -> tuple[tuple[str, str], ...]:
-        """Return the ``?name=value&...`` parameters of a lookup argument.
+        """Return the ``?name=value&...`` parameters of a lookup argument, such as
+        ``ns``.
 
-        Default values are dropped, because only Consul Enterprise accepts them.
+        A parameter that has its default value is omitted, because only Consul
+        Enterprise accepts these parameters.
         """
         match = _SCOPE.search(text) if text else None
         if match is None:
@@ -527,8 +543,10 @@ class Lookups:
         return tuple(params)
 
     def _split_datacenter(self, what: str, path: str, dc: str) -> tuple[str, str]:
-        """Split ``path@dc`` into key and datacenter; if ``dc`` is set, ``@`` is
-        literal.
+        """Split ``path@dc`` into the key and the datacenter.
+
+        If the argument ``dc`` is given, ``path`` is not split, so the key can contain
+        ``@``.
         """
         if dc or not path:
             return (path or "").removeprefix("/"), dc
@@ -559,8 +577,10 @@ class Lookups:
 
 
 class _ServiceCall(Struct):
-    """A parsed ``service`` call, cached because parsing and hashing dominate its
-    cost.
+    """The parsed arguments and latest result of a call to the ``service`` function.
+
+    It is cached, because parsing the arguments and hashing the query take most of a
+    call's time.
     """
 
     entry: Entry

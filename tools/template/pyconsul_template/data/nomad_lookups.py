@@ -54,13 +54,16 @@ class NomadQuery(Query, frozen=True, kw_only=True):
 
 
 class NomadCallError(BadLookupError):
-    """A Nomad function got invalid arguments; the message quotes none of them."""
+    """A Nomad template function was called with invalid arguments.
+
+    The message does not include the arguments, because they might be secret.
+    """
 
     is_safe = True
 
 
 class NomadLookups(Lookups):
-    """``nomadService``, ``nomadVar`` and the related functions."""
+    """The template functions that read Nomad, such as ``nomadService``."""
 
     _convert_items = staticmethod(python_items)
 
@@ -85,9 +88,10 @@ class NomadLookups(Lookups):
         return PENDING if entry is None else entry.converted(service_names)
 
     def nomad_service(self, *arguments: Any) -> Any:
-        """Return a service's instances, given ``NAME`` or ``COUNT KEY NAME``.
+        """Return the instances of a Nomad service.
 
-        With a count, Nomad chooses that many instances by hashing the key.
+        The arguments are either ``NAME`` or ``COUNT KEY NAME``. In the second form,
+        Nomad selects ``COUNT`` instances by hashing ``KEY``.
         """
         if any(value is PENDING for value in arguments):
             return PENDING
@@ -148,8 +152,9 @@ class NomadLookups(Lookups):
     def _nomad_entry(
         self, function: str, endpoint: str, parts: Mapping[str, str], **params: str
     ) -> Entry | None:
-        """Return the tracked query for a Nomad call, or ``None`` until it has a
-        result.
+        """Start or reuse the query for a Nomad function call, and return its ``Entry``.
+
+        Returns ``None`` if the query has no result yet.
         """
         scope = {key: parts[key] for key in ("namespace", "region") if parts.get(key)}
         words = [function, parts.get("name"), *(f"({k} {v})" for k, v in scope.items())]

@@ -58,7 +58,10 @@ class NomadProvider:
         self._random = random.Random()
 
     def get(self, query: Query) -> QueryResult:
-        """Return the object that holds a query's latest result; start it if new."""
+        """Return the object that holds a Nomad query's latest result.
+
+        The query is started if it is not running yet.
+        """
         assert isinstance(query, NomadQuery)
         if query in self._views:
             return self._views[query]
@@ -86,7 +89,11 @@ class NomadProvider:
             self._views.pop(query).stop()
 
     def reload(self, settings: Settings) -> None:
-        """Apply reloaded settings; the data stays unless the connection changes."""
+        """Apply reloaded settings.
+
+        The current query results are kept, unless the Nomad connection settings have
+        changed.
+        """
         self._settings = settings
         if (key := _connection_key(settings)) != self._key:
             self._key = key

@@ -1,4 +1,7 @@
-"""The values of the Nomad functions, with consul-template's field names."""
+"""The records that the Nomad template functions return.
+
+Their fields have the same names as in consul-template.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,11 @@ class Item(str):
 
 
 class Items(dict[str, str]):
-    """The value of ``nomadVar``: the items by key, with consul-template's methods."""
+    """The result of ``nomadVar``, which maps a Nomad variable's item keys to values.
+
+    It also has the methods that consul-template provides, such as ``Keys`` and
+    ``Tuples``.
+    """
 
     GO_METHODS = frozenset(
         ("Keys", "Values", "Tuples", "ItemsMap", "Metadata", "Parent")

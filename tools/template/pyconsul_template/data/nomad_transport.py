@@ -63,7 +63,10 @@ def _checking(*keys: str) -> Generator[None]:
 
 
 def connection_options(nomad: NomadSettings) -> Options:
-    """Return the connection options; raises ``OptionsError``, naming the setting."""
+    """Convert the ``nomad`` settings to HTTP connection options.
+
+    Raises ``OptionsError`` if a setting is invalid. The message names that setting.
+    """
     if not nomad.enabled:
         raise OptionsError("a template reads Nomad, but nomad.enabled is false")
     address, tls = nomad.address or DEFAULT_ADDRESS, nomad.ssl
@@ -97,8 +100,8 @@ def connection_options(nomad: NomadSettings) -> Options:
 class NomadTransport(HttpTransport):
     """The HTTP transport for Nomad's API.
 
-    It renames Nomad's blocking-query headers to Consul's, and adds the setting to check
-    to each error.
+    It renames Nomad's blocking-query headers to the names that Consul uses. Its error
+    messages say which ``nomad`` setting the user should check.
     """
 
     def __init__(self, nomad: NomadSettings, *, blocks: bool) -> None:

@@ -1,4 +1,7 @@
-"""The base of providers that poll; the last result stays in use during an outage."""
+"""The base class of template data sources that poll instead of using blocking queries.
+
+During an outage, templates keep using the last result.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,9 @@ class PolledResult:
     """The latest response to a polled query."""
 
     def __init__(self) -> None:
-        """Start without a response."""
+        """Create an empty result, which is not ready until the first response
+        arrives.
+        """
         self.ready = False
         self.data: Any = None
         self.error: Exception | None = None
@@ -35,7 +40,7 @@ class PolledResult:
 
 
 class PollingProvider(ABC):
-    """A ``Provider`` that repeats each query at an interval."""
+    """A template data source that repeats each query at an interval."""
 
     def __init__(self, settings: Settings, listener: Listener) -> None:
         self._settings = settings
@@ -60,7 +65,9 @@ class PollingProvider(ABC):
             self._tasks.pop(query).cancel()
 
     def reload(self, settings: Settings) -> None:
-        """Repeat every query with the new settings."""
+        """Apply reloaded settings and discard all results, so that they are fetched
+        again.
+        """
         self._settings = settings
         self.keep(set())
 

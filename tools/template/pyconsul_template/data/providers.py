@@ -1,8 +1,11 @@
-"""Data sources other than Consul, such as Vault.
+"""Route template queries to data sources other than Consul, such as Vault.
 
-A query whose path begins with ``SCHEME:`` belongs to that scheme's provider. To add a
-source, implement ``Provider``, list it in ``PROVIDERS``, and let a ``Lookups`` mixin
-create its queries. Providers outlive reloads and are never de-duplicated.
+Such a data source is called a provider. A query whose path begins with a scheme, such
+as ``vault:``, goes to that scheme's provider. Providers survive configuration reloads,
+and deduplication mode never shares their results.
+
+To add a data source, implement ``Provider``, list it in ``PROVIDERS``, and add template
+functions that create its queries to a ``Lookups`` subclass.
 """
 
 from __future__ import annotations
@@ -38,9 +41,9 @@ class Listener(Protocol):
     ) -> None:
         """Handle a failed request for a query.
 
-        ``attempts`` is the number of consecutive failures that stop the run if they
-        occur before the first render. 0 means no limit, and ``None`` applies Consul's
-        retry settings.
+        If the query fails ``attempts`` times in a row before the first render, the tool
+        exits. A value of 0 means no limit, and ``None`` applies the ``consul.retry``
+        settings.
         """
         ...
 
@@ -68,8 +71,9 @@ class Providers:
         """The providers in use, by scheme."""
 
     def start_run(self, settings: Settings, consul: ViewsLike) -> None:
-        """Switch to the settings and Consul connection of the first run or of a
-        reload.
+        """Use the given settings and Consul connection for all further queries.
+
+        This is called at startup and after each configuration reload.
         """
         self._consul = consul
         if settings is not self._settings:

@@ -1,4 +1,4 @@
-"""Find the datacenters that respond, for ``datacenters true``."""
+"""Probe which datacenters are reachable, for the template call ``datacenters true``."""
 
 from __future__ import annotations
 

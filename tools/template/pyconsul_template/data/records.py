@@ -1,8 +1,8 @@
-"""The flat records in which templates see Consul's data.
+"""The record types in which templates receive Consul's data.
 
-Each field has a Python name (``s.address``, ``s.meta.zone``) and a consul-template name
-(``s.Address``, ``s.ServiceMeta``), which the template environment resolves through
-``spellings``. Health checks use the client library's record type.
+A template can read each field by its Python name (``s.address``, ``s.meta.zone``) or by
+its consul-template name (``s.Address``, ``s.ServiceMeta``). Health checks use the
+client library's record type.
 """
 
 from __future__ import annotations

@@ -28,10 +28,11 @@ _CALL = re.compile(r"error calling \w+: ")
 
 
 def redacted(error: BaseException, text: str) -> str:
-    """Return ``text`` with the message of ``error`` hidden, unless it is known safe.
+    """Remove the message of ``error`` from ``text`` if it might contain a secret.
 
-    Masking the secrets themselves is not enough, because a template can transform
-    them before a function fails on the result.
+    ``text`` is the full error text, which ends with that message. A message that is
+    known to contain no values is kept. Masking only the secret values would not be
+    enough, because a template can transform them before a function fails on the result.
     """
     message = str(error)
     if not message or not text.endswith(message):

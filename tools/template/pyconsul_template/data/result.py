@@ -35,7 +35,10 @@ class Written(Struct, frozen=True):
 
 
 class Rendered(Struct, frozen=True):
-    """The output of a render, valid only if complete, and the queries that it used."""
+    """The output of one template render, and the queries that the render used.
+
+    ``content`` is valid only if ``outcome.complete`` is true.
+    """
 
     content: bytes
     outcome: Outcome[Entry]
@@ -63,7 +66,10 @@ class Outcome(Struct, Generic[Q], frozen=True):
 
 
 class RenderedFiles(Struct, frozen=True):
-    """The result of a ``for_each`` render; ``files`` holds only the complete files."""
+    """The result of rendering a ``for_each`` template, which has one file per item.
+
+    ``files`` omits any file whose data has not fully arrived.
+    """
 
     files: dict[Path, bytes]
     outcome: Outcome[Entry]
@@ -73,7 +79,7 @@ class RenderedFiles(Struct, frozen=True):
 
 
 class TemplateLike(Protocol):
-    """A compiled template bound to a source of data, in either language."""
+    """The interface that compiled Go templates and Jinja2 templates share."""
 
     @property
     def source(self) -> TemplateSource:
@@ -95,7 +101,10 @@ class TemplateLike(Protocol):
         ...
 
     def key_timeouts(self) -> Mapping[Entry, float]:
-        """Return the seconds for which each key with a timeout can be missing."""
+        """Return the ``timeout`` of each ``key`` lookup in the last render, in seconds.
+
+        It is an error if a key stays missing for longer than its timeout.
+        """
         ...
 
     def source_files(self) -> frozenset[Path]:
@@ -118,7 +127,9 @@ class SingleTemplate(TemplateLike, Protocol):
 
 
 class Output(Struct, frozen=True):
-    """A template's render result, with its plan and its index in the configuration."""
+    """A template's render result, with its settings and its index in the
+    configuration.
+    """
 
     index: int
     plan: TemplatePlan

@@ -1,7 +1,7 @@
-"""Convert the client's views to the records that templates see.
+"""Track the queries of templates, and convert their results to template records.
 
-Each converter turns the data of one query type into template values. The result is
-cached for all templates until the view's data changes.
+Each converter function handles one type of query. Its result is cached, and shared by
+all templates, until the query's data changes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Reader(Protocol):
 
 
 class NoData:
-    """A reader that never has data, for validating templates without an agent."""
+    """A data source that never has data, for validating templates without an agent."""
 
     ready = False
     data: Any = None
@@ -83,9 +83,10 @@ class NoData:
 
 
 class Entry:
-    """A query that templates use, together with its latest result (``view``).
+    """A query that templates use, together with the holder of its latest result.
 
-    Entries compare by identity, so sets of them are cheap.
+    That holder is the ``view`` attribute. Entries compare by identity, which makes set
+    operations on them fast.
     """
 
     __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
@@ -116,7 +117,7 @@ class Entry:
 
 
 class Source:
-    """The data source of all templates, with one entry per distinct query."""
+    """Tracks the queries of all templates, so that equal queries share one result."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -345,14 +346,17 @@ def describe_error(query: Query, error: Exception | None) -> str:
 
 
 def acl_warning(entry: Entry) -> str:
-    """Describe the results that ACLs hide from a query, if there are any."""
+    """Return a warning if ACLs hide results of a query, or otherwise ``""``."""
     # Only the views of Consul queries have this attribute.
     kind: str = getattr(entry.view, "omission", "")
     return describe_omission(kind, entry.query.path) if kind else ""
 
 
 class ViewsLike(Reader, Protocol):
-    """The part of ``pyconsul_client``'s ``Views`` interface that the runner uses."""
+    """An interface for starting queries, reading their results and stopping them.
+
+    The client library's ``Views`` class and the other data sources implement it.
+    """
 
     def keep(self, queries: set[Query]) -> None:
         """Stop every query that is not in ``queries``."""

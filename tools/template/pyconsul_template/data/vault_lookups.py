@@ -76,9 +76,11 @@ class VaultLookups(Lookups):
     def secret(
         self, path: str, /, *words: str, optional: bool = False, **arguments: Any
     ) -> Any:
-        """Read a secret, or write ``name=value`` arguments and return the response.
+        """Read the Vault secret at ``path``.
 
-        A missing secret blocks rendering, or with ``optional`` gives ``None``.
+        If ``name=value`` arguments are given, they are written to ``path`` instead, and
+        Vault's response is returned. A missing secret blocks rendering. With
+        ``optional``, a missing secret gives ``None``.
         """
         entry = self._vault_entry("secret", path, words, arguments, optional=optional)
         if entry is None:
@@ -93,9 +95,10 @@ class VaultLookups(Lookups):
         return secret if secret is PENDING else secret is not None
 
     def secret_or_default(self, path: str, *rest: Any) -> Any:
-        """Return a secret or one of its fields, or a default if it does not exist.
+        """Return a Vault secret or one of its fields, with a default for a missing
+        value.
 
-        The arguments after ``path`` are ``DEFAULT`` or ``FIELD DEFAULT``.
+        The arguments after ``path`` are either ``DEFAULT`` or ``FIELD DEFAULT``.
         """
         if len(rest) not in (1, 2):
             raise VaultCallError("secretOrDefault: expected PATH [FIELD] DEFAULT")
@@ -110,7 +113,7 @@ class VaultLookups(Lookups):
         return fields.get(*rest)
 
     def secrets(self, path: str) -> Any:
-        """Return the sorted names below a path; names of directories end in ``/``."""
+        """List the Vault secrets under a path, sorted. Directory names end in ``/``."""
         if path is not PENDING and not str(path).strip(" /"):
             return []
         entry = self._vault_entry("secrets", path, (), {})
@@ -197,7 +200,10 @@ class VaultLookups(Lookups):
 
 
 def _text(value: object) -> str:
-    """Return a keyword argument as Vault expects it in a string."""
+    """Convert a keyword argument to the string that is sent to Vault.
+
+    Booleans become ``true`` or ``false``, and lists are joined with commas.
+    """
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple):

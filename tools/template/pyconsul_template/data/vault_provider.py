@@ -1,4 +1,7 @@
-"""Supply Vault secrets to templates as query results, reusing certificates on disk."""
+"""The data source that supplies Vault secrets to templates.
+
+For ``pkiCert``, it reuses a suitable certificate from an existing output file.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,7 @@ _USES_CA = re.compile(r"\.(CA|CAChain|ca|ca_chain|issuing_ca)\b")
 
 
 class VaultView:
-    """The latest result of one Vault query, copied from the Vault client's
-    subscription.
-    """
+    """The latest secret or error that Vault has returned for one template query."""
 
     def __init__(self) -> None:
         self.ready = False

@@ -1,4 +1,7 @@
-"""The values of ``secret``, ``secrets`` and ``pkiCert``, with Go's field names."""
+"""The records that the Vault template functions return.
+
+Their fields have the same names as in consul-template.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +83,10 @@ class PemData(Record, frozen=True, kw_only=True):
 
 
 class Certificate(PemData, frozen=True, kw_only=True):
-    """The value of ``pkiCert``; older templates read its fields through ``Data``."""
+    """The result of the ``pkiCert`` template function.
+
+    ``Data`` repeats the certificate's fields, because older templates read them there.
+    """
 
     data: PemData
 
@@ -104,12 +110,14 @@ def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord
 
 
 def go_secret(secret: Secret) -> SecretRecord:
-    """Return a secret for a Go template, in which numbers keep their text."""
+    """Convert a Vault secret to a Go template record, with numbers kept as text."""
     return _record(secret, Number)
 
 
 def python_secret(secret: Secret) -> SecretRecord:
-    """Return a secret for a Jinja2 template, with Python's numbers."""
+    """Convert a Vault secret to a Jinja2 template record, with numbers as int or
+    float.
+    """
     return _record(secret, None)
 
 

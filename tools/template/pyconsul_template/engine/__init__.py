@@ -1,3 +1,1 @@
-"""Render scheduling: the sans-IO engine, the runner that drives it, and key
-timeouts.
-"""
+"""Decide when each template is rendered, and run the render loop."""

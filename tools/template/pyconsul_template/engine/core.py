@@ -1,15 +1,15 @@
 """The dependency engine, which decides when to render each template. It does no I/O.
 
-A render reports the queries that it used (``Outcome``). The engine stores that set for
-each template and determines which templates are due after a change:
+Each render reports the queries that it used. The engine stores these queries for each
+template, and schedules a new render when one of their results changes:
 
-* A template is not rendered while one of its queries has no result yet, because its
-  output would be discarded. The last result makes it due. Rendering, discovering new
-  queries and waiting for them repeats until a render is complete.
-* A complete render replaces the set of queries. An incomplete render only adds to it,
+- A template is not rendered while one of its queries has no result yet, because its
+  output would be discarded. A render can discover new queries, so rendering and
+  waiting repeat until a render has all its data. Such a render is called complete.
+- A complete render replaces the set of queries. An incomplete render only adds to it,
   because a loop over pending data hides the queries in its body.
-* With a ``Wait``, a template that has been rendered before is due ``min`` seconds after
-  the last change, but at most ``max`` seconds after the first.
+- If a template has a ``wait`` setting, each render after the first is delayed until
+  ``min`` seconds after the last change, but at most ``max`` seconds after the first.
 
 ``now`` is monotonic time in seconds. A change costs O(templates using the query).
 Everything else is O(1), except ``wanted`` and ``next_timer``.
@@ -61,8 +61,9 @@ class _Template(Struct, Generic[Q]):
 
 
 class Engine(Generic[Q]):
-    """Schedules the renders of all templates, which it identifies by configuration
-    index.
+    """Decides when to render each template, based on changes to its query results.
+
+    Templates are identified by their index in the configuration.
     """
 
     def __init__(self, waits: Sequence[Wait | None], now: float) -> None:
@@ -79,9 +80,11 @@ class Engine(Generic[Q]):
         """
 
     def changed(self, query: Q, now: float) -> bool:
-        """Record that ``query`` has a new result, or its first.
+        """Record that the result of ``query`` has arrived or changed.
 
-        Returns whether a template might be due, now or when its timer expires.
+        Returns ``True`` if a template that uses the query now has results for all its
+        queries. Such a template must be rendered again, either now or after its
+        ``wait`` period.
         """
         may_be_due = False
         for index in self._users.get(query, ()):
@@ -94,7 +97,9 @@ class Engine(Generic[Q]):
         return may_be_due
 
     def touch(self, index: int, now: float) -> None:
-        """Schedule a render because a watched file, rather than a query, changed."""
+        """Schedule a render of template ``index``, because a file that it uses
+        changed.
+        """
         self._touch(index, self._templates[index], now)
 
     def _touch(self, index: int, template: _Template[Q], now: float) -> None:
@@ -105,7 +110,7 @@ class Engine(Generic[Q]):
         self._changed.add(index)
 
     def due(self, now: float) -> list[int]:
-        """Return the templates to render now, in the configuration's order."""
+        """Return the indexes of the templates to render now, in ascending order."""
         due: list[int] = []
         for index in sorted(self._changed):
             at = self._templates[index].due_at()
@@ -114,8 +119,9 @@ class Engine(Generic[Q]):
         return due
 
     def rendered(self, index: int, outcome: Outcome[Q], now: float) -> tuple[Q, ...]:
-        """Record the queries that a render used; return the changed queries that caused
-        it.
+        """Record which queries template ``index`` used in the render that just ended.
+
+        Returns the queries whose changes triggered that render.
         """
         template = self._templates[index]
         used = outcome.used if outcome.complete else template.used | outcome.used
@@ -169,11 +175,15 @@ class Engine(Generic[Q]):
         return self._unrendered == 0 and not self._changed
 
     def all_fetched(self) -> bool:
-        """Return whether no template is waiting for a first result or for a render."""
+        """Return whether all queries have results and no render is pending."""
         return not self._changed and not any(t.waiting for t in self._templates)
 
     def missing(self) -> dict[int, frozenset[Q]]:
-        """Return the missing or pending queries of each blocked template, by index."""
+        """Return the queries that each blocked template waits for, by template index.
+
+        A template is blocked if a query has no result yet or if required data does not
+        exist.
+        """
         return {
             index: template.missing | template.waiting
             for index, template in enumerate(self._templates)
@@ -181,16 +191,19 @@ class Engine(Generic[Q]):
         }
 
     def blocked_for(self, now: float) -> float:
-        """Return the longest time, in seconds, that any template has been blocked."""
+        """Return the seconds for which the longest-blocked template has waited for
+        data.
+        """
         since = [
             t.blocked_since for t in self._templates if t.blocked_since is not None
         ]
         return max((now - at for at in since), default=0.0)
 
     def reports(self, now: float) -> dict[int, frozenset[Q]]:
-        """Return the blocked templates that are due for a warning, by index.
+        """Return the templates that have waited for data long enough to log a warning.
 
-        Each value holds the queries that the template is waiting for.
+        The result maps each template's index to the queries that it is waiting for. The
+        next warning for these templates is scheduled.
         """
         due: dict[int, frozenset[Q]] = {}
         for index, template in enumerate(self._templates):
@@ -202,8 +215,9 @@ class Engine(Generic[Q]):
         return due
 
     def next_timer(self) -> float | None:
-        """Return when the next render or warning is due; the time can be in the
-        past.
+        """Return the time of the next render or of the next warning about missing data.
+
+        The time can be in the past. Returns ``None`` if neither is scheduled.
         """
         times = [
             at
@@ -214,5 +228,5 @@ class Engine(Generic[Q]):
         return min(times, default=None)
 
     def users(self, query: Q) -> Iterable[int]:
-        """Return the templates that use ``query``."""
+        """Return the indexes of the templates that use ``query``."""
         return self._users.get(query, ())

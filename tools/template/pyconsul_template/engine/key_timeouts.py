@@ -1,4 +1,6 @@
-"""Timeouts for missing keys, and formatting of the queries that block a template."""
+"""Enforce timeouts for missing KV keys, and describe the data that templates wait
+for.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +22,13 @@ def describe_entries(entries: Iterable[Entry]) -> str:
 
 
 class KeyTimeouts:
-    """Tracks the deadlines set by ``key(..., timeout=...)``. Times are in seconds."""
+    """Tracks how long KV keys have been missing, for ``key(..., timeout=...)`` calls.
+
+    Times are in seconds.
+    """
 
     def __init__(self) -> None:
-        """Start without deadlines."""
+        """Create a tracker in which no key is recorded as missing yet."""
         self._at: dict[tuple[int, Entry], tuple[float, float]] = {}
 
     def update(
@@ -33,11 +38,12 @@ class KeyTimeouts:
         limits: Mapping[Entry, float],
         now: float,
     ) -> None:
-        """Start deadlines for a template's missing keys, and clear them for keys that
-        exist.
+        """Start the timeout of each key that a template found missing in its last
+        render.
 
-        ``index`` identifies the template, ``absent`` holds its missing keys, and
-        ``limits`` holds each key's timeout.
+        The timeouts of keys that are no longer missing are cancelled. ``index``
+        identifies the template, ``absent`` holds its missing keys, and ``limits`` holds
+        each key's timeout.
         """
         for key in [
             key for key in self._at if key[0] == index and key[1] not in absent
@@ -48,8 +54,9 @@ class KeyTimeouts:
                 self._at.setdefault((index, entry), (now + limit_s, limit_s))
 
     def expired(self, now: float) -> str:
-        """Describe the keys whose deadline has passed; return ``""`` if there are
-        none.
+        """Return a message about the keys that have been missing beyond their timeout.
+
+        Returns ``""`` if there are no such keys.
         """
         late = {e: limit for (_, e), (at, limit) in self._at.items() if at <= now}
         return "; ".join(
@@ -58,5 +65,7 @@ class KeyTimeouts:
         )
 
     def next_timer(self) -> float | None:
-        """Return the earliest deadline, or ``None`` if there is none."""
+        """Return when the next timeout of a missing key expires, or ``None`` if none
+        runs.
+        """
         return min((at for at, _ in self._at.values()), default=None)

@@ -1,7 +1,8 @@
-"""The I/O driver of the engine: render on view changes, write files and run commands.
+"""The main loop, which renders templates, writes their files and runs their commands.
 
-One pass renders every template that is due and replaces the files that differ. It then
-runs each distinct command of those templates once, in configuration order.
+Each pass of the loop renders the templates whose data has changed and replaces the
+files whose content differs. It then runs each distinct command of those templates once,
+in configuration order.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ REST_MAX_S = 0.05
 
 
 def _is_rejected(query: Query, error: Exception | None) -> bool:
-    """Return whether a Consul query fails until a token or a TLS file is corrected."""
+    """Return whether a Consul query failed because of ACLs or invalid TLS settings.
+
+    Retries cannot succeed until the token or the TLS files are corrected.
+    """
     return is_consul(query) and (is_denied(error) or isinstance(error, OptionsError))
 
 
@@ -133,10 +137,12 @@ class Runner:
     def failed(
         self, query: Query, error: Exception, attempts: int | None = None
     ) -> None:
-        """Record a failed request; too many consecutive failures abort the run.
+        """Record a failed request, and abort the run after too many consecutive
+        failures.
 
-        ``attempts`` is the failure limit of a data source other than Consul. That limit
-        applies only until all templates have been rendered.
+        For a data source other than Consul, ``attempts`` is the failure limit. That
+        limit applies only until all templates have been rendered. If ``attempts`` is
+        ``None``, the ``consul.retry`` limit applies.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
         if _is_rejected(query, error):
@@ -152,7 +158,10 @@ class Runner:
             )
 
     def _report_rejection(self, query: Query, error: Exception) -> None:
-        """Report a 403 or an invalid TLS file immediately, and end a ``-once`` run."""
+        """Log that a query failed with status 403 or because of an invalid TLS file.
+
+        With ``-once``, the error aborts the run instead.
+        """
         text = f"{describe(query)}: {describe_error(query, error)}"
         if self._settings.explain:
             self._wake.set()
@@ -175,7 +184,12 @@ class Runner:
         return self._failures.get(query, 0) if is_failing else 0
 
     def take_over(self, last: Runner) -> None:
-        """Take over the state of the runner that a configuration reload replaced."""
+        """Copy the state that must survive a configuration reload from the previous
+        runner.
+
+        This state includes the pending reload or restart of the child processes and the
+        rendered environment variables.
+        """
         self.has_previous_output = (
             last.has_previous_output or last.engine.all_rendered()
         )
@@ -267,7 +281,11 @@ class Runner:
             self._housekeeping()
 
     def _is_explained(self) -> bool:
-        """Return whether every query has a result or has been rejected."""
+        """Return whether ``-explain`` can stop waiting for data.
+
+        It can stop when every query has a result or has failed with an ACL or TLS
+        error.
+        """
         if self.engine.all_fetched():
             return True
         pending = [entry for entry in self.engine.wanted() if not entry.view.ready]

@@ -1,7 +1,7 @@
-"""Rarely used functions: CSV, sorting, Ansible's filters and IP addresses.
+"""Rarely used template functions for CSV, sorting, Ansible filters and IP addresses.
 
-This module is imported when a template mentions one of them (``on_demand``). An invalid
-value raises ``HelperError`` with the function's name.
+This module is imported only when a template uses one of them. For an invalid value, a
+function raises ``HelperError`` with the function's name in the message.
 """
 
 from __future__ import annotations
@@ -71,8 +71,9 @@ def parse_csv(
 
 
 def sort_by(names: str, values: Any) -> list[Any]:
-    """Sort a list by fields, such as ``"node,-port"``; a minus sorts descending.
+    """Sort a list by the comma-separated field names in ``names``.
 
+    For example, ``"node,-port"`` sorts by node and then by descending port.
     ``meta.zone`` selects a nested field. Missing values sort first, then numbers, then
     strings. The sort is stable.
     """
@@ -163,7 +164,10 @@ def regex_replace(
     multiline: bool = False,
     count: int = 0,
 ) -> str:
-    """Return the text with matches replaced; ``\\1`` and ``\\g<name>`` are groups."""
+    r"""Replace the matches of a regular expression in ``value``.
+
+    In ``replacement``, ``\\1`` and ``\\g<name>`` refer to capture groups.
+    """
     flags = _flags(ignorecase, multiline)
     return _regex(
         "regex_replace",
@@ -264,12 +268,15 @@ _IP_TESTS: Mapping[str, Callable[[Ip], bool]] = {
 
 
 def ipaddr(value: Any, query: str | int = "") -> Any:
-    """Filter or query an IP address or network, like Ansible's ``ipaddr``.
+    """Filter or query an IP address or network, like Ansible's ``ipaddr`` filter.
 
-    An invalid value gives ``None``, and a list gives the results for its matching
-    elements. No query, or a test such as ``ipv4`` or ``private``, returns a matching
-    value unchanged. A network query keeps the addresses inside it. An integer selects
-    the n-th address of the value's network.
+    If ``query`` is empty, or is a test such as ``ipv4`` that the value passes, the
+    value is returned unchanged. If ``query`` is a network, the value is returned only
+    if it is in that network. A name such as ``netmask`` returns that property. An
+    integer ``n`` returns the n-th address of the value's network.
+
+    An invalid or non-matching value gives ``None``. For a list, the query is applied to
+    each element, and ``None`` results are omitted.
     """
     if not isinstance(value, str) and isinstance(value, Iterable):
         items = cast("Iterable[Any]", value)

@@ -13,8 +13,9 @@ RESULTS_MAX = 50_000
 class GeneratedValues:
     """The cached results of one template's calls to random functions.
 
-    A call is identified by its function, its arguments and the number of equal calls
-    before it in the render, so two calls give two values.
+    The cache key consists of the function, its arguments and the number of identical
+    calls earlier in the same render. Two identical calls in a template therefore return
+    different values, and each value stays the same in later renders.
     """
 
     def __init__(self) -> None:
@@ -23,12 +24,18 @@ class GeneratedValues:
         self._item: object = None
 
     def begin(self, item: object) -> None:
-        """Start a render; each ``for_each`` item has its own values."""
+        """Reset the call counts at the start of a render.
+
+        ``item`` is the current ``for_each`` item. Random values are cached separately
+        for each item.
+        """
         self._calls.clear()
         self._item = item
 
     def stable(self, name: str, generate: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function so that it repeats its results in later renders."""
+        """Wrap the random function ``generate`` so that later renders get the same
+        results.
+        """
 
         def call(*args: Any) -> Any:
             text = repr((str(self._item), name, args))

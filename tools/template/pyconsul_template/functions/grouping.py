@@ -39,8 +39,10 @@ def by_port(instances: Iterable[Any]) -> dict[int, list[Any]]:
 
 
 def by_key(pairs: Iterable[Any]) -> dict[str, dict[str, Any]]:
-    """Group KV pairs by their first path segment, and remove it from each pair's
-    key.
+    """Group KV pairs by the first path segment of their keys.
+
+    For example, the pair with the key ``a/b`` is put in the group ``a`` with the key
+    ``b``. Keys without a slash are omitted.
     """
     groups: dict[str, dict[str, Any]] = {}
     for pair in pairs:
@@ -53,11 +55,12 @@ def by_key(pairs: Iterable[Any]) -> dict[str, dict[str, Any]]:
 def by_meta(
     names: str, instances: Iterable[Any], *, raw: bool = False
 ) -> dict[str, list[Any]]:
-    """Group instances by service metadata fields, such as ``"zone,weight|int"``.
+    """Group service instances by the metadata fields that ``names`` lists.
 
-    The group key joins the values with ``_`` and replaces characters other than letters
-    and digits with ``_``. ``raw``, or ``"zone|raw"`` for one field, keeps values
-    unchanged and makes a missing value empty.
+    An example of ``names`` is ``"zone,weight|int"``. Each group's key consists of the
+    field values joined with ``_``. In a value, characters other than letters and digits
+    are replaced with ``_``. If ``raw`` is set, values are not changed and a missing
+    value is an empty string. The suffix ``|raw`` has the same effect on a single field.
     """
     groups: dict[str, list[Any]] = {}
     for instance in instances:
