@@ -27,7 +27,7 @@ _BARE_NAME = re.compile(r"-?\s*[A-Za-z_]\w*\s*(?![\w\s(.\[])")
 
 
 def is_go(source: TemplateSource) -> bool:
-    """Return whether ``syntax`` or the file suffix selects Go's language."""
+    """Return whether the ``syntax`` setting or the file suffix selects Go templates."""
     chosen = SYNTAXES[source.syntax]
     return _suffix(source) in GO_SUFFIXES if chosen is None else chosen
 
@@ -55,7 +55,11 @@ def open_template(source: TemplateSource, data: Source) -> TemplateLike:
 
 
 def open_single(source: TemplateSource, data: Source) -> SingleTemplate:
-    """Compile a single-output template; raise ``TemplateError`` with a syntax hint."""
+    """Compile a template's text as Go or Jinja2, ignoring any ``for_each`` setting.
+
+    Raises ``TemplateError`` if the text is invalid. If the text looks like the other
+    language, the message says how to select that language.
+    """
     if is_go(source):
         try:
             return _open_go(source, data)
@@ -76,7 +80,11 @@ def open_single(source: TemplateSource, data: Source) -> SingleTemplate:
 
 
 def _open_detected(source: TemplateSource, data: Source) -> SingleTemplate:
-    """Compile the text as Go if it is valid Go and cannot render as Jinja2."""
+    """Detect whether a template is written in Jinja2 or Go, and compile it.
+
+    Jinja2 is preferred. Go is used only if the text is a valid Go template and cannot
+    be rendered as Jinja2.
+    """
     text = _text(source)
     try:
         jinja = Template(source, data)

@@ -34,8 +34,9 @@ _LOCAL_TIME = Naming(_stamp, r"\d{8}-\d{6}\.\d{6}")
 
 
 class Formatter(logging.Formatter):
-    """Formats log lines like consul-template: ``2026/11/21 10:18:13.012173 [ERR]
-    text``.
+    """Formats log lines as consul-template does.
+
+    An example is ``2026/11/21 10:18:13.012173 [ERR] text``.
     """
 
     def format(self, record: logging.LogRecord) -> str:

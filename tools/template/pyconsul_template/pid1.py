@@ -1,7 +1,8 @@
-"""A minimal init process for PID 1 or ``-reap``: reap orphans and forward signals.
+"""A minimal init process that reaps orphaned processes and forwards signals.
 
-PID 1 inherits every process whose parent has exited. The tool runs as a child of the
-init process, because asyncio manages the tool's own children.
+It is used when the tool is PID 1, which inherits all orphans, or when ``-reap`` is
+given. The tool runs as a child of the init process, so that reaping does not interfere
+with the subprocesses that asyncio waits for.
 """
 
 from __future__ import annotations

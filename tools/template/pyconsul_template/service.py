@@ -1,7 +1,8 @@
-"""The process's main loop: views, runner, children, signals, reloads and status.
+"""Run the template tool's process, including its signals, children and status server.
 
-SIGHUP reloads the configuration and templates. If they are invalid, the previous ones
-stay in use. A child keeps running unless its own settings changed.
+SIGHUP reloads the configuration and templates. If the new versions are invalid, the
+previous versions stay in use. A child process keeps running across a reload unless its
+own settings changed.
 """
 
 from __future__ import annotations
@@ -91,7 +92,9 @@ class Service:
         self._systemd = for_this_process()
 
     async def run(self) -> int:
-        """Run until done or stopped; return the exit status."""
+        """Render the templates until the tool finishes or is stopped; return its exit
+        status.
+        """
         loop = asyncio.get_running_loop()
         self._started_at = loop.time()
         self._stop: asyncio.Future[int] = loop.create_future()
@@ -127,7 +130,9 @@ class Service:
             await self._providers.aclose()
 
     def status(self) -> Status | None:
-        """Return the current status, or ``None`` before the runner exists."""
+        """Return the tool's current status, or ``None`` before rendering has
+        started.
+        """
         if self._runner is None:
             return None
         waits = (self._runner.delivery.commands.gate.waits_for, self._rolling.waits_for)
@@ -197,7 +202,10 @@ class Service:
             self._stop.set_result(status)
 
     def _terminate(self, status: int) -> None:
-        """Forward SIGTERM to the children, or stop if no child is running."""
+        """Handle SIGTERM by forwarding it to the child processes.
+
+        If no child is running, the tool stops with the exit status ``status``.
+        """
         if any(child.pid for child in self._children):
             self._systemd.stopping()
             self._terminated = status
@@ -266,7 +274,10 @@ class Service:
                 return None
 
     async def _wait_for_other_children(self) -> None:
-        """Wait up to the kill timeout for the other children to exit after SIGTERM."""
+        """Wait for the remaining children to exit after SIGTERM has ended one of them.
+
+        The wait is limited to the longest of their kill timeouts.
+        """
         others = [child for child in self._children if not child.done.done()]
         if others:
             limit = max(child.plan.kill_timeout_s for child in others)
@@ -301,10 +312,10 @@ class Service:
         ]
 
     async def _stop_children(self, status: int) -> int:
-        """Stop every child and return the tool's exit status.
+        """Stop every child process and return the status with which the tool must exit.
 
-        That is ``status``, unless there is exactly one child, whose result is used
-        instead.
+        If there is exactly one child and it was still running, its supervisor
+        determines the result. Otherwise the result is ``status``.
         """
         children = [child for child in self._children if not child.done.done()]
         ended = await asyncio.gather(*(child.stop(status) for child in children))
@@ -380,7 +391,9 @@ class Service:
             await asyncio.gather(work, return_exceptions=True)
 
     async def _connection_for(self, settings: Settings) -> Connection:
-        """Return the current connection, or a new one if its settings changed."""
+        """Return the connection to Consul, recreating it if its settings have
+        changed.
+        """
         conn = self._connection
         results: dict[Query, object] = {}
         if conn is not None and conn.key != connection_key(settings):
@@ -397,12 +410,12 @@ class Service:
     def failed(
         self, query: Query, error: Exception, attempts: int | None = None
     ) -> None:
-        """Pass a failed request on to the current runner."""
+        """Report a failed query to the render loop, which counts the failures."""
         if self._runner is not None:
             self._runner.failed(query, error, attempts)
 
     def changed(self, query: Query) -> None:
-        """Tell the current runner that a query's result has changed."""
+        """Notify the render loop that a query's result has changed."""
         if self._runner is not None:
             self._runner.changed(query)
 
@@ -442,8 +455,10 @@ class Service:
     async def _shared(
         self, runner: Runner, client: Client, views: Views
     ) -> AsyncGenerator[ViewsLike]:
-        """Yield the runner's data source: the data file, plain views or deduplicated
-        views.
+        """Yield the object from which templates get their Consul data.
+
+        It reads from the ``-data`` file if one was given. In deduplication mode, it
+        shares results with other instances. Otherwise it queries the agent directly.
         """
         plan = self._settings.dedup
         if self._static_data is not None or plan is None:

@@ -1,8 +1,8 @@
-"""``pyconsul watch``: print the data once, or run a handler on every change.
+"""The ``pyconsul watch`` command, which prints data or runs a handler on each change.
 
-Observed: Consul 1.10.11 ``consul watch``: flags, output, exit codes. One deliberate
-difference: after the first result, a handler that fails or hangs does not end the watch
-unless ``-on-error`` requests it.
+Its flags, output and exit codes follow the observed behaviour of ``consul watch`` in
+Consul 1.10.11. There is one deliberate difference. If a handler fails or hangs after
+the first result, the watch continues, unless ``-on-error`` says otherwise.
 """
 
 from __future__ import annotations
@@ -191,7 +191,11 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
 
 
 def _from_files(flags: Flags) -> list[WatchPlan]:
-    """Load the watch plans from the ``-file`` paths, with the flags as defaults."""
+    """Load the watch definitions from the ``-file`` paths.
+
+    The token and datacenter from the command line apply to watches that do not set
+    their own.
+    """
     import msgspec
 
     from .files import load
@@ -216,7 +220,10 @@ def _from_files(flags: Flags) -> list[WatchPlan]:
 def _fetch_once(
     spec: Spec, options: Options, sleep: Callable[[float], None] = time.sleep
 ) -> object:
-    """Fetch the current data, retrying while the error is temporary (no leader)."""
+    """Fetch the watched data once, without a blocking query.
+
+    Temporary errors, such as a missing cluster leader, are retried.
+    """
     params = list(spec.params)
     if options.stale:
         params.append(("stale", ""))

@@ -11,10 +11,11 @@ from collections.abc import Sequence
 
 
 def joining_splits_arguments(words: Sequence[str]) -> bool:
-    """Return whether joining the arguments for a shell would change their boundaries.
+    """Return whether a shell would misparse the arguments after they are joined.
 
-    If one argument opens a quote and a later one closes it, the user meant them to be
-    joined. If a quote is never closed, they cannot be joined.
+    That is the case if an argument would be split, for example at a space, or if a
+    quote is never closed. A quote that opens in one argument and closes in a later one
+    does not count, because the user then meant the arguments to be joined.
     """
     if len(words) < 2:
         return False

@@ -1,10 +1,12 @@
-"""``pyconsul exec``: run a command on many nodes and stream their output.
+"""The ``pyconsul exec`` command, which runs a command on many nodes.
 
-A session holds the job in the KV store, and an event announces it to the agents. They
-write their responses to keys that this command reads (the agent's ``remote_exec.py`` is
-the other side). Observed: Consul 1.10.11 ``consul exec``: flags, output, exit statuses.
-Unlike Consul, it exits as soon as every expected node has finished. ``-wait`` applies
-only if the expected nodes are unknown or some do not respond.
+It stores the job in the KV store under a session and announces the job with a user
+event. Each agent writes its output and exit code to KV keys, which this command reads
+and prints. The flags, output and exit statuses follow the observed behaviour of
+``consul exec`` in Consul 1.10.11.
+
+Unlike Consul, this command exits as soon as every expected node has finished. ``-wait``
+applies only if the expected nodes are unknown or some of them do not respond.
 """
 
 from __future__ import annotations
@@ -145,7 +147,10 @@ class _Execution:
         """The ACL permission that the current step needs."""
 
     def run(self, job: Job) -> int:
-        """Run the job, always clean up, and return the exit status."""
+        """Run the job on the matching nodes and return the exit status.
+
+        The job's session and KV keys are removed afterwards, even on an error.
+        """
         try:
             # Query the agent first, to distinguish connection errors from failed jobs.
             datacenter, node = self._agent.whoami()
@@ -229,7 +234,9 @@ class _Execution:
         )
 
     def _selects(self, service: str, tags: list[str]) -> bool:
-        """Return whether ``-service`` and ``-tag`` match an instance's ID and tags."""
+        """Return whether a service instance matches the ``-service`` and ``-tag``
+        filters.
+        """
         tag = self._patterns.get("tag")
         return bool(self._patterns["service"].search(service)) and (
             tag is None or any(tag.search(one) for one in tags)

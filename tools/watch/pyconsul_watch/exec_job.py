@@ -1,6 +1,6 @@
-"""The job of ``pyconsul exec``, its session, and the agent requests that it needs.
+"""The job definition, session and HTTP requests of the ``pyconsul exec`` command.
 
-This module uses only plain sockets, so that the command starts quickly.
+This module uses plain sockets instead of asyncio, so that the command starts quickly.
 """
 
 from __future__ import annotations
@@ -69,8 +69,9 @@ def make_job(words: Sequence[str], shell: bool, stdin: BinaryIO) -> Job:
 
 
 class Agent:
-    """The agent's HTTP endpoints that ``pyconsul exec`` uses; calls raise
-    ClientError.
+    """A client for the agent endpoints that ``pyconsul exec`` uses.
+
+    Its methods raise ClientError if a request fails.
     """
 
     def __init__(self, options: Options) -> None:
@@ -102,7 +103,7 @@ class Agent:
         return bool(tags) and str(self._object(tags).get("acls", "0")) != "0"
 
     def instances(self) -> list[tuple[str, str, list[str]]]:
-        """Return node, ID and tags of every service instance in the catalog."""
+        """Return the node name, service ID and tags of each instance in the catalog."""
         found: list[tuple[str, str, list[str]]] = []
         for one in self._list(self.request("GET", "/v1/internal/ui/nodes")):
             node = self._object(one)
@@ -190,7 +191,7 @@ class Agent:
 
 
 class Session:
-    """The session of a job, and the keys that it holds."""
+    """The Consul session of a remote execution job, and the job's KV keys."""
 
     def __init__(self, agent: Agent, prefix: str) -> None:
         self._agent = agent
@@ -206,8 +207,10 @@ class Session:
         return f"{self._prefix}/{self.id}/".removeprefix("/")
 
     def create(self, name: str, node: str = "") -> None:
-        """Create the session; ``node`` is the node to bind it to in a remote
-        datacenter.
+        """Create the job's Consul session.
+
+        For a job in a remote datacenter, ``node`` is the server that the session is
+        attached to.
         """
         definition: dict[str, object] = {"Name": name, "Behavior": "delete", "TTL": TTL}
         if node:
@@ -225,8 +228,9 @@ class Session:
             raise ClientError(f"failed to acquire key {key}")
 
     def fire(self, filters: Mapping[str, str]) -> str:
-        """Fire the event for the agents that match the filters; return the event's
-        ID.
+        """Fire the user event that starts the job, and return the event's ID.
+
+        Only the agents that match ``filters`` run the job.
         """
         payload = json.dumps({"Prefix": self._prefix, "Session": self.id}).encode()
         fired = self._agent.request("PUT", f"/v1/event/fire/{EVENT}", filters, payload)
@@ -263,8 +267,10 @@ class Session:
         wait: float,
         updates: queue.SimpleQueue[NodeResponse | ClientError],
     ) -> int:
-        """Queue the keys that are new since ``index``; return the next index to wait
-        on.
+        """Run one blocking query on the job's keys, and queue each new node response.
+
+        ``seen`` holds the keys that were already handled. Returns the index for the
+        next blocking query.
         """
         params = {"keys": "", "wait": f"{max(wait, 0.1):.3f}s"}
         if index:
@@ -297,8 +303,9 @@ class Session:
     def renew_until_cleanup(
         self, updates: queue.SimpleQueue[NodeResponse | ClientError]
     ) -> None:
-        """Renew the session until cleanup; queue an error if renewal fails for a full
-        TTL.
+        """Renew the job's session periodically until ``clean`` is called.
+
+        An error is put on ``updates`` if renewal fails permanently or for a whole TTL.
         """
         failures = 0
         while not self._cleaned_up.wait(RENEW_S):

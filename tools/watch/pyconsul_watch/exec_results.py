@@ -1,4 +1,4 @@
-"""The nodes' responses to a remote job, and their overall result. No I/O."""
+"""Parse and tally the responses of nodes to a ``pyconsul exec`` job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ _ORDER = {"ack": 0, "exit": 2}
 
 
 class NodeResponse:
-    """One response key that a node wrote; ``kind`` is ``ack``, ``out`` or ``exit``."""
+    """One response from a node to a remote execution job.
+
+    ``kind`` is ``ack`` for an acknowledgement, ``out`` for a chunk of output, or
+    ``exit`` for the exit code.
+    """
 
     __slots__ = ("code", "data", "kind", "node")
 
@@ -40,7 +44,11 @@ class NodeResponse:
 
 
 def by_node(keys: Iterable[str]) -> list[str]:
-    """Sort the keys by node, with each node's ack first and its exit last."""
+    """Sort the KV keys of job responses by node name.
+
+    For each node, the ``ack`` key comes first, then the output keys, and then the
+    ``exit`` key.
+    """
 
     def sort_key(key: str) -> tuple[str, int, str]:
         parts = key.split("/")
@@ -74,12 +82,16 @@ class Results:
         return self.acked - self.exited
 
     def complete(self, expected: frozenset[str]) -> bool:
-        """Return whether all nodes have finished; always false if ``expected`` is
-        empty.
+        """Return whether all expected nodes, and all that acknowledged the job, have
+        finished.
+
+        The result is always ``False`` if ``expected`` is empty.
         """
         return bool(expected) and self.exited >= expected and not self.unfinished
 
     @property
     def failed(self) -> bool:
-        """Whether the command failed or did not finish on any node."""
+        """Whether at least one node reported a nonzero exit code or has not
+        finished.
+        """
         return self._bad or bool(self.unfinished)

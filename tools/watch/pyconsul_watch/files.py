@@ -24,10 +24,11 @@ _BLOCKS = ("http_handler_config", "header")
 
 
 def load(paths: Iterable[str], *, handlers: bool = True) -> list[WatchPlan]:
-    """Return the watches defined in the files and directories, in order.
+    """Return the watches that are defined in the given files and directories, in order.
 
-    With ``handlers``, each watch must have a handler. Raises SettingsError with the
-    file name if a file is unreadable, too large or invalid, or if there are no watches.
+    If ``handlers`` is true, each watch must have a handler. Raises SettingsError if a
+    file is unreadable, too large or invalid, or if no watch is defined. The message
+    includes the file name.
     """
     plans: list[WatchPlan] = []
     names = list(paths)

@@ -1,6 +1,7 @@
-"""The flags of ``pyconsul watch``: Consul's flags and pyconsul's extensions.
+"""Define and validate the flags of ``pyconsul watch``.
 
-Observed: Consul 1.10.11 ``consul watch``. This module avoids slow imports.
+They consist of the flags observed in ``consul watch`` of Consul 1.10.11 and pyconsul's
+extensions. This module avoids slow imports.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
 """The watchdog of ``pyconsul lock``, which kills the child if the lock holder stalls.
 
 It runs as a separate process, ``python guard.py PID GRACE``. The lock holder writes
-lines to its standard input, each with the time until which the lock is valid. If that
-time passes without a new line, or the input ends without the word ``done``, the process
-group PID gets SIGTERM, and SIGKILL after GRACE seconds. The child therefore cannot
-outlive the lock when the holder is suspended or killed. Imports are minimal because the
-watchdog starts with every child.
+lines to the watchdog's standard input, each with the time until which the lock is
+valid. The watchdog acts if that time passes without a new line, or if the input ends
+without the word ``done``. It then sends SIGTERM to the process group PID, and SIGKILL
+after GRACE seconds.
+
+The child therefore cannot outlive the lock when the holder is suspended or killed. This
+module has few imports, because a watchdog starts with every child.
 """
 
 import os
@@ -19,8 +21,10 @@ CHUNK = 4096
 
 
 def clock() -> float:
-    """Return the seconds of a monotonic clock that, where possible, includes
-    suspend.
+    """Return the current monotonic time in seconds.
+
+    Where the system supports it, the clock keeps running while the machine is
+    suspended.
     """
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -28,10 +32,10 @@ def clock() -> float:
 
 
 def watch(source: int) -> bool:
-    """Read lock deadlines from the file descriptor ``source`` until one passes.
+    """Read the lock's expiry times from the file descriptor ``source``.
 
-    Returns ``True`` if the lock holder writes ``done``, and ``False`` if a deadline
-    passes or the input ends.
+    Returns ``True`` when the lock holder writes ``done``. Returns ``False`` if the
+    latest expiry time passes or the input ends.
     """
     until = clock() + TICK_S * 20
     rest = b""

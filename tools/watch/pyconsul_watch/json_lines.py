@@ -61,7 +61,9 @@ class LineHandler:
         self._lines = lines
 
     async def call(self, call: Invocation) -> HandlerResult:
-        """Print one line; raises OSError when that fails."""
+        """Print a watch result as one line of JSON; raise OSError if the write
+        fails.
+        """
         line = f'{self._start},"index":{call.index},"result":{call.text}}}'
         await self._lines.write(line)
         return HandlerResult()

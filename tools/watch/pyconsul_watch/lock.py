@@ -1,8 +1,9 @@
-"""``pyconsul lock``: run a command only while a lock is held.
+"""The ``pyconsul lock`` command, which runs a child process while it holds a lock.
 
-Observed: Consul 1.10.11 ``consul lock``: flags, texts, keys, exit statuses. Unlike
-Consul, it keeps waiting during a leader election, and the child is killed if this
-process dies or is suspended (``guard.py``).
+Its flags, messages, KV keys and exit statuses follow the observed behaviour of ``consul
+lock`` in Consul 1.10.11. Unlike Consul, it keeps waiting for the lock during a leader
+election. It also starts a watchdog that kills the child if this process dies or is
+suspended.
 """
 
 from __future__ import annotations

@@ -20,7 +20,11 @@ def fail(text: str) -> int:
 
 
 def fail_with_advice(text: str, error: BaseException, permission: str = "") -> int:
-    """Print an error, then the setting or ``permission`` to check; return status 1."""
+    """Print an error message to stderr and return exit status 1.
+
+    If the cause of ``error`` is recognized, a hint follows that names the setting or
+    the ACL ``permission`` to check.
+    """
     print_stderr(text)
     cause: BaseException | None = error
     while cause is not None:
@@ -36,5 +40,5 @@ def fail_to_connect(error: BaseException) -> int:
 
 
 def fail_to_query(error: BaseException, permission: str = "") -> int:
-    """Report a failed first request and return exit status 1."""
+    """Report that a request to the agent failed, and return exit status 1."""
     return fail_with_advice(f"Error querying Consul agent: {error}", error, permission)

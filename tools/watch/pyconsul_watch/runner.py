@@ -1,4 +1,4 @@
-"""Run any number of watches in one process until a signal; reload them on SIGHUP."""
+"""Run any number of watches in one process, and reload them on SIGHUP."""
 
 from __future__ import annotations
 
@@ -61,8 +61,9 @@ def format_watch_error(name: str, error: ClientError, delay: float) -> str:
 
 
 class _StderrReporter:
-    """Prints a watch's errors to standard error, labelled if there are several
-    watches.
+    """Prints a watch's errors to standard error.
+
+    If ``named`` is set, each message includes the watch's type and parameters.
     """
 
     def __init__(self, plan: WatchPlan, named: bool, say: Say) -> None:
@@ -89,7 +90,11 @@ class _StderrReporter:
 
 
 class _Command:
-    """Runs the process's watches and tracks their clients and the exit status."""
+    """Runs all watches of one ``pyconsul watch`` process.
+
+    It holds one Consul client for each ACL token, and records the process's exit
+    status.
+    """
 
     def __init__(self, setup: Setup, group: TaskGroup, say: Say) -> None:
         self._say = say
@@ -162,11 +167,11 @@ async def run_watches(
     setup: Setup,
     reload: Callable[[], Sequence[WatchPlan]] | None = None,
 ) -> int:
-    """Run the watches until a signal arrives or all have ended; return the exit status.
+    """Run the watches until they end or a stop signal arrives; return the exit status.
 
-    SIGINT and SIGTERM stop the watches and are forwarded to the handlers. SIGHUP calls
-    ``reload``, if given. If it fails, the error is printed and the watches are
-    unchanged.
+    SIGINT and SIGTERM stop the watches and are forwarded to the handlers. If ``reload``
+    is given, SIGHUP calls it to get new watch definitions. If ``reload`` raises an
+    error, the error is printed and the current watches keep running.
     """
     signals = [signal.SIGINT, signal.SIGTERM]
     if reload is not None:

@@ -1,4 +1,4 @@
-"""Persist the IDs of handled events across restarts.
+"""Store the IDs of handled user events, so that a restart does not repeat them.
 
 The state file is JSON that maps each watch to the IDs of its latest events. It is
 replaced atomically, and is locked by the process that uses it.
@@ -29,8 +29,9 @@ class _State(msgspec.Struct, kw_only=True):
 
 
 class Slot:
-    """The event IDs that one watch has handled; ``ids`` is ``None`` before its first
-    run.
+    """One watch's entry in the state file, with the IDs of the events it has handled.
+
+    ``ids`` is ``None`` if the watch has never run before.
     """
 
     def __init__(self, file: SeenFile, name: str, ids: list[str] | None) -> None:
@@ -45,8 +46,8 @@ class Slot:
         self._file.save(self.name, self.ids)
 
     def release(self) -> None:
-        """Release this entry of the state file for another watch with equal
-        parameters.
+        """Stop using this entry, so that a watch with equal parameters can take it
+        over.
         """
         self._file.release(self)
 

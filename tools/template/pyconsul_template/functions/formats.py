@@ -166,7 +166,7 @@ def regex_replace(
 ) -> str:
     r"""Replace the matches of a regular expression in ``value``.
 
-    In ``replacement``, ``\\1`` and ``\\g<name>`` refer to capture groups.
+    In ``replacement``, ``\1`` and ``\g<name>`` refer to capture groups.
     """
     flags = _flags(ignorecase, multiline)
     return _regex(

@@ -1,10 +1,9 @@
-"""Pure helper functions for templates.
+"""Pure helper functions for templates, following consul-template's documentation.
 
-Each helper is registered once, in consul-template's argument order (the value last). It
-works both as a function, ``split(",", s)``, and as a filter, ``s | split(",")``.
-``HELPERS`` has the Python names, and ``camel_case`` gives consul-template's names. An
-invalid value raises ``HelperError`` with the helper's name. Source: consul-template's
-documented helpers.
+Each helper takes the value to process as its last argument, as in consul-template. In
+Jinja2, it can be called as a function, ``split(",", s)``, or as a filter, ``s |
+split(",")``. ``HELPERS`` lists the helpers by their snake_case names. For an invalid
+value, a helper raises ``HelperError`` with its own name in the message.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ def _to_json(value: object, *, indent: int | None, escape: bool) -> str:
 
 
 def to_json(value: object) -> str:
-    """Return compact JSON, keys sorted, ``<>&`` escaped."""
+    """Encode a value as compact JSON, with sorted keys and with ``<>&`` escaped."""
     return _to_json(value, indent=None, escape=True)
 
 
@@ -208,7 +207,11 @@ def join(separator: str, values: Iterable[object]) -> str:
 
 
 def split_to_map(item_separator: str, pair_separator: str, text: str) -> dict[str, str]:
-    """Return ``a=1,b=2`` as a map; a part without the pair separator maps to ``""``."""
+    """Parse text such as ``a=1,b=2`` into a map.
+
+    In that example, ``item_separator`` is ``,`` and ``pair_separator`` is ``=``. An
+    item without ``pair_separator`` gets an empty value.
+    """
     parts = (part.partition(pair_separator) for part in split(item_separator, text))
     return {name: value for name, _, value in parts}
 
@@ -262,7 +265,10 @@ def regex_match(pattern: str, text: str) -> bool:
 
 
 def regex_replace_all(pattern: str, replacement: str, text: str) -> str:
-    """Return the text with every match replaced; ``$1`` or ``${1}`` is a group."""
+    """Replace each match of a regular expression in the text.
+
+    In ``replacement``, ``$1`` or ``${1}`` stands for the first capture group.
+    """
     try:
         return compile_python(pattern).replaced(text, _python_replacement(replacement))
     except (re.error, IndexError, RegexError) as error:
@@ -325,7 +331,10 @@ def explode(pairs: Iterable[Any]) -> dict[str, Any]:
 
 
 def explode_map(flat: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a map of ``a/b`` keys as nested maps."""
+    """Convert a flat map to nested maps by splitting its keys at slashes.
+
+    For example, ``{"a/b": 1}`` becomes ``{"a": {"b": 1}}``.
+    """
     root: dict[str, Any] = {}
     for key, value in flat.items():
         here = root
@@ -405,10 +414,11 @@ def maximum(b: float, a: float) -> float:
 def timestamp(
     layout: str = "", zone: str = "UTC", *, now: datetime | None = None
 ) -> str:
-    """Format the current time as RFC 3339, as ``"unix"`` or with a layout.
+    """Return the current time as a string, in RFC 3339 format by default.
 
-    A layout that contains ``%`` is a ``strftime`` format; any other is a Go layout.
-    ``zone`` is a name such as ``Europe/Berlin``, or ``Local``.
+    If ``layout`` is ``"unix"``, the result is a Unix timestamp. A layout that contains
+    ``%`` is a ``strftime`` format, and any other layout is a Go time layout. ``zone``
+    is ``Local`` or a time zone name such as ``Europe/Berlin``.
     """
     from pyconsul_template.functions import gotime
 
@@ -423,8 +433,9 @@ def timestamp(
 
 
 def zone_named(name: str) -> tzinfo | None:
-    """Return a time zone, or ``None`` for ``Local``; raise ``HelperError`` if
-    unknown.
+    """Return the time zone with this name, or ``None`` for the name ``Local``.
+
+    Raises ``HelperError`` if the name is unknown.
     """
     if name == "Local":
         return None
@@ -466,7 +477,10 @@ _CAPITALS = {"json": "JSON", "yaml": "YAML", "url": "URL", "sha256": "SHA256"}
 
 
 def camel_case(name: str) -> str:
-    """Return consul-template's spelling: ``to_json`` is ``toJSON``."""
+    """Convert a snake_case function name to the name that consul-template uses.
+
+    For example, ``to_json`` becomes ``toJSON``.
+    """
     first, *rest = name.split("_")
     return first + "".join(_CAPITALS.get(word, word.capitalize()) for word in rest)
 

@@ -31,7 +31,10 @@ def private_key(kind: str) -> str:
 
 
 def custom_certificate(certificate: str, key: str) -> dict[str, str]:
-    """Return ``Cert`` and ``Key`` from their base64-encoded PEM texts."""
+    """Decode a base64-encoded PEM certificate and key, and check that both parse.
+
+    Returns a map with the PEM texts under ``Cert`` and ``Key``.
+    """
     certificate, key = (base64.b64decode(one).decode() for one in (certificate, key))
     x509.load_pem_x509_certificate(certificate.encode())
     _load_key(key)

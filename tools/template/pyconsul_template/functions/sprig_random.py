@@ -33,32 +33,32 @@ def _encoded(text: str) -> bytes:
 
 
 def random_alphanumeric(count: int) -> str:
-    """Return random letters and digits."""
+    """Return a string of ``count`` random letters and digits."""
     return _random_text(string.ascii_letters + string.digits, count)
 
 
 def random_letters(count: int) -> str:
-    """Return random letters."""
+    """Return a string of ``count`` random letters."""
     return _random_text(string.ascii_letters, count)
 
 
 def random_ascii(count: int) -> str:
-    """Return random printable ASCII characters."""
+    """Return a string of ``count`` random printable ASCII characters."""
     return _random_text("".join(map(chr, range(32, 127))), count)
 
 
 def random_digits(count: int) -> str:
-    """Return random digits."""
+    """Return a string of ``count`` random digits."""
     return _random_text(string.digits, count)
 
 
 def random_bytes(count: int) -> str:
-    """Return random bytes in base64."""
+    """Return ``count`` random bytes, encoded in base64."""
     return base64.b64encode(secrets.token_bytes(_length(count))).decode()
 
 
 def random_integer(low: int, high: int) -> int:
-    """Return a number from ``low`` up to, but not including, ``high``."""
+    """Return a random integer from ``low`` up to, but not including, ``high``."""
     if high <= low:
         raise ValueError("the maximum must be greater than the minimum")
     return low + secrets.randbelow(high - low)
@@ -85,7 +85,9 @@ def bcrypt_hash(password: str) -> str:
 
 
 def htpasswd(user: str, password: str) -> str:
-    """Return a line of an Apache password file."""
+    """Return an Apache htpasswd line with the user name and the password's bcrypt
+    hash.
+    """
     if ":" in user:
         raise ValueError("the user name contains a colon")
     return f"{user}:{bcrypt_hash(password)}"
@@ -156,7 +158,7 @@ _PATTERNS = {
 
 
 def derive_password(counter: int, kind: str, master: str, user: str, site: str) -> str:
-    """Return a site's password by the Master Password algorithm."""
+    """Derive a site's password from a master password (Master Password algorithm)."""
     if kind not in _PATTERNS:
         raise ValueError(f"the password type is not one of {', '.join(_PATTERNS)}")
     key = hashlib.scrypt(

@@ -1,1 +1,1 @@
-"""Templates in Jinja2."""
+"""Compile and render templates that are written in Jinja2."""

@@ -53,7 +53,10 @@ _PRINTABLE_TYPES = frozenset(
 
 
 def _fields() -> dict[str, tuple[str, frozenset[type[Struct]]]]:
-    """Map each field spelling to its attribute and the record types that have it."""
+    """Map each field name that templates can use to the attribute that stores it.
+
+    Each entry also holds the record types that have this field.
+    """
     found: dict[str, tuple[str, set[type[Struct]]]] = {}
     for kind in RECORDS:
         for name, field in spellings(kind).items():
@@ -68,7 +71,9 @@ _SPELLINGS = {kind: spellings(kind) for kind in RECORDS}
 
 
 class Missing(StrictUndefined):
-    """The strict undefined value for a missing name or key."""
+    """The Jinja2 undefined value for a missing name or key; using it raises an
+    error.
+    """
 
     __slots__ = ()
 
@@ -78,10 +83,11 @@ class Missing(StrictUndefined):
         return self._undefined_exception is not UndefinedError
 
     def softened(self) -> Undefined:
-        """Return Jinja2's lenient ``Undefined`` in place of this strict undefined
-        value.
+        """Return an undefined value that renders as empty text instead of raising an
+        error.
 
-        If the sandbox denied the access, this value is returned unchanged.
+        If the value is undefined because the sandbox denied access, it is returned
+        unchanged, so that it still raises.
         """
         if self.is_denied:
             return self
@@ -226,7 +232,11 @@ _compiled: dict[tuple[str, str, str, str], Any] = {}
 
 
 class TemplateEnvironment(SandboxedEnvironment):
-    """Jinja2's sandbox; missing keys are empty if ``is_lenient`` is set."""
+    """The sandboxed Jinja2 environment in which one template runs.
+
+    If ``is_lenient`` is set, a missing attribute or map key renders as empty text
+    instead of raising an error.
+    """
 
     code_generator_class = _Generator
     is_lenient = True
@@ -257,9 +267,10 @@ class TemplateEnvironment(SandboxedEnvironment):
         self.own |= functions.ids
 
     def printable(self, value: Any) -> Any:
-        """Return ``value``, or raise ``TemplateRuntimeError`` if it has no useful text.
+        """Check that a value can be written to the template's output, and return it.
 
-        Iterators, functions and plain objects would print as a memory address.
+        Raises ``TemplateRuntimeError`` for iterators, functions and plain objects,
+        which would print as a memory address.
         """
         kind = cast("type[Any]", type(value))
         if isinstance(value, Undefined):

@@ -1,8 +1,9 @@
-"""``for_each``: render one file per item of an expression from a single template.
+"""The ``for_each`` setting, which renders one file for each item of an expression.
 
-File names come from data, so each file must be inside the pattern's fixed directory. A
-small ledger file in that directory lists the generated files, so that a file is also
-removed if its item disappeared while the tool was not running.
+The file names come from Consul data, so they are not trusted. Each file must be inside
+the directory that precedes the first placeholder in ``destination``. A hidden file in
+that directory lists the generated files. The list lets the tool remove the file of an
+item that disappeared while the tool was not running.
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ class _Destinations(Template):
         return self._lookups.outcome()
 
     def items(self) -> list[Any] | None:
-        """Return the items, or ``None`` while their data is unavailable."""
+        """Evaluate the ``for_each`` expression and return its items.
+
+        Returns ``None`` if the data for the expression has not arrived yet.
+        """
         lookups = self._lookups
         lookups.begin()
         try:
@@ -127,7 +131,10 @@ class ForEachTemplate:
         self._limits: dict[Entry, float] = {}
 
     def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> RenderedFiles:
-        """Render every file; raises ``TemplateError``."""
+        """Render one file for each item, and return the contents without writing them.
+
+        Raises ``TemplateError`` on failure.
+        """
         del variables
         self._outcome, self._files = self._names.failed_outcome(), frozenset()
         self._limits = {}
@@ -176,7 +183,9 @@ class ForEachTemplate:
         return self._files | self._names.files()
 
     def key_timeouts(self) -> Mapping[Entry, float]:
-        """Return the seconds for which each key with a timeout can be missing."""
+        """Return the ``timeout`` of each ``key`` lookup in the last render, in
+        seconds.
+        """
         return {**self._limits, **self._names.key_timeouts()}
 
     def source_files(self) -> frozenset[Path]:

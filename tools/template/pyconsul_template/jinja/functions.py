@@ -1,8 +1,9 @@
-"""The functions of Jinja2 templates, under all their names.
+"""Build the table of functions that Jinja2 templates can call.
 
-Functions that all templates share are built once. Using a function without calling it
-is an error that shows the correct syntax, because ``{{ timestamp }}`` would print a
-memory address and ``{% if services %}`` would always be true.
+Each function is available under a snake_case and a camelCase name. Using a function
+without calling it raises an error that shows the correct syntax. Without that check,
+``{{ timestamp }}`` would print a memory address and ``{% if services %}`` would always
+be true.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def not_called_error(name: str) -> TemplateRuntimeError:
 
 
 class OnlyCalled(partial[Any]):
-    """A function wrapper that raises an error if it is printed, iterated or tested."""
+    """A wrapper for a template function that permits no use other than a call.
+
+    Printing it, iterating over it or using it in a condition raises an error.
+    """
 
     __name__: str
 
@@ -55,7 +59,7 @@ class Functions(Struct, frozen=True):
 
 
 def only_called(table: Table) -> Functions:
-    """Wrap each function in ``OnlyCalled``."""
+    """Wrap template functions so that using one without calling it raises an error."""
     found: dict[str, OnlyCalled] = {}
     for name, function in table.items():
         own = found[name] = OnlyCalled(function)

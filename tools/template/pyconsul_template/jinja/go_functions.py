@@ -1,6 +1,7 @@
-"""Functions that Jinja2 templates share with Go templates.
+"""Make Go template functions, such as ``plugin``, available to Jinja2 templates.
 
-Their modules are imported on first call, so other templates do not pay for them.
+Their implementations are imported on the first call, so that they do not slow down
+startup.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def to_toml(value: Any) -> str:
-    """Return a value as TOML, keys sorted, without the last line break."""
+    """Encode a value as TOML, with sorted keys and without a trailing newline."""
     from pyconsul_template.ctmpl.encode import toml_of
 
     return toml_of(value)
@@ -68,10 +69,14 @@ SPELLINGS = {"toTOML": "to_toml"}
 
 
 class Scratch:
-    """A template's key/value store for one render; its setters print nothing."""
+    """The ``scratch`` store, in which a template keeps values during one render.
+
+    The methods that set a value return an empty string, so they add nothing to the
+    output.
+    """
 
     def __init__(self) -> None:
-        """Start with an empty store."""
+        """Create an empty store."""
         self._values: dict[str, Any] = {}
 
     def forget(self) -> None:
@@ -92,7 +97,7 @@ class Scratch:
         return ""
 
     def SetX(self, key: str, value: Any) -> str:
-        """Set a value unless the key exists."""
+        """Store ``value`` under ``key``, unless ``key`` already has a value."""
         self._values.setdefault(key, value)
         return ""
 
@@ -102,12 +107,14 @@ class Scratch:
         return ""
 
     def MapSetX(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map unless the name exists."""
+        """Add the entry ``name`` to the map stored under ``key``, unless it exists."""
         self._values.setdefault(key, {}).setdefault(name, value)
         return ""
 
     def MapValues(self, key: str) -> list[Any]:
-        """Return a map's values sorted by name."""
+        """Return the values of the map stored under ``key``, sorted by their map
+        keys.
+        """
         found = self._values.get(key, {})
         return [found[name] for name in sorted(found)]
 
@@ -116,8 +123,9 @@ class Writes:
     """Queues ``writeToFile`` calls until a render is complete."""
 
     def __init__(self, root: Path | None) -> None:
-        """Start with an empty queue; files must be under ``root``, unless it is
-        ``None``.
+        """Create an empty queue of file writes.
+
+        If ``root`` is not ``None``, templates can write only inside that directory.
         """
         self._root = root
         self._writes: list[Write] = []
@@ -127,8 +135,10 @@ class Writes:
         self._writes.clear()
 
     def write_to_file(self, *args: Any) -> str:
-        """Queue a write from ``path user group perms [flags] content``; print
-        nothing.
+        """Implement ``writeToFile`` by queueing the write until the render is complete.
+
+        The arguments are ``path user group perms [flags] content``. Returns an empty
+        string, so the call adds nothing to the output.
         """
         from pyconsul_template.ctmpl.writes import parse_write
 

@@ -1,8 +1,8 @@
-"""Find errors in a Jinja2 template without data, for the ``check`` subcommand.
+"""Find errors in a Jinja2 template statically, for the ``check`` subcommand.
 
-It finds functions used without parentheses and nonexistent record fields, even in
-branches that run only with data. Types are tracked through ``set``, ``for`` and
-list-preserving filters. Other expressions are not checked.
+The check reports functions that are used without being called, and record fields that
+do not exist. It needs no data and covers every branch. It tracks types through ``set``,
+``for`` and list filters such as ``sort``. Expressions of unknown type are not checked.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ Scope: TypeAlias = dict[str, Kind]
 def find_errors(
     tree: nodes.Template, functions: Iterable[str]
 ) -> list[tuple[int, str]]:
-    """Return the line and message for each uncalled function and nonexistent field."""
+    """Check a Jinja2 template statically, and return each error's line and message.
+
+    It finds functions that are used without being called, and record fields that do not
+    exist.
+    """
     reader = _Reader()
     reader.body(tree.body, {name: Function(name) for name in functions})
     return sorted(set(reader.found))
@@ -110,7 +114,10 @@ class _Reader:
             scope |= {name.name: None for name in target.find_all(nodes.Name)}
 
     def _value(self, node: nodes.Node | None, scope: Scope) -> Kind:
-        """Return an expression's type, and report it if it is an uncalled function."""
+        """Check an expression and return its type.
+
+        An error is recorded if the expression is a function that is not called.
+        """
         kind = None if node is None else self._kind(node, scope)
         if node is not None and isinstance(kind, Function):
             self.found.append((node.lineno, str(not_called_error(kind.name))))
@@ -156,7 +163,9 @@ class _Reader:
                 return None
 
     def _arguments(self, node: nodes.Node, scope: Scope) -> None:
-        """Check the arguments of a call or filter, where functions are allowed."""
+        """Check the arguments of a call or filter; an argument can be an uncalled
+        function.
+        """
         for child in node.iter_child_nodes(exclude=("node",)):
             self._kind(child, scope)
 

@@ -1,9 +1,9 @@
 """Find the loops of a Jinja2 template whose output can be cached.
 
-The body of such a loop reads only its own items. A list of records stays the same
-object until its data changes, and the output stays valid for as long. When one service
-among a thousand changes, only one loop runs again. ``ctmpl/loop_cache.py`` does the
-same for Go templates.
+A loop can be cached if it iterates over a Consul lookup, such as ``service``, and its
+body reads only the loop's items. Its output is then reused until the lookup's result
+changes. For example, if one of a thousand services changes, only that service's loop
+runs again.
 """
 
 from __future__ import annotations
@@ -38,8 +38,10 @@ class LoopCache(dict[Any, tuple[Any, str]]):
     """The cached output of a template's loops, each with the list that produced it."""
 
     def keep(self, key: Any, items: Any, parts: Iterable[str]) -> str:
-        """Join ``parts``, cache the text as the loop's output for ``items``, and return
-        it.
+        """Join a loop's output ``parts``, store the text in the cache and return it.
+
+        ``key`` identifies the loop and its arguments, and ``items`` is the list that
+        the loop iterated over.
         """
         text = "".join(parts)
         if items.__class__ is list:
@@ -50,8 +52,9 @@ class LoopCache(dict[Any, tuple[Any, str]]):
 
 
 def cacheable_lookup(node: nodes.For) -> nodes.Call | None:
-    """Return the lookup that a loop iterates over if the loop is cacheable, else
-    None.
+    """Return the Consul lookup call that a ``for`` loop iterates over.
+
+    Returns ``None`` if the loop's output cannot be cached.
     """
     called, target = node.iter, node.target
     if node.recursive or node.test is not None or node.else_:

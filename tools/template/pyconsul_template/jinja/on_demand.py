@@ -32,7 +32,10 @@ Table = dict[str, Callable[..., Any]]
 
 
 def named_in(text: str) -> tuple[Table, Table]:
-    """Return the on-demand functions and filters that a template's text mentions."""
+    """Return the optional functions and filters whose names occur in a template's text.
+
+    The first table holds the functions, and the second holds the filters.
+    """
     words = set(_WORD.findall(text))
     functions: Table = {
         word: propagate_pending(_lazy(_FUNCTIONS[word]))
@@ -47,7 +50,10 @@ def named_in(text: str) -> tuple[Table, Table]:
 
 
 def unsupported_reason(name: str) -> str:
-    """Return why a function is not supported, or ``""`` for any other name."""
+    """Return why the sprig function ``name`` is not supported.
+
+    Returns ``""`` if the function is supported or ``name`` is not a sprig function.
+    """
     if name.startswith("sprig_"):
         from pyconsul_template.ctmpl.sprig_all import TABLE
 

@@ -1,8 +1,9 @@
-"""A sandboxed Jinja2 template. Errors have the form ``file:line: text``.
+"""Load, compile and render Jinja2 templates in a sandbox.
 
-Each template has its own environment, and so its own delimiters, strictness, denied
-functions and ``include`` directories. An unknown name is an error. A missing attribute
-or map key is empty unless ``error_on_missing_key`` is set.
+Each template has its own Jinja2 environment, so delimiters, denied functions and
+``include`` directories can differ between templates. An unknown name is an error. A
+missing attribute or map key renders as empty text unless ``error_on_missing_key`` is
+set. Errors have the form ``file:line: text``.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def _stamp(path: Path) -> int | None:
 
 
 class Template:
-    """A compiled template bound to a source of data."""
+    """A compiled Jinja2 template, which reads its data from a ``Source``."""
 
     def __init__(self, source: TemplateSource, data: Source) -> None:
         """Compile the template; raise ``TemplateError`` for a missing file or bad
@@ -143,7 +144,9 @@ class Template:
         return environment
 
     def _use(self, text: str) -> None:
-        """Register the on-demand functions and filters that ``text`` mentions."""
+        """Register the sprig and other optional functions whose names occur in
+        ``text``.
+        """
         sprigs = sprigs_in(text, self._generated)
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
@@ -205,7 +208,9 @@ class Template:
         return self._lookups.files
 
     def key_timeouts(self) -> Mapping[Entry, float]:
-        """Return the seconds for which each key with a timeout can be missing."""
+        """Return the ``timeout`` of each ``key`` lookup in the last render, in
+        seconds.
+        """
         return self._lookups.key_timeouts
 
     def lint(self) -> list[TemplateError]:
@@ -256,7 +261,7 @@ class Template:
 
 
 def _template_line(traceback: TracebackType | None) -> tuple[str, int] | None:
-    """Return the innermost template file and line; Jinja2 marks such frames."""
+    """Return the file and line of the innermost template frame in a traceback."""
     found: tuple[str, int] | None = None
     while traceback is not None:
         frame = traceback.tb_frame

@@ -1,8 +1,8 @@
-"""``atomic_dir``: sets of files that change together by switching one symbolic link.
+"""The ``atomic_dir`` block, which replaces the files of several templates atomically.
 
-Each template in a set supplies its latest files. When all of them are quiescent, a new
-directory with all the files is built, checked and linked, and the set's command is
-scheduled.
+The templates' latest output is collected in memory. Once it has stopped changing, all
+files are written to a new directory. That directory is validated with the ``check``
+command, and a symbolic link is switched to it. The block's command is then scheduled.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ log = logging.getLogger("pyconsul_template")
 
 
 class _FileSet(Struct):
-    """The state of one ``atomic_dir`` set."""
+    """The templates of one ``atomic_dir`` block, and their latest rendered files."""
 
     plan: AtomicDirPlan
     members: dict[int, TemplatePlan]
@@ -52,7 +52,10 @@ class _FileSet(Struct):
 
 
 class AtomicDirs:
-    """Manages all ``atomic_dir`` sets of a run. Times are monotonic seconds."""
+    """Collects the output for all ``atomic_dir`` blocks and switches their links.
+
+    Times are monotonic seconds.
+    """
 
     def __init__(
         self, settings: Settings, states: Sequence[TemplateState], commands: Commands
@@ -75,10 +78,11 @@ class AtomicDirs:
             self._sets[swap.name] = _FileSet(swap, members, quiet, {})
 
     def accept(self, output: Output, now: float) -> bool:
-        """Store a template's latest files; return ``False`` if it belongs to no set.
+        """Store a template's rendered files until its ``atomic_dir`` is next switched.
 
-        Raises ``RejectedOutputError`` and keeps the previous files if ``on_empty`` or
-        ``min_ratio`` rejects the output.
+        Returns ``False`` if the template does not belong to an ``atomic_dir``. If the
+        output fails the ``on_empty`` or ``min_ratio`` check, the previous files are
+        kept and ``RejectedOutputError`` is raised.
         """
         index, plan, made = output.index, output.plan, output.result
         target = plan.target
@@ -121,7 +125,11 @@ class AtomicDirs:
         return True
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which ``release`` might have work to do."""
+        """Return the earliest time at which an ``atomic_dir`` can be switched to new
+        files.
+
+        Returns ``None`` if no switch is scheduled.
+        """
         times = [
             at
             for file_set in self._sets.values()
@@ -130,11 +138,11 @@ class AtomicDirs:
         return min(times, default=None)
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Switch each ``atomic_dir`` whose files have stopped changing to its new
-        files.
+        """Install the new files of each ``atomic_dir`` whose output has stopped
+        changing.
 
-        Returns the changes, whose commands the caller schedules. Raises ``RunError`` on
-        a fatal failure.
+        Returns the changed files, so that the caller can schedule their commands.
+        Raises ``RunError`` on a fatal failure.
         """
         changes: list[Change] = []
         for file_set in self._sets.values():
@@ -249,7 +257,10 @@ def _old_bytes(
 
 
 def _as_plan(file_set: _FileSet) -> TemplatePlan:
-    """Return a template plan that carries the set's command, for ``Commands``."""
+    """Describe an ``atomic_dir`` as if it were a single template with a command.
+
+    This lets ``Commands`` run the block's command like any template's command.
+    """
     first, plan = next(iter(file_set.members.values())), file_set.plan
     assert first.target is not None
     return replace(

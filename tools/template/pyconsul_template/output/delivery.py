@@ -1,7 +1,9 @@
-"""Deliver rendered output to files, file sets and variables, and schedule commands.
+"""Send rendered output to its destination, and schedule the commands that follow.
 
-Output goes either to the ``OutputBuffer`` for its type or directly to its file. The
-command of a changed file runs immediately, or when its notify group is quiescent.
+Ordinary files are written immediately. Output for an ``atomic_dir`` or an
+``env_template`` variable is buffered until related templates stop changing. The command
+of a changed file runs at the end of the render pass. If the template belongs to a
+notify group, the command waits for the group's other files.
 """
 
 from __future__ import annotations
@@ -40,28 +42,33 @@ T = TypeVar("T", contravariant=True)
 
 
 class OutputBuffer(Protocol[T]):
-    """Buffers related outputs or changes until they are quiescent."""
+    """Holds rendered output or file changes until related templates stop changing."""
 
     def accept(self, one: T, now: float, /) -> bool:
-        """Buffer a rendered output or a change; return ``False`` if it does not belong
-        here.
+        """Store a rendered output or a file change until ``release`` applies it.
+
+        Returns ``False`` if this buffer is not responsible for the item's template.
         """
         ...
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Apply the buffered items whose quiet period is over.
+        """Apply the buffered items for which no further change has arrived for a while.
 
-        Returns the file changes whose commands are due.
+        Returns the changed files whose commands must run now.
         """
         ...
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which ``release`` might have work to do."""
+        """Return the earliest time at which a buffered item can be applied, if any."""
         ...
 
 
 class Delivery:
-    """Writes the files, sets and variables of a run, and runs their commands."""
+    """Writes rendered output to its destinations and runs the templates' commands.
+
+    A destination is a file, an ``atomic_dir`` or an environment variable of a child
+    process.
+    """
 
     def __init__(
         self,
@@ -69,8 +76,9 @@ class Delivery:
         states: Sequence[TemplateState],
         print_dry: Callable[[str], None],
     ) -> None:
-        """Set up the outputs; ``states`` holds each template's status, in config
-        order.
+        """Create the file writer, the output buffers and the command scheduler.
+
+        ``states`` holds each template's status, in configuration order.
         """
         self._settings = settings
         self._states = states
@@ -104,7 +112,10 @@ class Delivery:
         *,
         is_first: bool,
     ) -> None:
-        """Write or buffer a template's output; raises ``RunError``."""
+        """Write the output of template ``index``, or buffer it if it must be delayed.
+
+        Raises ``RunError`` if a failure to write is fatal.
+        """
         if self._settings.explain:
             return
         plan = self._settings.templates[index]
@@ -146,7 +157,9 @@ class Delivery:
         causes: Iterable[Entry],
         is_first: bool,
     ) -> list[Change]:
-        """Write or buffer a template's output and return the changes on disk."""
+        """Write or buffer a template's output, and return the files that changed on
+        disk.
+        """
         state, is_dry = self._states[index], self._settings.dry
         if plan.variable and is_dry:
             # The value might be secret, so print only its size.
@@ -182,8 +195,10 @@ class Delivery:
         return changes
 
     async def _update_haproxy(self, index: int, change: Change) -> bool:
-        """Update HAProxy's servers at runtime; return ``False`` if it must be
-        reloaded.
+        """Try to apply a changed HAProxy configuration through the stats socket.
+
+        Returns ``True`` on success. Returns ``False`` if the template's command must
+        run instead.
         """
         plan = change.plan
         if change.update is None:
@@ -204,8 +219,8 @@ class Delivery:
         return True
 
     async def release(self, timers: Timers) -> None:
-        """Apply buffered output whose quiet period is over, and run the commands that
-        are due.
+        """Apply buffered output that has stopped changing, and run the scheduled
+        commands.
         """
         for holder in self._holders:
             for change in await holder.release(timers, anyio.current_time()):
@@ -214,7 +229,10 @@ class Delivery:
         await self.commands.run()
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which ``release`` might have work to do."""
+        """Return when buffered output, a command retry or a child reload is next due.
+
+        Returns ``None`` if nothing is scheduled.
+        """
         times = [holder.next_timer(timers) for holder in self._holders]
         times.append(self.commands.next_retry())
         if self._children_started:
@@ -222,11 +240,12 @@ class Delivery:
         return min((at for at in times if at is not None), default=None)
 
     def pop_child_action(self, timers: Timers) -> str | None:
-        """Return and reset what the changed files require of the child processes.
+        """Return the action that the child processes need after file changes, and clear
+        it.
 
-        The action is ``none``, ``reload`` or ``restart``. Returns ``None`` while an
-        ``env_template`` variable is not yet published, or while related files might
-        still change.
+        The action is ``none``, ``reload`` or ``restart``. The result is ``None`` if the
+        children must wait, because an ``env_template`` variable is not ready or related
+        files might still change.
         """
         is_preview = self._settings.dry or self._settings.explain
         if not (is_preview or self.variables.is_published):
@@ -240,14 +259,17 @@ class Delivery:
         return action
 
     async def run_deferred(self) -> None:
-        """At shutdown, run the deferred commands of files that are already written."""
+        """Run the commands that are still delayed, because the tool is shutting down.
+
+        Their files have already been written.
+        """
         for change in self._groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)
 
 
 def _extra_file_change(plan: TemplatePlan, written: Written) -> Change:
-    """Return the change for a file that a template wrote with ``writeToFile``."""
+    """Build the ``Change`` record for a file that ``writeToFile`` has written."""
     target = Target(path=written.path)
     # An append cannot be rolled back: other writers might have appended since.
     plan = replace(plan, rolls_back=plan.rolls_back and not written.is_appended)

@@ -1,8 +1,8 @@
-"""The on-disk part of ``atomic_dir``: build a new directory and switch a link to it.
+"""File system operations for ``atomic_dir``: write a directory and link to it.
 
-``path`` is a symbolic link to a sibling directory named ``.name.TIME-RANDOM``. A new
-directory is fully written and synced before the link is replaced, so readers under
-``path`` see either the complete new set or the complete previous set.
+The configured ``path`` is a symbolic link to a sibling directory named
+``.name.TIME-RANDOM``. A new directory is fully written and synced before the link is
+replaced. Readers therefore see either all the new files or all the previous files.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ class FileContent(Struct, frozen=True):
 
 
 def live_files(path: Path) -> dict[str, Path] | None:
-    """Return the files under the link by relative path, or ``None`` if it is missing.
+    """Return the files in the directory that the symbolic link ``path`` points to.
 
+    The result is keyed by relative path, and is ``None`` if the link does not exist.
     Raises ``OutputError`` if ``path`` exists but is not a symbolic link.
     """
     try:
@@ -64,7 +65,11 @@ def live_files(path: Path) -> dict[str, Path] | None:
 def changed_names(
     live: Mapping[str, Path] | None, texts: Mapping[str, FileContent]
 ) -> list[str]:
-    """Return the sorted names of the files that were added, removed or modified."""
+    """Return the sorted names of the files that were added, removed or modified.
+
+    ``live`` holds the files that are currently on disk, and ``texts`` holds the newly
+    rendered files.
+    """
     found = set(live or ()) - set(texts)
     for name, text in texts.items():
         file = None if live is None else live.get(name)
@@ -84,7 +89,7 @@ def _bytes_of(path: Path, size: int) -> bytes | None:
 
 
 class Swap(Struct, frozen=True):
-    """A prepared directory that awaits ``switch`` or ``discard``."""
+    """A fully written directory to which the ``atomic_dir`` link can be switched."""
 
     path: Path
     """The path of the symbolic link."""
@@ -101,7 +106,11 @@ def prepare(
     mode: int = NEW_DIRECTORY_MODE,
     root: Path | None = None,
 ) -> Swap:
-    """Write and sync a new directory next to the link; raises ``OutputError``."""
+    """Write the files in ``texts`` to a new directory next to the link ``path``.
+
+    The directory is synced to disk, but the link is not changed yet. Raises
+    ``OutputError`` on failure.
+    """
     parent = Path(os.path.realpath(path.parent))
     if root is not None and not parent.is_relative_to(os.path.realpath(root)):
         raise OutputError(f"{path}: {parent} is outside of {root}")
@@ -196,10 +205,10 @@ def discard(swap: Swap) -> None:
 
 
 def remove_old_versions(path: Path, keep: int) -> None:
-    """Remove old version directories of an ``atomic_dir``, keeping the ``keep`` newest.
+    """Delete the directories that the ``atomic_dir`` link ``path`` pointed to earlier.
 
-    Only directories that match this module's naming pattern are removed, and never the
-    link's current target.
+    The ``keep`` most recent previous directories are kept, and so is the current one. A
+    directory is deleted only if its name has the form that this module generates.
     """
     parent = Path(os.path.realpath(path.parent))
     own = re.compile(_VERSION.format(re.escape(path.name)))

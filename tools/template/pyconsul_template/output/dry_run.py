@@ -1,4 +1,4 @@
-"""Dry-run output: the full text when piped, and a diff on a terminal."""
+"""Format dry-run output: a diff on a terminal, and otherwise each file's full text."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _colored(line: str, colour: bool) -> str:
 
 
 def print_to_stdout(text: str) -> None:
-    """Print a dry run's file, byte for byte."""
+    """Print dry-run output to stdout, preserving any bytes that are not valid UTF-8."""
     sys.stdout.flush()
     sys.stdout.buffer.write(text.encode("utf-8", "surrogateescape") + b"\n")
     sys.stdout.buffer.flush()

@@ -1,9 +1,10 @@
-"""Write rendered files by staging them next to the target and renaming atomically.
+"""Replace output files atomically, by writing a temporary file and renaming it.
 
-The new content goes to a temporary file in the target's directory, with the target's or
-the configured mode and owner. The file is synced, optionally checked by the caller, and
-renamed over the target. A failure before the rename leaves the target unchanged. If the
-target is a symbolic link, the file that it points to is replaced and the link stays.
+The temporary file is created in the target's directory. It gets the configured mode and
+owner, or else the mode and owner of the existing file. It is synced, optionally checked
+by the caller, and renamed over the target. A failure before the rename leaves the
+target unchanged. If the target is a symbolic link, the file that it points to is
+replaced and the link stays.
 
 A rename is impossible if the file is bind-mounted, as in containers, or if its
 directory is not writable. Unless ``atomic`` is ``require``, such a file is written in
@@ -38,7 +39,7 @@ _NO_NEW_FILE = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
 class Staged(Struct, frozen=True):
-    """A fully written temporary file that awaits ``commit`` or ``discard``."""
+    """A fully written temporary file that is ready to replace the file ``final``."""
 
     temporary: Path
     final: Path
@@ -51,7 +52,7 @@ class Staged(Struct, frozen=True):
 
 
 def read_current(target: Target) -> bytes | None:
-    """Return the target's bytes, ``None`` when there is no file."""
+    """Return the content of the destination file, or ``None`` if it does not exist."""
     try:
         return target.path.read_bytes()
     except FileNotFoundError:
@@ -61,7 +62,10 @@ def read_current(target: Target) -> bytes | None:
 
 
 def line_changes(old: bytes | None, new: bytes) -> tuple[int, int]:
-    """Return the numbers of added and removed lines, ignoring moves; O(lines)."""
+    """Return how many lines were added and removed between two versions of a file.
+
+    Lines that only moved are not counted, which keeps the cost linear.
+    """
     before, after = Counter((old or b"").splitlines()), Counter(new.splitlines())
     return (after - before).total(), (before - after).total()
 
@@ -204,7 +208,10 @@ def discard(staged: Staged) -> None:
 
 
 def _keep_backup(staged: Staged, *, in_place: bool) -> None:
-    """Save the old file as ``.bak``, using a hard link or else a copy."""
+    """Save the existing file with the suffix ``.bak``.
+
+    The backup is a hard link if possible, and otherwise a copy.
+    """
     path = staged.final
     backup = path.with_name(path.name + ".bak")
     made = path.with_name(f".{path.name}.{secrets.token_hex(6)}.bak")
@@ -240,7 +247,10 @@ def _write_in_place(staged: Staged) -> None:
 
 
 def restore(target: Target, content: bytes | None) -> None:
-    """Restore the previous content, or remove the file if ``content`` is ``None``."""
+    """Roll a file back to its previous ``content``.
+
+    If ``content`` is ``None``, the file did not exist before and is removed.
+    """
     if content is not None:
         commit(stage(replace(target, keep_backup=False), content))
         return

@@ -34,10 +34,11 @@ async def write_all(
     write: Callable[[TemplatePlan, bytes], Awaitable[Change | None]],
     show_removal: Callable[[Path], None] | None,
 ) -> list[Change]:
-    """Write the complete files and remove the files whose item no longer exists.
+    """Write the files of a ``for_each`` template, and remove those of deleted items.
 
-    ``write`` writes one file. In a dry run, ``show_removal`` is called in place of each
-    removal. Raises ``OutputError``.
+    Returns the files that were changed or removed. The callback ``write`` writes one
+    file. In a dry run, ``show_removal`` is called instead of removing a file. Raises
+    ``OutputError`` on failure.
     """
     target = plan.target
     if made.names is None or target is None:
@@ -86,8 +87,9 @@ def _target_of(target: Target, path: Path, ledger: Ledger) -> Target:
 
 
 def _rejection_reason(plan: TemplatePlan, before: int, after: int) -> str:
-    """Return why the drop in the item count is rejected, or ``""`` if it is
-    accepted.
+    """Check a ``for_each`` item count against ``on_empty`` and ``min_ratio``.
+
+    Returns an error message if the count has dropped too far, and otherwise ``""``.
     """
     shape = plan.output_rules
     if before and not after and shape.on_empty != "render":
@@ -98,7 +100,11 @@ def _rejection_reason(plan: TemplatePlan, before: int, after: int) -> str:
 
 
 class Ledger:
-    """The list of files that a ``for_each`` generated, stored in their directory."""
+    """A hidden file that lists the files that a ``for_each`` template has generated.
+
+    It is stored in their directory, and lets the tool remove obsolete files after a
+    restart.
+    """
 
     def __init__(self, source: TemplateSource) -> None:
         """Compute the ledger's path; the file is read on first use."""

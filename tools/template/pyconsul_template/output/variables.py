@@ -1,6 +1,7 @@
-"""``env_template``: child environment variables rendered from templates. No I/O.
+"""The ``env_template`` block, which renders an environment variable for a child.
 
-Values are passed only to children. They never appear in logs, the status or dry runs.
+The values are passed only to child processes. They never appear in logs, the status or
+dry runs. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -33,11 +34,16 @@ and the previous value stays.
 
 
 class Variables:
-    """The values of a run's ``env_template`` variables. Times are monotonic seconds."""
+    """Holds the rendered values of the ``env_template`` environment variables.
+
+    New values are published, which means passed to the child processes, once they stop
+    changing. Times are monotonic seconds.
+    """
 
     def __init__(self, settings: Settings, states: Sequence[TemplateState]) -> None:
-        """Start without values; ``states`` holds each template's status, in config
-        order.
+        """Set up the configured variables, none of which has been rendered yet.
+
+        ``states`` holds each template's status, in configuration order.
         """
         plans = enumerate(settings.templates)
         self._plans = {index: plan for index, plan in plans if plan.variable}
@@ -49,7 +55,10 @@ class Variables:
         self._published: dict[int, str] | None = None
 
     def inherit(self, last: Variables) -> None:
-        """Inherit the values from before a reload until new ones are rendered."""
+        """Copy the values from ``last``, the object used before a configuration reload.
+
+        They stay in use until new values are rendered.
+        """
         old = {
             (plan.variable, plan.children): last._new[index]
             for index, plan in last._plans.items()
@@ -60,12 +69,12 @@ class Variables:
                 self._new[index] = value
 
     def accept(self, one: Output, now: float) -> bool:
-        """Store a variable's latest output; return ``False`` if the output is for a
-        file.
+        """Store a template's output as the new value of its environment variable.
 
-        One trailing newline is removed. Raises ``OutputError`` for a value that cannot
-        be put in an environment, and ``RejectedOutputError`` if an output check rejects
-        it.
+        Returns ``False`` if the template renders a file instead. One trailing newline
+        is removed from the value. Raises ``OutputError`` if the value contains NUL or
+        is too long, and ``RejectedOutputError`` if it fails a check such as
+        ``on_empty``.
         """
         index, plan = one.index, one.plan
         if not plan.variable or not isinstance(one.result, Rendered):
@@ -89,9 +98,10 @@ class Variables:
         return True
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Publish the values once they are quiescent. Variables schedule no commands.
+        """Make new values available to the child processes once they stop changing.
 
-        The first values are published as soon as every template has been rendered.
+        The initial values become available as soon as every template has been rendered.
+        The result is always empty, because variables have no commands to run.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.due_at(timers)
@@ -102,15 +112,22 @@ class Variables:
 
     @property
     def is_published(self) -> bool:
-        """Whether all variables are published and no change is pending."""
+        """Whether the latest values of all variables are available to the child
+        processes.
+        """
         return self._published is not None and not self._quiet.has_changed
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which ``release`` might publish values."""
+        """Return when changed values can be passed to the child processes.
+
+        Returns ``None`` if no change is pending.
+        """
         return None if self._published is None else self._quiet.due_at(timers)
 
     def for_child(self, child: str) -> dict[str, str]:
-        """Return the published variables for the named child."""
+        """Return the ``env_template`` variables that the child process ``child``
+        gets.
+        """
         return {
             plan.variable: value
             for index, value in (self._published or {}).items()
@@ -119,7 +136,10 @@ class Variables:
 
 
 def without_values(error: TemplateError) -> TemplateError:
-    """Redact a variable template's error, whose text might contain the value."""
+    """Return an ``env_template`` error with its message hidden if it might be secret.
+
+    The original message could contain part of the variable's value.
+    """
     cause = error.__cause__
     if cause is None or isinstance(cause, BadLookupError):
         return error

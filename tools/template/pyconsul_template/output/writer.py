@@ -1,4 +1,6 @@
-"""Compare rendered output with its file, check it, and replace the file atomically."""
+"""Write rendered output to its destination file, if it differs and passes
+validation.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +36,9 @@ HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
 
 
 class TemplateState(Struct):
-    """One template's counters and errors for the status report. Times are
-    wall-clock.
+    """The counters and errors of one template, which the status report shows.
+
+    Times are Unix timestamps.
     """
 
     renders: int = 0
@@ -57,7 +60,10 @@ class TemplateState(Struct):
     """Whether the template reads secrets."""
 
     def visible_texts(self) -> dict[Path, bytes]:
-        """Return ``texts``, with a placeholder for output that can contain secrets."""
+        """Return the latest output of each file, for the ``/render`` endpoint.
+
+        If the template reads secrets, each file's content is replaced by a notice.
+        """
         return (
             dict.fromkeys(self.texts, HIDDEN_OUTPUT) if self.has_secrets else self.texts
         )
@@ -102,10 +108,13 @@ class Writer:
         *,
         is_first: bool,
     ) -> Change | None:
-        """Write one file; return the change whose command must run, or ``None``.
+        """Write rendered content to a template's destination file, if it has changed.
 
-        Rejected output is reported in ``state.error``. Raises ``OutputError`` or
-        ``RunError`` on a failure.
+        Returns a ``Change`` if the template's command must now run, and otherwise
+        ``None``. If the content fails ``on_empty``, ``min_ratio`` or the ``check``
+        command, the existing file is kept and the reason is stored in ``state.error``.
+        Raises ``OutputError`` if the file cannot be written. A validation failure that
+        is fatal raises ``OutputError`` or ``RunError``.
         """
         target = plan.target
         content = plan.output_rules.encoded(content)
@@ -156,7 +165,11 @@ class Writer:
     async def _check_and_replace(
         self, plan: TemplatePlan, target: Target, state: TemplateState, content: bytes
     ) -> bool:
-        """Check the new file and install it; return ``False`` if the check fails."""
+        """Validate the new content with the ``check`` command, and then replace the
+        file.
+
+        Returns ``False``, and keeps the existing file, if that command fails.
+        """
         staged = stage(target, content)
         try:
             if plan.check is not None:

@@ -1,4 +1,8 @@
-"""Status and HAProxy addresses, and access control for rendered output. No I/O."""
+"""Validate listen and socket addresses, and decide who can read ``/render``.
+
+The addresses are those of the status server and of HAProxy's stats socket. This module
+does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ NO, LOCAL, ALL = "no", "local", "all"
 
 
 def normalize_address(address: str) -> str:
-    """Normalize ``unix://PATH`` to ``unix:/PATH``; the ``//`` introduces no host."""
+    """Convert an address of the form ``unix://PATH`` to ``unix:/PATH``.
+
+    Other addresses are returned unchanged.
+    """
     path = address.removeprefix("unix://")
     return address if path == address else f"unix:/{path.lstrip('/')}"
 
@@ -38,10 +45,11 @@ def render_visibility(address: str, wanted: bool | None) -> str:
 
 
 def may_read(host: str, shown: str) -> bool:
-    """Return whether a request with this ``Host`` header can read rendered output.
+    """Return whether a request with this ``Host`` header can read ``/render``.
 
-    This prevents DNS rebinding: a web page can point its own name to the loopback
-    address, but the browser then sends that name as the host.
+    ``shown`` is ``NO``, ``LOCAL`` or ``ALL``. With ``LOCAL``, the header must name a
+    loopback address. This prevents DNS rebinding: a web page can point its own name to
+    the loopback address, but the browser then sends that name as the host.
     """
     if shown != LOCAL or not host:
         return shown != NO

@@ -79,7 +79,10 @@ ONCE_ATTEMPTS = 12
 
 
 def settings_from_dict(content: Mapping[str, Any], **options: Any) -> Settings:
-    """Build settings from a dict in configuration file form; raises ``ConfigError``."""
+    """Build settings from a dict that has the structure of a configuration file.
+
+    Raises ``ConfigError`` if the configuration is invalid.
+    """
     return build(schema.check(dict(content), KEYS, "configuration"), **options)
 
 
@@ -170,8 +173,8 @@ def build(
 def _shared_files(
     blocks: Sequence[tuple[str, TemplateBlock]], plans: Sequence[TemplatePlan]
 ) -> Iterator[str]:
-    """Yield a warning for each template whose destination an earlier template
-    writes.
+    """Yield a warning for each template that has the same destination as an earlier
+    one.
     """
     writers: dict[Path, str] = {}
     for (where, _), plan in zip(blocks, plans, strict=False):
@@ -212,10 +215,10 @@ def _stop_signals(file: FileConfig, *, given: bool) -> dict[int, int]:
 def _expanded(
     file: FileConfig,
 ) -> tuple[list[tuple[str, TemplateBlock]], tuple[DirectoryPlan, ...]]:
-    """Return all template blocks, and the plans of the template directories.
+    """Return all template blocks, and the settings of the template directories.
 
-    Each block comes with its location for error messages, such as ``template[0]``. A
-    block whose source is a directory is expanded to one block per file.
+    A block whose source is a directory is expanded to one block per file. Each block is
+    paired with its location for error messages, such as ``template[0]``.
     """
     found: list[tuple[str, TemplateBlock]] = []
     folders: list[DirectoryPlan] = []
@@ -234,7 +237,7 @@ def _expanded(
 def _variables(
     file: FileConfig, *, dry: bool, error_fatal: bool | None
 ) -> tuple[TemplatePlan, ...]:
-    """Return a template plan for each ``env_template`` block."""
+    """Return the validated settings of each ``env_template`` block."""
     found: list[TemplatePlan] = []
     children_by_name = children_of(file)
     for where, name, block in variables(file):
@@ -355,9 +358,10 @@ def _shape(where: str, block: TemplateBlock) -> OutputRules:
 
 
 def _check(value: str | list[str], timeout_s: float) -> Command | None:
-    """Build the check command, with a placeholder for the new file's path.
+    """Parse a ``check`` command, which validates a new file before it is installed.
 
-    In a shell command the placeholder becomes ``"$CHECK_FILE"``, so that the shell
+    The command can contain a placeholder such as ``{{ path }}`` for the file's path. In
+    a shell command, the placeholder is replaced by ``"$CHECK_FILE"``, so that the shell
     never interprets a file name.
     """
     if not isinstance(value, str) and len(value) > 1:
@@ -433,8 +437,9 @@ def _write_ca_file(certificates: str) -> str:
 
 
 def parse_template_flag(text: str) -> dict[str, Any]:
-    """Parse ``in[:out[:command]]`` into a template block; the command can have
-    colons.
+    """Parse the ``-template`` value ``IN[:OUT[:COMMAND]]`` into a template block.
+
+    The command can contain colons.
     """
     source, _, rest = text.partition(":")
     destination, _, command = rest.partition(":")

@@ -1,4 +1,4 @@
-"""Build the plans for children, commands and notify groups from their config blocks."""
+"""Validate the settings of child processes, template commands and notify groups."""
 
 from __future__ import annotations
 
@@ -39,15 +39,19 @@ WINDOWS_MAX = 20
 
 
 def children(file: FileConfig) -> tuple[ChildPlan, ...]:
-    """Return the plans of the supervised children, starting with the unnamed child."""
+    """Return the validated settings of each supervised child process.
+
+    The child of the unnamed ``exec`` block comes first.
+    """
     blocks = {"": file.exec, **file.execs}
     found = (child(name, block) for name, block in blocks.items())
     return tuple(plan for plan in found if plan is not None)
 
 
 def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
-    """Return a supervised child's plan, or ``None`` if it is disabled or has no
-    command.
+    """Validate an ``exec`` block and return the settings of its child process.
+
+    Returns ``None`` if the block is disabled or has no command.
     """
     if block is None or not block.enabled:
         return None
@@ -77,7 +81,11 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
 
 
 def health(where: str, block: HealthyBlock | None) -> HealthPlan | None:
-    """Validate a ``healthy`` block and return its plan; raises ``ConfigError``."""
+    """Validate a ``healthy`` block and return its settings, or ``None`` if it is
+    absent.
+
+    Raises ``ConfigError`` if the block is invalid.
+    """
     if block is None:
         return None
     if bool(block.service) == bool(block.check):
@@ -107,7 +115,10 @@ def _filter(block: Child) -> EnvironmentFilter:
 
 
 def template_command(block: Child, timeout_s: float, *, once: bool) -> Command | None:
-    """Return a template's command."""
+    """Build the command that runs after a template's file changes.
+
+    Returns ``None`` if the block is disabled or has no command.
+    """
     command = parse_command(block.command, timeout_s)
     if command is None or not block.enabled:
         return None
@@ -124,7 +135,10 @@ def template_command(block: Child, timeout_s: float, *, once: bool) -> Command |
 def groups(
     blocks: Mapping[str, NotifyBlock], plans: Sequence[TemplatePlan]
 ) -> tuple[GroupPlan, ...]:
-    """Return the notify groups; raise ``ConfigError`` for a block without members."""
+    """Return the settings of each notify group that the templates refer to.
+
+    Raises ``ConfigError`` if no template refers to a configured ``notify`` block.
+    """
     members: dict[str, list[int]] = {}
     for index, plan in enumerate(plans):
         if plan.group:

@@ -49,11 +49,13 @@ def list_templates(path: Path, exclude: Sequence[str]) -> frozenset[str]:
 def expand(
     where: str, block: TemplateBlock
 ) -> tuple[DirectoryPlan, list[TemplateBlock]]:
-    """Return the directory's plan and a block for each of its files, in lexical order.
+    """Expand a block whose source is a directory into one template block per file.
 
-    ``destination`` is a directory or a pattern. A pattern can use ``{{ path }}``, ``{{
-    folder }}``, ``{{ name }}``, ``{{ stem }}`` and ``{{ suffix }}``, which describe the
-    file without its template suffix. Raises ``ConfigError``.
+    Returns the directory's settings and the new blocks, in lexical order.
+    ``destination`` is a directory or a pattern. A pattern can use the placeholders
+    ``path``, ``folder``, ``name``, ``stem`` and ``suffix`` in double braces. They refer
+    to the file's name after a template suffix such as ``.ctmpl`` is removed. Raises
+    ``ConfigError`` if the block is invalid.
     """
     if block.for_each:
         raise ConfigError(f"{where}: for_each needs a file, but source is a directory")

@@ -1,7 +1,7 @@
-"""Read configuration files and handle HCL-specific quirks.
+"""Find, read and merge the template tool's configuration files.
 
-A directory is walked in lexical order, with a warning for each skipped file. Later
-files override earlier ones, but ``template`` blocks accumulate.
+The files in a directory are read in lexical order, and a warning is logged for each
+skipped file. Later files override earlier ones, but ``template`` blocks accumulate.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ def all_files(
 
 
 def config_files(path: Path) -> list[Path]:
-    """Return the path itself or, for a directory, the files that might be read."""
+    """Return the configuration files to watch for one ``-config`` path.
+
+    For a file, this is the path itself. For a directory, it is every file in it that
+    looks like a configuration file.
+    """
     if path.is_dir():
         return [Path(file) for file in _walk(str(path)) if directories.is_likely(file)]
     return [path]
@@ -62,9 +66,11 @@ def _is_required(path: str) -> bool:
 
 
 def normalize_values(values: Values, text: str, name: str) -> Values:
-    """Move ``exec "name"`` blocks to ``execs`` and convert numeric modes to octal text.
+    """Convert the parsed values of a configuration file to the form of the schema.
 
-    HCL and YAML parse ``0644`` as 420, but the schema expects octal digits.
+    Named ``exec "name"`` blocks are moved to the key ``execs``. Numeric ``perms``
+    values are converted back to octal digits, because HCL and YAML parse ``0644`` as
+    the number 420.
     """
     if not (text.lstrip().startswith("{") or name.lower().endswith(".toml")):
         _write_octal(values, set(_DECIMAL.findall(text)))
@@ -83,7 +89,10 @@ def normalize_values(values: Values, text: str, name: str) -> Values:
 
 
 def _blocks(value: object) -> list[Values]:
-    """Return a value as a list of blocks, or ``[]`` if it is not made of blocks."""
+    """Return a configuration value as a list of dicts, one for each block.
+
+    Returns ``[]`` if the value is neither a dict nor a list of dicts.
+    """
     items = cast("list[Any]", value if isinstance(value, list) else [value])
     return items if all(isinstance(item, dict) for item in items) else []
 

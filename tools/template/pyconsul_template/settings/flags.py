@@ -1,7 +1,7 @@
-"""Command-line flags, and the layering of settings: files, environment, then flags.
+"""Define the command-line flags, and merge them with the other settings.
 
-Later layers take precedence. An invalid flag value is a configuration error, as it is
-in a file.
+Flags override environment variables, which override configuration files. An invalid
+flag value is reported as a configuration error, like an invalid value in a file.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ def settings_of(
 ) -> Settings:
     """Read the configuration files and merge them with the environment and flags.
 
-    Raises ``ConfigError``, including when ``needs_template`` is set and there is none.
+    Raises ``ConfigError`` if the settings are invalid. If ``needs_template`` is set, a
+    configuration with nothing to render or run is also invalid.
     """
     environ = os.environ if environ is None else environ
     paths = call.many("config")

@@ -1,7 +1,7 @@
-"""The ``nomad`` block.
+"""The ``nomad`` configuration block, which sets up the connection to Nomad.
 
-Only the types of the values are checked here. Addresses and files are checked at
-the first lookup, so a block that no template uses never stops a run.
+This module checks only the types of the values. Addresses and files are checked when a
+template first reads from Nomad, so an unused block never causes an error.
 """
 
 from __future__ import annotations
@@ -51,7 +51,11 @@ class NomadRetry(common.Retry):
 
 
 class NomadTls(common.Tls):
-    """``nomad { ssl }``; a scheme in the address overrides ``enabled``."""
+    """The ``ssl`` block inside ``nomad``, which configures TLS.
+
+    If the Nomad address starts with a scheme such as ``https://``, the scheme overrides
+    ``enabled``.
+    """
 
     enabled = field(
         boolean, False, "Use TLS if the address has no scheme.", flag="nomad-ssl"
@@ -59,7 +63,10 @@ class NomadTls(common.Tls):
 
 
 class NomadTransport(common.Transport):
-    """``nomad { transport }``; only ``max_conns_per_host`` has an effect."""
+    """The ``transport`` block inside ``nomad``.
+
+    Only ``max_conns_per_host`` has an effect. The other keys are accepted and ignored.
+    """
 
     max_conns_per_host = field(
         number,
@@ -70,7 +77,7 @@ class NomadTransport(common.Transport):
 
 
 class NomadSettings(Block):
-    """``nomad``: how to reach Nomad and authenticate."""
+    """The ``nomad`` block, which holds the address and credentials of Nomad's API."""
 
     address = field(
         text,

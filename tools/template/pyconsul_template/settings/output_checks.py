@@ -1,7 +1,7 @@
 """Encode rendered output and decide whether it can replace the previous file.
 
-A template whose data is suddenly lost renders an empty or very short file.
-``on_empty`` and ``min_ratio`` keep the previous file in that case.
+If its data is suddenly lost, a template renders an empty or very short file. The
+``on_empty`` and ``min_ratio`` settings keep the previous file in that case.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The validated configuration, in the form that the other modules use."""
+"""Immutable records that hold the template tool's validated configuration."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ NONE, RELOAD, RESTART = "none", "reload", "restart"
 
 
 def strongest(actions: Collection[str]) -> str:
-    """Combine child actions: restart overrides reload, which overrides none."""
+    """Return the most disruptive of the actions that a child process needs.
+
+    ``restart`` takes precedence over ``reload``, and ``reload`` over ``none``.
+    """
     return RESTART if RESTART in actions else RELOAD if RELOAD in actions else NONE
 
 
@@ -101,8 +104,10 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
 
 
 def fixed_directory(pattern: str) -> Path:
-    """Return the absolute directory that contains all files of a ``for_each`` pattern.
+    """Return the directory that contains all files of a ``for_each`` template.
 
+    It is the part of the destination ``pattern`` before the first placeholder, as an
+    absolute path. For example, ``/etc/sites/{{ item }}.conf`` gives ``/etc/sites``.
     Raises ``ValueError`` if the pattern has no placeholder.
     """
     marks = [at for mark in ("{{", "{%") if (at := pattern.find(mark)) >= 0]
@@ -113,8 +118,11 @@ def fixed_directory(pattern: str) -> Path:
 
 
 class EnvironmentFilter(Struct, frozen=True):
-    """Filters a program's environment: deny overrides allow, and custom overrides
-    both.
+    """The rules that select the environment variables of a command or child process.
+
+    A variable is passed on if its name matches a glob in ``allowed`` and no glob in
+    ``denied``. An empty ``allowed`` permits every name. If ``pristine`` is set, no
+    variable is passed on. The ``NAME=value`` entries in ``custom`` are always added.
     """
 
     pristine: bool = False
@@ -143,7 +151,11 @@ def _matches(name: str, patterns: tuple[str, ...]) -> bool:
 
 
 class Command(Struct, frozen=True):
-    """A command to run; equal commands run once per pass. Times are in seconds."""
+    """A configured command with its timeout and environment. Times are in seconds.
+
+    If several templates have equal commands, the command runs only once after their
+    files change together.
+    """
 
     argv: tuple[str, ...]
     timeout_s: float = DEFAULT_TIMEOUT_S
@@ -162,8 +174,10 @@ class Command(Struct, frozen=True):
 
 
 class Wait(Struct, frozen=True):
-    """A template's quiescence times in seconds; a ``min_s`` of 0 renders
-    immediately.
+    """A template's ``wait`` setting, which debounces renders.
+
+    A render happens ``min_s`` seconds after the last data change, but at most ``max_s``
+    seconds after the first. A ``min_s`` of 0 renders immediately.
     """
 
     min_s: float
@@ -171,8 +185,10 @@ class Wait(Struct, frozen=True):
 
 
 class HealthPlan(Struct, frozen=True, kw_only=True):
-    """The service or check that must pass before the next reload. Times are in
-    seconds.
+    """The service or health check that must be passing before the next reload can
+    begin.
+
+    Times are in seconds.
     """
 
     service: str
@@ -240,7 +256,10 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
 
 
 class GroupPlan(Struct, frozen=True, kw_only=True):
-    """Templates whose commands run together, once all are written."""
+    """The settings of a notify group, a set of templates whose commands run together.
+
+    The commands run after the files of all these templates have been written.
+    """
 
     name: str
     members: tuple[int, ...]
@@ -274,7 +293,7 @@ class AtomicDirPlan(Struct, frozen=True, kw_only=True):
 
 
 class DirectoryPlan(Struct, frozen=True, kw_only=True):
-    """A directory whose files are templates."""
+    """A template block whose source is a directory, with the files found in it."""
 
     path: Path
     exclude: tuple[str, ...]
@@ -283,7 +302,10 @@ class DirectoryPlan(Struct, frozen=True, kw_only=True):
 
 
 class ChildPlan(Struct, frozen=True, kw_only=True):
-    """The supervised child of exec mode; times in seconds."""
+    """The settings of a child process that is supervised in exec mode.
+
+    Times are in seconds.
+    """
 
     command: Command
     kill_signal: int
@@ -302,7 +324,10 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     """The restart policy: ``never``, ``on-failure`` or ``always``."""
     reload_command: Command | None = None
     health: HealthPlan | None = None
-    """The service or check that must pass after a start or reload, before another."""
+    """The service or check that must pass after this child starts or reloads.
+
+    Further reloads wait until it does.
+    """
 
 
 class DedupPlan(Struct, frozen=True, kw_only=True):

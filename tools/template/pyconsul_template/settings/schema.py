@@ -37,7 +37,10 @@ _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
 
 
 class Decimal(str):
-    """A ``perms`` value as octal digits, marked as written in decimal in the file."""
+    """The octal digits of a ``perms`` value that the file gave as a decimal number.
+
+    This type lets the tool warn that a leading zero is probably missing.
+    """
 
 
 class DecimalMode(int):
@@ -45,7 +48,10 @@ class DecimalMode(int):
 
 
 def mode(value: object) -> int:
-    """Read permission bits: ``"0644"``, ``"644"`` and 644 are rw-r--r--."""
+    """Parse a ``perms`` value as octal permission bits.
+
+    The values ``"0644"``, ``"644"`` and ``644`` all mean ``rw-r--r--``.
+    """
     digits = text(value)
     if not re.fullmatch("[0-7]{1,5}", digits) or int(digits, 8) > 0o7777:
         raise ValueError(f'expected permissions such as "0644", not {digits!r}')
@@ -53,7 +59,7 @@ def mode(value: object) -> int:
 
 
 def user_id(value: object) -> int | None:
-    """Read a user by number or name; an empty name sets no user."""
+    """Convert a user name or number to a user ID; an empty value gives ``None``."""
     name = text(value)
     if not name:
         return None
@@ -64,7 +70,7 @@ def user_id(value: object) -> int | None:
 
 
 def group_id(value: object) -> int | None:
-    """Read a group by number or name; an empty name sets no group."""
+    """Convert a group name or number to a group ID; an empty value gives ``None``."""
     name = text(value)
     if not name:
         return None
@@ -99,7 +105,11 @@ class Delimiters(Block):
 
 
 class HealthyBlock(Block):
-    """The ``healthy`` block (an extension): what must pass between two reloads."""
+    """The ``healthy`` block, which is a pyconsul extension.
+
+    It names a service or health check that must be passing after one reload before the
+    next reload can begin.
+    """
 
     service = field(text, "", "Name or ID of a service of the local agent.")
     check = field(
@@ -143,7 +153,11 @@ class ChildBlock(common.Child):
 
 
 class NotifyBlock(Block):
-    """The ``notify "name"`` block (an extension): how a notify group runs commands."""
+    """The ``notify "name"`` block, which is a pyconsul extension.
+
+    It configures a group of templates whose commands run together after all their files
+    are written.
+    """
 
     command = field(words, "", "Command for the group's templates that define none.")
     command_timeout = field(duration, "30s")
@@ -253,8 +267,9 @@ class TemplateBlock(SourceBlock):
 
 
 class EnvTemplateBlock(SourceBlock):
-    """The ``env_template "NAME"`` block (an extension): a child environment
-    variable.
+    """The ``env_template "NAME"`` block, which is a pyconsul extension.
+
+    It renders a template into the environment variable ``NAME`` of the child processes.
     """
 
     children = field(
@@ -266,7 +281,10 @@ class EnvTemplateBlock(SourceBlock):
 
 
 class AtomicDirBlock(Block):
-    """The ``atomic_dir "name"`` block (an extension): files that change atomically."""
+    """The ``atomic_dir "name"`` block, which is a pyconsul extension.
+
+    It defines a directory whose rendered files are all replaced in one atomic step.
+    """
 
     path = field(text, "", "Symbolic link through which readers access the files.")
     keep = field(integer, 1, "Number of previous directories to keep.")
@@ -332,7 +350,7 @@ class LogFileBlock(Block):
 
 
 class TelemetryBlock(Block):
-    """The ``telemetry`` block (an extension): send metrics to statsd over UDP."""
+    """The ``telemetry`` block, a pyconsul extension that sends metrics to statsd."""
 
     statsd_address = field(
         text, "", "HOST:PORT to send metrics to.", flag="statsd-addr"

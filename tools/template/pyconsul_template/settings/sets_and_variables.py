@@ -35,8 +35,9 @@ Check = Callable[[str | list[str], float], Command | None]
 def resolve_destination(
     file: FileConfig, where: str, block: TemplateBlock
 ) -> TemplateBlock:
-    """Return a template block with its destination resolved against its
-    ``atomic_dir``.
+    """Return a template block with its ``atomic_dir`` path prefixed to its destination.
+
+    A block that belongs to no ``atomic_dir`` is returned unchanged.
     """
     if not block.atomic_dir:
         return block
@@ -80,8 +81,9 @@ def _path(name: str, path: str) -> Path:
 def atomic_dir_plans(
     file: FileConfig, plans: Sequence[TemplatePlan], check: Check
 ) -> tuple[AtomicDirPlan, ...]:
-    """Return the ``atomic_dir`` plans; raise ConfigError for an unused or invalid
-    block.
+    """Validate the ``atomic_dir`` blocks and return their settings.
+
+    Raises ConfigError if a block is invalid or no template refers to it.
     """
     root = Path(file.destination_root).absolute() if file.destination_root else None
     found: list[AtomicDirPlan] = []
@@ -117,7 +119,11 @@ def atomic_dir_plans(
 def with_commands(
     plans: Sequence[TemplatePlan], swaps: Sequence[AtomicDirPlan]
 ) -> tuple[TemplatePlan, ...]:
-    """Copy each set's command into its templates' plans, for the status report."""
+    """Return the templates' settings with the command of their ``atomic_dir`` filled
+    in.
+
+    The status report uses this to show a command for each template.
+    """
     commands = {swap.name: swap.command for swap in swaps}
     return tuple(
         replace(plan, command=commands[plan.atomic_dir]) if plan.atomic_dir else plan
@@ -126,8 +132,10 @@ def with_commands(
 
 
 def variables(file: FileConfig) -> list[tuple[str, str, TemplateBlock]]:
-    """Return each variable's config path, name and template block; raises
-    ConfigError.
+    """Validate the ``env_template`` blocks and convert them to template blocks.
+
+    Each result holds the block's location for error messages, the variable's name and
+    the template block. Raises ConfigError if a block is invalid.
     """
     found: list[tuple[str, str, TemplateBlock]] = []
     for name, block in file.env_template.items():
@@ -161,5 +169,8 @@ def _as_template(block: EnvTemplateBlock) -> TemplateBlock:
 
 
 def children_of(file: FileConfig) -> Mapping[str, tuple[str, ...]]:
-    """Map each variable to the children that get it; an empty tuple means all."""
+    """Map each ``env_template`` variable to the names of the children that receive it.
+
+    An empty tuple means all child processes.
+    """
     return {name: tuple(block.children) for name, block in file.env_template.items()}

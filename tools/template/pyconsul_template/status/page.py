@@ -1,8 +1,9 @@
 """The status server's pages: ``/status``, ``/metrics``, ``/ready`` and ``/render``.
 
-``/status`` is JSON and ``/ready`` returns 200 or 503. They reveal names from Consul but
-no values. ``/render/<n>`` returns the output of template ``n``, if the configuration
-allows it.
+``/status`` returns JSON, which includes the names of keys and services but not their
+values. ``/ready`` returns 200 once every template has been rendered, and 503 before
+that. ``/render/<n>`` returns the output of template ``n``, if the configuration allows
+it.
 """
 
 from __future__ import annotations
@@ -56,7 +57,12 @@ def respond(
 
 
 def _rendered(path: str, host: str, texts: RenderedOutput) -> StatusResponse:
-    """Return the response to ``/render[/<n>[/<m>]]``: file ``m`` of template ``n``."""
+    """Serve a request for rendered output under ``/render``.
+
+    ``/render`` lists all files. ``/render/<n>`` returns the output of template ``n``,
+    or lists its files if it has several. ``/render/<n>/<m>`` returns file ``m`` of that
+    template.
+    """
     if not may_read(host, texts.shown):
         return 403, PLAIN, b"status_render does not show rendered texts here\n"
     words = path.split("/")[2:]

@@ -82,9 +82,11 @@ class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def watches_of(questions: int, long_polls: int, polled: int) -> WatchStatus:
-    """Build a ``WatchStatus`` from the numbers of all queries and of blocking queries.
+    """Summarize how the templates' queries are watched, for the status report.
 
-    ``polled`` is the number of queries that support blocking but have to be polled.
+    ``questions`` is the total number of queries, and ``long_polls`` is the number of
+    blocking queries. ``polled`` is the number of queries that support blocking but have
+    to be polled.
     """
     tier = "polls" if polled > 0 else "long polls"
     return WatchStatus(tier=tier, questions=questions, long_polls=long_polls)
@@ -100,7 +102,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     templates: list[TemplateStatus]
     dependencies: list[DependencyStatus]
     child: ChildStatus | None
-    """The first entry of ``children``."""
+    """The status of the first child process, which is also listed in ``children``."""
     children: list[ChildStatus]
     leader: bool | None
     """With deduplication, whether this instance queries Consul for the others."""

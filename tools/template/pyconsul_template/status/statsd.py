@@ -15,9 +15,10 @@ _INVALID_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
-    """Format the metrics as statsd lines.
+    """Format the tool's metrics as statsd lines.
 
-    Counters are sent as the increase since the values in ``last``, which this updates.
+    A counter is reported as its increase since the previous call. ``last`` holds the
+    previous counter values and is updated in place.
     """
     lines: list[str] = []
     for name, kind, _, value, pairs, _ in metrics(status):
