@@ -1,1 +1,1 @@
-"""ACL rules, token resolution and the authorizer that all endpoints use."""
+"""ACL rule parsing, token resolution and permission checks."""

@@ -1,8 +1,10 @@
 """The authorizer, which makes every ACL decision from a token's merged rules.
 
-An exact rule takes precedence over prefix rules, and a longer prefix over a shorter
-one. If no rule matches, the default policy applies. If several policies have a rule for
-the same name, ``DENY`` wins, and otherwise the higher level wins.
+An exact rule takes precedence over prefix rules, and a longer prefix takes precedence
+over a shorter one. If no rule matches, the default policy applies.
+
+Several policies can have a rule for the same name. A ``deny`` rule then overrides the
+other rules. Without a ``deny`` rule, the highest access level applies.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ _CASE_INSENSITIVE = frozenset(("node", "service", "session", "query", INTENTION)
 
 
 class Decision(NamedTuple):
-    """An access level and the rule that set it (``None`` for the default policy)."""
+    """The access level that a token has for a resource, and the ACL rule that set it.
+
+    ``rule`` is ``None`` if the default policy decided.
+    """
 
     level: Level
     rule: Rule | None = None
@@ -44,7 +49,10 @@ class MissingPermission(NamedTuple):
 
 
 class _RuleIndex:
-    """The exact and prefix rules of one resource type, with its default level."""
+    """Finds the ACL rule that applies to a name, for one resource type.
+
+    It holds the exact rules, the prefix rules and the default access level.
+    """
 
     __slots__ = ("_default", "_exact", "_parent_prefix", "_prefixes", "_sorted")
 
@@ -98,9 +106,9 @@ class _RuleIndex:
 class _CaseInsensitiveIndex(_RuleIndex):
     """The ACL rules of a resource type whose stored names are case-insensitive.
 
-    A rule grants access only to the name as the rule spells it, as in Consul. But a
-    rule restricts access to every case variant, so that ``PAYMENTS`` does not evade a
-    rule that denies ``payments``.
+    As in Consul, a rule grants access only to names that match it case-sensitively.
+    However, a rule restricts access regardless of case, so that ``PAYMENTS`` does not
+    evade a rule that denies ``payments``.
     """
 
     __slots__ = ("_all_lower", "_folded", "_original")
@@ -158,14 +166,16 @@ class Authorizer:
         self.last_denied: MissingPermission | None = None
         """The permission that was most recently denied."""
         self.read_denied = False
-        """Whether a read permission check has failed since a caller last reset this
-        flag.
+        """Whether a read permission was denied since a caller last reset this flag.
 
-        Only resources with names, such as keys and services, count. If the request
-        succeeded nevertheless, its results were filtered.
+        Only resources with names, such as keys and services, set the flag. If the flag
+        is set after a successful request, ACLs removed some of the request's results.
         """
         self.denial_log_times: dict[tuple[str, MissingPermission], float] = {}
-        """When each denial was last logged; used by ``denial_log.py``."""
+        """The time at which each permission denial was last logged.
+
+        It keeps repeated denials from being logged too often.
+        """
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
         named: dict[str, list[Rule]] = {
@@ -215,7 +225,10 @@ class Authorizer:
         return Decision(Level.DENY) if resource == "acl" else self._default
 
     def decide_prefix(self, resource: str, prefix: str) -> Decision:
-        """Return the most restrictive decision for any name with this prefix."""
+        """Return the lowest access that the token has to any name with this prefix.
+
+        The result has the access level and the rule that set it.
+        """
         names = self._names[resource]
         rule = names.find_prefix(prefix)
         lowest = self._default if rule is None else Decision(rule.level, rule)
@@ -225,7 +238,7 @@ class Authorizer:
         return lowest
 
     def can_write_any(self, resource: str) -> bool:
-        """Return whether the token may write at least one name of a resource type."""
+        """Return whether the token may write at least one resource of this type."""
         names = self._names.get(resource)
         if names is None:
             return self.decide(resource).level is _WRITE
@@ -335,8 +348,8 @@ class Authorizer:
         return self._check(INTENTION, _READ, service)
 
     def intention_read_either(self, source: str, destination: str) -> bool:
-        """Return whether the token may read the source's or destination's
-        intentions.
+        """Return whether the token has ``intention:read`` for either of two
+        services.
         """
         denied_before = self.read_denied
         allowed = self.intention_read(source) or self.intention_read(destination)
@@ -388,9 +401,10 @@ class Authorizer:
 def _implied_intention_rules(
     services: Iterable[Rule], intentions: Iterable[Rule]
 ) -> Iterable[Rule]:
-    """Yield the intention rules implied by ``service`` rules without ``intentions``.
+    """Yield the intention rules that ``service`` rules imply.
 
-    Read or write access to a service implies read access to its intentions.
+    This applies to ``service`` rules that have no ``intentions`` field. Read or write
+    access to a service then implies read access to its intentions.
     """
     explicit = {(rule.prefix, rule.name) for rule in intentions}
     levels: dict[tuple[bool, str], Level] = {}

@@ -1,9 +1,11 @@
-"""ACL binding rules, which map a login's identity to roles and identities.
+"""ACL binding rules, which decide the permissions of a token that a login creates.
 
-An auth method describes the identity as ``IdentityAttributes``: groups of named strings
-and lists, such as ``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's
-selector is a filter expression over these attributes, and its bind name can interpolate
-the strings: ``${value.user}``.
+A rule can give the token a role, a service identity or a node identity.
+
+The auth method describes the authenticated client as ``IdentityAttributes``, such as
+``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's selector is a
+filter expression over these attributes. The rule's bind name can include string
+attributes, as in ``${value.user}``.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ IdentityAttributes = Mapping[str, Mapping[str, "str | list[str]"]]
 
 SERVICE, NODE, ROLE = "service", "node", "role"
 BIND_TYPES = (SERVICE, ROLE, NODE)
-"""The bind types: a service identity, a role or a node identity."""
+"""The valid values of a binding rule's ``BindType``.
+
+A rule can bind a service identity, a role or a node identity.
+"""
 
 _VALID_NAMES = {
     SERVICE: re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?"),
@@ -98,7 +103,11 @@ def interpolate(text: str, facts: IdentityAttributes) -> str:
 
 
 def bound_name(kind: str, text: str, facts: IdentityAttributes) -> tuple[str, bool]:
-    """Return the interpolated bind name and whether it is valid for this bind type."""
+    """Fill in the variables of a binding rule's ``BindName``.
+
+    Returns the resulting name and a flag that is true if the name is valid for the bind
+    type ``kind``.
+    """
     name = interpolate(text, facts)
     if kind != ROLE:
         name = name.lower()

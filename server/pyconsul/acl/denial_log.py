@@ -1,4 +1,7 @@
-"""Log the permission that a denied request lacked, with a hint for debugging."""
+"""Log the ACL permission that a denied request lacked.
+
+The log message includes a command that explains the denial.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,18 @@ from pyconsul.acl.authorizer import Authorizer
 
 _log = logging.getLogger("acl")
 REPEAT_AFTER_S: Final = 60.0
-"""Seconds before the same denial is logged again, because clients retry in a loop."""
+"""The minimum number of seconds between log messages for the same ACL denial.
+
+Without this interval, a client that retries in a loop would flood the log.
+"""
 _LOGGED_MAX: Final = 1_000
 
 
 def explain_hint(permission: object) -> str:
-    """Return a log suffix with the command that explains a denied permission."""
+    """Return a hint that is appended to the log message of an ACL denial.
+
+    The hint has the CLI command that explains why the permission was denied.
+    """
     command = f"pyconsul acl explain {shlex.quote(str(permission))}"
     return f"for details, run with the same token: {command}"
 

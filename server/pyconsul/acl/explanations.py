@@ -1,5 +1,7 @@
-"""Explain ACL decisions: which policy or identity decided, and which rule would
-help.
+"""Explain why a token has or lacks an ACL permission.
+
+An explanation names the policy or identity that decided. For a denial, it also suggests
+a rule that would grant the permission.
 """
 
 from __future__ import annotations
@@ -69,11 +71,12 @@ def format_rule(rule: Rule) -> str:
 def suggest_rule(
     authz: Authorizer, resource: str, name: str, level: Level
 ) -> tuple[str, bool]:
-    """Return an HCL rule that would grant the access, and a flag for how to apply it.
+    """Suggest an ACL rule that would grant a token the requested access.
 
-    The flag is true if the rule must replace an existing exact ``deny`` rule. Otherwise
-    the rule can go in an additional policy, because an exact rule overrides prefix
-    rules and a higher level overrides a lower level.
+    Returns the rule in HCL and a flag. The flag is true if the rule must replace an
+    existing exact ``deny`` rule. Otherwise the rule can go in an additional policy,
+    because an exact rule overrides prefix rules and a higher level overrides a lower
+    level.
     """
     text = format_rule(Rule(resource, name, level))
     if resource == INTENTION:

@@ -1,4 +1,4 @@
-"""The ACL rules that service identities and node identities stand for."""
+"""The ACL rules that service identities and node identities grant."""
 
 from __future__ import annotations
 
@@ -31,5 +31,9 @@ def node_rules(identity: ACLNodeIdentity, datacenter: str) -> tuple[Rule, ...]:
 
 
 def recovery_rules(node: str) -> tuple[Rule, ...]:
-    """Return the rules of an agent's recovery token, which works without servers."""
+    """Return the ACL rules of an agent's recovery token.
+
+    The agent resolves this token itself, so the token works while no server is
+    available.
+    """
     return (Rule("agent", node, Level.WRITE), _READ_ALL_NODES)

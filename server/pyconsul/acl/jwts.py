@@ -26,9 +26,12 @@ All are asymmetric, because a shared secret would also let a verifier sign token
 """
 _NO_KEY = "no known key successfully validated the token signature"
 _LEEWAY_S = 150
-"""Default validity in seconds of a token that lacks an ``nbf`` or ``exp`` claim."""
+"""The default leeway in seconds for a JWT that lacks an ``nbf`` or ``exp`` claim.
+
+The missing time is derived from the JWT's other time claims with this offset.
+"""
 _SKEW_S = 60
-"""Default tolerated clock skew in seconds."""
+"""The default clock skew in seconds that is tolerated in a JWT's time claims."""
 
 
 class UnknownKeyError(ConsulError):
@@ -36,7 +39,10 @@ class UnknownKeyError(ConsulError):
 
 
 class JwtConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The ``Config`` of a ``jwt`` auth method; the leeway fields are durations."""
+    """The ``Config`` of a ``jwt`` auth method.
+
+    Each leeway field is a Go duration string or a number of nanoseconds.
+    """
 
     public_keys: list[str] = msgspec.field(
         name="JWTValidationPubKeys", default_factory=list[str]
@@ -126,7 +132,11 @@ def read_key_set(found: Mapping[str, Any]) -> list[AllowedPublicKeys]:
 
 
 def sample_attributes(config: JwtConfig) -> IdentityAttributes:
-    """Return placeholder identity attributes with every mapped claim present."""
+    """Return placeholder login attributes for a ``jwt`` auth method.
+
+    The result has a dummy value for every name in ``ClaimMappings`` and
+    ``ListClaimMappings``.
+    """
     return {
         "value": dict.fromkeys(config.claims.values(), "x"),
         "list": {name: ["x"] for name in config.list_claims.values()},
@@ -136,9 +146,9 @@ def sample_attributes(config: JwtConfig) -> IdentityAttributes:
 def identify(
     token: str, keys: Sequence[AllowedPublicKeys], config: JwtConfig, now: float
 ) -> IdentityAttributes:
-    """Validate a JWT and return its mapped claims; raises ``ConsulError``.
+    """Validate a JWT and return the login attributes that its claims map to.
 
-    ``now`` is a Unix time in seconds.
+    ``now`` is a Unix time in seconds. Raises ``ConsulError`` if the JWT is invalid.
     """
     # As in Consul, only OIDC discovery limits the algorithms by default.
     default = ["RS256"] if config.discovery_url else sorted(ALGORITHMS)

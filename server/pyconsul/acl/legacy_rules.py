@@ -1,4 +1,7 @@
-"""Translate legacy (pre-1.4) ACL rules, whose names are prefixes, to current syntax."""
+"""Translate legacy (pre-1.4) ACL rules to the current rule syntax.
+
+In a legacy rule, every resource name is matched as a prefix.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,9 @@ from pyconsul_client.formats import hcl
 
 
 def translate(text: str) -> str:
-    """Translate legacy rules to current HCL, without comments; raises
-    ``ConsulError``.
+    """Translate legacy ACL rules to the current HCL syntax.
+
+    Comments are not preserved. Raises ``ConsulError`` if the rules are invalid.
     """
     try:
         found = hcl.loads(text, mixed=True)

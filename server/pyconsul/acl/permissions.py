@@ -1,8 +1,9 @@
 """Declarations of the ACL permissions that RPC methods, routes and UI pages require.
 
-A declaration enforces nothing, because only the handler knows the names involved. It
-documents the handler, and ``tests/e2e/security/test_declared_permissions.py`` checks
-that the two agree.
+A declaration only documents a handler. The handler itself enforces the permissions,
+because only it knows which keys, nodes or services a request involves.
+``tests/e2e/security/test_declared_permissions.py`` checks that each handler matches its
+declaration.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Le
 
 
 class Access(NamedTuple):
-    """An access level for a type of resource, written ``key:read``."""
+    """An ACL resource type together with an access level, such as ``key:read``."""
 
     resource: str
     level: Level
@@ -25,15 +26,19 @@ class Access(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Permission:
-    """The permissions that one operation requires; ``str`` returns them as Markdown."""
+    """The ACL permissions that one RPC method, HTTP route or UI page requires.
+
+    Converting the object to a string describes the permissions in Markdown.
+    """
 
     required: tuple[Access, ...] = ()
     """The permissions that the token must have for every request."""
     conditional: tuple[Access, ...] = ()
     """The permissions that only some requests need; ``note`` says which requests."""
     filters: tuple[Access, ...] = ()
-    """The permissions that the token needs for each result; other results are
-    omitted.
+    """The permissions by which results are filtered.
+
+    A result is omitted if the token lacks these permissions for it.
     """
     credential: str = ""
     """A credential that is required instead of an ACL rule."""
@@ -41,9 +46,7 @@ class Permission:
 
     @property
     def is_public(self) -> bool:
-        """Whether the operation needs no permission or credential and filters no
-        results.
-        """
+        """Whether any client can use the operation and see all of its results."""
         return not (
             self.required or self.conditional or self.filters or self.credential
         )
@@ -82,7 +85,10 @@ def requires(
 
 
 def filtered_by(filters: str, note: str = "") -> Permission:
-    """Declare an operation that omits the results that the token cannot read."""
+    """Declare an operation that any client can use without an ACL permission.
+
+    ``reason`` explains why that is safe.
+    """
     return requires(filters=filters, note=note)
 
 

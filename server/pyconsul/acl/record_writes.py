@@ -20,7 +20,10 @@ from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
 
 ABSENT: Final = ""
-"""The placeholder node name that ``Owners`` returns for a node that does not exist."""
+"""The placeholder name of a node that does not exist in the catalog.
+
+``Owners.owners`` returns it in place of a stored node name.
+"""
 INTENTIONS_KIND: Final = "service-intentions"
 _SERVICE_ENTRY_KINDS: Final = frozenset(
     ("service-defaults", "service-resolver", "service-router", "service-splitter")
@@ -31,25 +34,33 @@ _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 
 
 class RecordKind(Enum):
-    """The types of record whose writes are checked against ACLs.
+    """The types of record whose writes are checked against ACL rules.
 
-    Each member's docstring says which name a write to that type is authorized against.
+    Each type is matched against the rules by a different name, such as its node name or
+    service name.
     """
 
     NODE = auto()
-    """A node, authorized by its stored name; ``ABSENT`` marks a missing node."""
+    """A node, which ACL rules match by its stored name.
+
+    A missing node has the name ``ABSENT``.
+    """
     NODE_ID = auto()
-    """A node ID, authorized by the name of the node that has this ID."""
+    """A node ID, which ACL rules match by the name of the node that has this ID."""
     SERVICE = auto()
-    """A service instance, authorized by its service name."""
+    """A service instance, which ACL rules match by its service name."""
     CHECK = auto()
-    """A health check, authorized through its service ID, which is empty for a node
-    check.
+    """A health check, which is protected by the ACL rules of its service or node.
+
+    The check's service ID identifies the service, and is empty for a node check.
     """
     CONFIG_ENTRY = auto()
-    """A config entry, authorized by its stored name."""
+    """A config entry, which ACL rules match by its stored name."""
     QUERY = auto()
-    """A prepared query, authorized by its name if it is named or is a template."""
+    """A prepared query, which ACL rules match by its name.
+
+    No rule applies to an unnamed query unless it is a template.
+    """
 
 
 class RecordKey(NamedTuple):
@@ -68,20 +79,24 @@ class RecordKey(NamedTuple):
 
 
 Claims = dict[RecordKey, set[str]]
-"""Maps each record that a request writes to the names that will protect it in ACLs.
+"""Maps each record that a request writes to the names that ACL rules will match.
 
-The keys are in lower case (``RecordKey.folded``).
+For example, a service instance maps to its new service name. The keys are in lower case
+(``RecordKey.folded``).
 """
 
 
 class Owners(Protocol):
-    """Looks up the names that a write to a record must be authorized against."""
+    """Looks up the names by which ACL rules match a record that is being written.
+
+    For example, rules match a service instance by its service name.
+    """
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return every name that ACL rules might protect the record under.
+        """Return every name by which ACL rules might match the record.
 
-        The result covers all states that the record can be in when a new write is
-        applied.
+        Uncommitted writes can change that name. The result therefore covers every state
+        that the record can be in when a new write is applied.
         """
         ...
 
@@ -111,7 +126,7 @@ class RecordWrites:
     # -- nodes
 
     def node_exists(self, name: str) -> bool:
-        """Return whether a node is certain to exist when this request applies."""
+        """Return whether a node is certain to exist when this request is applied."""
         return ABSENT not in self._owners(RecordKind.NODE, name)
 
     def _spellings(self, node: str) -> list[str]:
@@ -128,8 +143,8 @@ class RecordWrites:
     def set_node(self, name: str, node_id: str) -> bool:
         """Return whether the token may register a node with this name and ID.
 
-        Reusing another node's ID deletes that node, so it also needs ``node:write``
-        there.
+        Reusing the ID of another node deletes that node, so the token also needs
+        ``node:write`` for that node.
         """
         renamed = self._owners(RecordKind.NODE_ID, node_id) if node_id else []
         if not (self.node(name) and all(map(self._authz.node_write, renamed))):
@@ -180,9 +195,10 @@ class RecordWrites:
     # -- checks
 
     def check_owner(self, node: str, service_id: str) -> bool:
-        """Return whether the token may write the checks of an instance or of a node.
+        """Return whether the token may write the health checks of a service or node.
 
-        A check's ``ServiceName`` is ignored, because the request can set it freely.
+        An empty ``service_id`` selects the node's own checks. A check's ``ServiceName``
+        is ignored, because a request can set it to any value.
         """
         return self.service(node, service_id) if service_id else self.node(node)
 
@@ -243,9 +259,9 @@ class RecordWrites:
 
 
 def query_owners(query: PreparedQuery) -> tuple[str, ...]:
-    """Return the names that ``query`` ACL rules are checked against for a query.
+    """Return the names that ACL ``query`` rules must permit for a prepared query.
 
-    The tuple holds the query's name. It is empty for an unnamed query that is not a
-    template, because knowing its ID is enough.
+    The tuple normally holds the query's name. It is empty for an unnamed query that is
+    not a template, because any client that knows such a query's ID may access it.
     """
     return (query.name,) if query.name or query.template.type else ()

@@ -11,7 +11,7 @@ from pyconsul.types.messages import Cell
 
 
 def is_anonymous(token: str) -> bool:
-    """Return whether a request's secret selects the anonymous token."""
+    """Return whether a request with this secret ID uses the anonymous token."""
     return token in ("", "anonymous")
 
 
@@ -27,9 +27,10 @@ class Resolver(Protocol):
         ...
 
     def resolve(self, token: str) -> Authorizer:
-        """Return the authorizer for a secret ID; empty means the anonymous token.
+        """Return the authorizer for a token's secret ID.
 
-        Raises ``AclNotFoundError`` if the token is unknown or has expired.
+        An empty string selects the anonymous token. Raises ``AclNotFoundError`` if the
+        token is unknown or has expired.
         """
         ...
 
@@ -43,7 +44,10 @@ class Resolver(Protocol):
 
 
 class AllowAllResolver:
-    """The resolver for disabled ACLs, which allows everything for any token."""
+    """The token resolver that is used while ACLs are disabled.
+
+    It grants every permission to every token.
+    """
 
     def prepare(self, token: str) -> None:
         """Return ``None``, because no lookup is needed."""

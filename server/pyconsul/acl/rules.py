@@ -17,7 +17,10 @@ from pyconsul_client.formats import hcl
 
 
 class Level(IntEnum):
-    """An ACL access level; each level above ``DENY`` includes lower permissions."""
+    """The access level that an ACL rule grants.
+
+    Each level above ``DENY`` includes the permissions of the levels below it.
+    """
 
     DENY = 0
     READ = 1
@@ -37,16 +40,20 @@ NAMED_RESOURCES: Final = (
     "service",
     "session",
 )
-"""Resource types whose rules have a name or a prefix."""
+"""The ACL resource types whose rules match a name or a prefix, such as ``key``."""
 UNNAMED_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
-"""Resource types whose rules have no name."""
+"""The ACL resource types whose rules have no name, such as ``acl``."""
 
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One ACL rule, which matches ``name`` exactly or, with ``prefix``, as a prefix."""
+    """One ACL rule, which grants an access level to the resources that it matches.
+
+    The rule matches ``name`` exactly. If ``prefix`` is true, it matches every name that
+    starts with ``name``.
+    """
 
     resource: str
     name: str
@@ -83,10 +90,10 @@ def unknown_keys(text: str) -> list[str]:
 
 
 def check_enforceable(text: str) -> None:
-    """Validate a new policy's rules; raises ``ConsulError``.
+    """Raise ``ConsulError`` if a new policy's rules are invalid or unenforceable.
 
-    Rules inside a namespace or partition block are not enforced, so a ``deny`` there
-    would silently have no effect.
+    Rules inside a namespace or partition block are not enforced, so a ``deny`` rule
+    there would silently have no effect.
     """
     parse(text)
     for name in unknown_keys(text):

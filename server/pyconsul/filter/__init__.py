@@ -1,7 +1,7 @@
-"""Compilation of filter expressions (``?filter=``) to predicates.
+"""Compile filter expressions (``?filter=``) to Python predicates.
 
-``compile_filter(text, schema)`` caches recent expressions, because watches send the
-same few repeatedly.
+``compile_filter`` caches recent expressions, because blocking queries send the same
+expressions repeatedly.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ _CACHED_CHARS_MAX = 2048
 
 
 class FilterError(ConsulError):
-    """A filter expression is invalid. ``detail`` is the message without its prefix."""
+    """A filter expression is invalid.
+
+    ``detail`` describes the problem without the fixed prefix of the error message.
+    """
 
     def __init__(self, detail: str) -> None:
         super().__init__(f"Failed to create boolean expression evaluator: {detail}")
@@ -90,8 +93,8 @@ _CACHE = FilterCache()
 def compile_filter(text: str, schema: Schema) -> Predicate:
     """Compile a filter expression to a predicate over records of ``schema``.
 
-    ``schema`` must be a module constant, because the cache uses its identity. Raise
-    ``FilterError`` if the expression is invalid. Callers must treat an empty ``text``
-    as "no filter" themselves.
+    ``schema`` must be a module constant, because the cache is keyed by its object
+    identity. Raises ``FilterError`` if the expression is invalid. An empty ``text``
+    does not mean "no filter" here, so callers must handle that case themselves.
     """
     return _CACHE.compile(text, schema)

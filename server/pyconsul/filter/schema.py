@@ -14,7 +14,10 @@ def _identity(value: Any) -> Any:
 
 
 def _attribute(name: str) -> Callable[[Any], Any]:
-    """Return a function that reads the attribute ``name``, passing ``None`` through."""
+    """Return a function that reads the attribute ``name`` of an object.
+
+    The function returns ``None`` if the object is ``None``.
+    """
     getter = attrgetter(name)
     return lambda value: None if value is None else getter(value)
 
@@ -132,11 +135,13 @@ def _node(base: str, meta: str) -> dict[str, Field]:
 
 
 NODE: Schema = _node("", "Meta")
-"""Selectors of ``Node``, for ``catalog/nodes``."""
+"""The fields of a ``Node`` that filters on ``/v1/catalog/nodes`` can select."""
 
 NODE_SERVICE: Schema = _service("", "")
-"""Selectors of ``NodeService``, for ``catalog/node``, ``catalog/node-services`` and
-``agent/services``.
+"""The fields of a ``NodeService`` that filter expressions can select.
+
+They apply to the ``catalog/node``, ``catalog/node-services`` and ``agent/services``
+endpoints.
 """
 
 SERVICE_NODE: Schema = {
@@ -163,8 +168,9 @@ HEALTH_CHECK: Schema = {
     "Timeout": _string("timeout"),
     "ExposedPort": _int("exposed_port"),
 }
-"""Selectors of ``HealthCheck``, for ``health/node``, ``health/checks`` and
-``health/state``.
+"""The fields of a ``HealthCheck`` that filter expressions can select.
+
+They apply to the ``health/node``, ``health/checks`` and ``health/state`` endpoints.
 """
 
 CHECK_SERVICE_NODE: Schema = {
@@ -172,7 +178,10 @@ CHECK_SERVICE_NODE: Schema = {
     "Service": Field(attrgetter("service"), Kind.OBJECT, NODE_SERVICE),
     "Checks": Field(attrgetter("checks"), Kind.OBJECTS, HEALTH_CHECK),
 }
-"""Selectors of ``CheckServiceNode``, for ``health/service`` and similar endpoints."""
+"""The fields of a ``CheckServiceNode`` that filter expressions can select.
+
+They apply to ``health/service`` and similar endpoints.
+"""
 
 NODE_INFO: Schema = {
     "ID": _string("id"),
@@ -183,7 +192,7 @@ NODE_INFO: Schema = {
     "Services": Field(attrgetter("services"), Kind.OBJECTS, NODE_SERVICE),
     "Checks": Field(attrgetter("checks"), Kind.OBJECTS, HEALTH_CHECK),
 }
-"""Selectors of ``NodeInfo``, for ``internal/ui/nodes``."""
+"""The fields of a ``NodeInfo`` that filters on ``internal/ui/nodes`` can select."""
 
 INTENTION: Schema = {
     "ID": _string("id"),
@@ -197,7 +206,7 @@ INTENTION: Schema = {
     "Meta": _map("meta", _TEXT),
     "Precedence": _int("precedence"),
 }
-"""Selectors of ``Intention``, for ``connect/intentions``."""
+"""The fields of an ``Intention`` that filters on ``connect/intentions`` can select."""
 
 MEMBER: Schema = {
     "Name": _key("Name"),
@@ -206,4 +215,4 @@ MEMBER: Schema = {
     "Status": _key("Status", Kind.INT),
     "Tags": Field(_item("Tags"), Kind.MAP, inner=_TEXT),
 }
-"""Selectors of an ``agent/members`` entry, used by the CLI."""
+"""The fields of an ``agent/members`` entry that the CLI's filters can select."""

@@ -1,8 +1,8 @@
 """JSON objects that are stored with an embedded checksum.
 
-The last member, ``"Checksum"``, is the CRC-32 of all preceding bytes. Readers that do
-not support it, such as Consul, ignore it. Objects without a checksum are accepted,
-because earlier versions did not write one.
+The object's last member is ``"Checksum"``, which holds the CRC-32 of all preceding
+bytes. Consul and other programs that do not know this member ignore it. Objects without
+a checksum are accepted, because earlier versions did not write one.
 """
 
 from __future__ import annotations

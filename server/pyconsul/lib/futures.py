@@ -19,7 +19,7 @@ R = TypeVar("R")
 
 
 def succeed(future: Future[T], value: T) -> None:
-    """Set a future's result unless it is already done, for example cancelled."""
+    """Set a future's result, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(value)
 
@@ -49,7 +49,11 @@ class EagerFuture(Future[Any]):
         self._eager_callbacks: tuple[Callable[[Future[Any]], object], ...] = ()
 
     def add_eager_callback(self, callback: Callable[[Future[Any]], object]) -> None:
-        """Add an eager callback, which is called with this future when it is done."""
+        """Add a callback that runs immediately when this future's result is set.
+
+        The callback receives the future. After an exception or a cancellation, it runs
+        in the next event loop iteration.
+        """
         if self.done():
             self.add_done_callback(callback)
         else:
@@ -86,7 +90,11 @@ class EagerFuture(Future[Any]):
 
 
 def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> None:
-    """Call ``callback`` when the future is done, eagerly for an ``EagerFuture``."""
+    """Call ``callback`` with the future when the future is done.
+
+    For an ``EagerFuture``, the callback runs as soon as the result is set, without
+    waiting for the next event loop iteration.
+    """
     if isinstance(future, EagerFuture):
         future.add_eager_callback(callback)
     else:
@@ -106,7 +114,10 @@ def copy_outcome(targets: Iterable[Future[T]], done: Future[T]) -> None:
 
 
 def link_futures(source: Future[T], target: Future[T]) -> None:
-    """Copy the outcome of ``source`` to ``target``, and propagate cancellation back."""
+    """Complete the future ``target`` with the outcome of the future ``source``.
+
+    Cancelling ``target`` also cancels ``source``.
+    """
 
     def cancel(done: Future[T]) -> None:
         if done.cancelled():
@@ -137,11 +148,11 @@ def then(
     function: Callable[[Any], Any],
     failed: Callable[[BaseException], Any] | None = None,
 ) -> Any:
-    """Apply ``function`` to a value, or to a future's result when it is ready.
+    """Return ``function(value)``, or a future of it if ``value`` is a future.
 
-    Exceptions propagate, unless ``failed`` maps them to a value or another exception.
-    Cancelling the returned future, as a client disconnect does, cancels the source
-    future.
+    For a future, ``function`` receives the result when it is ready. The optional
+    ``failed`` callback can convert an exception to a value or to another exception.
+    Cancelling the returned future, as a client disconnect does, also cancels ``value``.
     """
     if not isinstance(value, Future):
         return function(value)

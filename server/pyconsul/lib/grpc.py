@@ -32,12 +32,15 @@ class Status(IntEnum):
 
 
 def framed(message: bytes) -> bytes:
-    """Return an uncompressed message with its gRPC length prefix."""
+    """Frame a message for gRPC by prepending its length, without compression."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 def only_message(data: bytes | bytearray) -> bytes:
-    """Return the single message in ``data``; raise ``ValueError`` otherwise."""
+    """Return the payload of the one gRPC message that ``data`` must contain.
+
+    Raises ``ValueError`` unless ``data`` holds exactly one message.
+    """
     if data[:1] != b"\0" or len(data) != 5 + int.from_bytes(data[1:5], "big"):
         raise ValueError("expected exactly one uncompressed message")
     return bytes(data[5:])

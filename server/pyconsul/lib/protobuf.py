@@ -58,9 +58,10 @@ def mapping(field: int, pairs: Mapping[str, str | bytes] | None) -> bytes:
 
 
 def decode(data: bytes) -> dict[int, int | bytes]:
-    """Return a message's values by field number; the last of repeated values wins.
+    """Decode a protobuf message into a map from field number to value.
 
-    Raises ``DecodeError``.
+    If a field occurs more than once, its last value is kept. Raises ``DecodeError`` if
+    the message is malformed.
     """
     found: dict[int, int | bytes] = {}
     at = 0

@@ -6,9 +6,10 @@ from pyconsul_client.formats.goregex import NoEngineError, RegexError, compile_r
 
 
 def pattern_problem(pattern: str) -> str:
-    """Return the error in a Go regular expression, or ``""`` if it is valid.
+    """Validate a Go regular expression and return the error message, if any.
 
-    The result is also ``""`` if no engine is installed that can check the pattern.
+    Returns ``""`` if the pattern is valid, or if no installed regex engine can check
+    it.
     """
     if not pattern:
         return ""

@@ -1,8 +1,9 @@
-"""A timer wheel that serves the deadlines of many waiters with one loop timer.
+"""A timer wheel, which handles many timeouts with a single event loop timer.
 
-Deadlines are rounded up to ``RESOLUTION_S`` so that waiters share a slot, and only the
-earliest slot has a timer. Adding or removing a waiter is one dict operation. A timer
-per waiter would cost an allocation and an entry in the loop's heap.
+Deadlines are rounded up to a multiple of ``RESOLUTION_S``, so that many waiters share
+one time slot. Only the earliest slot has an event loop timer. Adding or removing a
+waiter is one dict operation, whereas a timer per waiter would cost an allocation and an
+entry in the event loop's heap.
 """
 
 from __future__ import annotations
@@ -17,15 +18,21 @@ RESOLUTION_S = 0.02
 
 
 class Waiter(Protocol):
-    """An object with a deadline in a ``TimerWheel``; it is hashed by identity."""
+    """An object whose timeout a ``TimerWheel`` manages, such as a blocking query.
+
+    It must be hashed by identity.
+    """
 
     def answer(self) -> None:
-        """Handle the expiry of the deadline."""
+        """Handle the timeout; the timer wheel calls this when the deadline passes."""
         ...
 
 
 class TimerWheel:
-    """Groups waiters into time slots and wakes them when their slot is due."""
+    """Manages the timeouts of many waiters with a single event loop timer.
+
+    Waiters with similar deadlines share a time slot and time out together.
+    """
 
     def __init__(self) -> None:
         self._slots: dict[int, dict[Waiter, None]] = {}

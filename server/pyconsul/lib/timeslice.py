@@ -22,10 +22,11 @@ SlicedWork = Generator[object, None, T]
 
 
 def run_sliced(work: SlicedWork[T]) -> T | Future[T]:
-    """Run ``work`` and return its result, or a future if it exceeds this time slice.
+    """Run the generator ``work`` in time slices on the event loop.
 
-    Cancelling the future stops the work. Without a running event loop, the work runs to
-    completion immediately.
+    Returns the result directly if the work finishes within the current time slice, and
+    otherwise returns a future of the result. Cancelling the future stops the work.
+    Without a running event loop, the work runs to completion immediately.
     """
     try:
         loop = asyncio.get_running_loop()
@@ -46,14 +47,20 @@ async def await_sliced(work: SlicedWork[T]) -> T:
 
 
 class LazyValue(Generic[T]):
-    """An expensive value that is computed once, in time slices, for all callers."""
+    """A value that is expensive to compute and is computed only on first use.
+
+    The computation runs once, in time slices, and all callers share the result.
+    """
 
     def __init__(self, work: SlicedWork[T]) -> None:
         self.work = work
         self._result: T | Future[T] | None = None
 
     def make(self) -> T | Future[T]:
-        """Return the value, or a shared future of it that callers must not cancel."""
+        """Return the computed value, or a future of it if it is not ready yet.
+
+        All callers share that future, so they must not cancel it.
+        """
         if self._result is None:
             self._result = run_sliced(self.work)
         return self._result
@@ -70,7 +77,10 @@ class LazyFilter(LazyValue[list[T]]):
     ) -> None:
         super().__init__(self._filter(items, predicate, batch))
         self.removed_any = False
-        """Whether an item failed the predicate; valid once the value is computed."""
+        """Whether the filter removed at least one item from the list.
+
+        This is meaningful only after the filtered list has been computed.
+        """
 
     def _filter(
         self,
@@ -98,7 +108,11 @@ def run_to_end(work: SlicedWork[T]) -> T:
 
 
 class _Scheduler:
-    """The queue of pending work and the remaining time budget of one event loop."""
+    """Runs the time-sliced computations of one event loop.
+
+    It holds the queue of unfinished computations and the time budget that is left in
+    the current loop iteration.
+    """
 
     __slots__ = ("_armed", "_budget_s", "_waiting")
 

@@ -1,8 +1,8 @@
 """Apply the Raft commands for ACLs, intentions, the CA and federation states.
 
-Both pyconsul and Consul leaders write these commands. Records are stored as Consul
-stores them, so either program can restore the other's snapshots. ``rpc-schema.json``
-describes their structures.
+Both pyconsul and Consul leaders write these commands. The records are stored in
+Consul's format, so either program can restore the other's snapshots.
+``rpc-schema.json`` describes the structures of the commands and records.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import Plain
 
 Apply = Callable[[Tables, int, Plain], object]
-"""Applies a command at a Raft index; raises ``CommandError`` to reject it."""
+"""A function that applies one Raft command to the tables at a given Raft index.
+
+It raises ``CommandError`` to reject the command.
+"""
 
 KEEP_GLOBAL_TOKENS = "KeepGlobalTokens"
 """The field of the auth method deletion command that preserves global tokens.
@@ -36,9 +39,12 @@ The primary datacenter may have an auth method of the same name, whose tokens ar
 replicated to this datacenter. Consul's servers do not support the field.
 """
 BOOTSTRAP = "acl-token-bootstrap"
-"""The index table key that records when the ACL system was bootstrapped."""
+"""The name under which the Raft index of the last ACL bootstrap is stored."""
 SERIAL = "connect-ca-builtin-serial"
-"""The index table key that stores the last certificate serial number."""
+"""The name under which the CA's last certificate serial number is stored.
+
+The number is kept among the tables' Raft indexes.
+"""
 _MODIFIED = "ModifyIndex"
 
 # The record and ID fields of the batch commands, by the type byte of the write command,
@@ -222,7 +228,10 @@ def _set_ca(tables: Tables, index: int, body: Plain, op: str) -> bool:
 
 
 def _leaf(tables: Tables, index: int, body: Plain) -> object:
-    """Return the Raft index for a new leaf certificate, which is not stored."""
+    """Apply the command that allocates a Raft index for a new leaf certificate.
+
+    Returns the index. The certificate itself is not stored.
+    """
     return index
 
 
@@ -273,4 +282,4 @@ COMMANDS: dict[int, Apply] = {
     31: _metadata,
     **dict(_batches()),
 }
-"""The handler of each command, by type byte."""
+"""Maps the type byte of each Raft command to the function that applies it."""

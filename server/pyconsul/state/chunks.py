@@ -22,8 +22,9 @@ _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
 class ChunkInfo(msgspec.Struct, frozen=True):
-    """Identifies a chunk as number ``position`` of the ``count`` chunks of a command.
+    """The position of one chunk within a Raft command that was split.
 
+    ``position`` is the chunk's number, and ``count`` is the total number of chunks.
     ``op`` is the operation ID that all chunks of the command share.
     """
 
@@ -33,7 +34,10 @@ class ChunkInfo(msgspec.Struct, frozen=True):
 
 
 class ChunkAssembler:
-    """The chunks of incomplete commands, all from one Raft term."""
+    """Buffers the chunks of large Raft commands until each command is complete.
+
+    All buffered chunks belong to the same Raft term.
+    """
 
     __slots__ = ("_ops", "_term")
 

@@ -1,6 +1,7 @@
-"""Encode and decode Raft commands: a type byte, then the request in Go's msgpack.
+"""Encode and decode Raft commands in Consul's format.
 
-The type numbers and structs match Consul's. Non-deterministic values, such as IDs and
+A command is a type byte followed by the request, encoded in Go's msgpack dialect. The
+type numbers and structs match Consul's. Non-deterministic values, such as IDs and
 times, are filled in before a command is encoded.
 """
 
@@ -47,9 +48,10 @@ PREPARED_QUERY = 7
 TXN = 8
 AUTOPILOT = 9
 LOG_RULES = 127
-"""The type byte of the command that upgrades the rules for applying the Raft log.
+"""The type byte of the command that upgrades the rules for applying Raft commands.
 
-It is the only command type that Consul lacks, so it always has ``IGNORE_UNKNOWN`` set.
+This is the only command type that Consul lacks. It is always written with the
+``IGNORE_UNKNOWN`` flag, so that Consul servers skip it.
 """
 
 RECORD_NAMES = {
@@ -97,10 +99,13 @@ RECORD_NAMES = {
     42: "ResourceOperation",
     43: "UpdateVirtualIP",
 }
-"""Names of commands and of records in snapshots, by type byte."""
+"""Maps each type byte to the name of that Raft command or snapshot record type."""
 
 IGNORE_UNKNOWN = 128
-"""A type byte flag that lets a server skip the command if the type is unknown."""
+"""A flag in a command's type byte that marks the command as optional.
+
+A server that does not know the command's type skips the command.
+"""
 
 
 _pack_kvs = reusable_packer()
@@ -234,7 +239,10 @@ def encode_txn(request: TxnRequest) -> bytes:
 
 
 def _operation(operation: TxnOp) -> Plain:
-    """Convert a transaction operation to a wire map, with a fast path for KV."""
+    """Convert a transaction operation to the dict that is encoded in the Raft log.
+
+    KV operations take a fast path.
+    """
     kv = operation.kv
     if kv is None:
         return to_plain(operation)
@@ -278,14 +286,18 @@ def encode_autopilot(request: AutopilotSetConfigRequest) -> bytes:
 
 
 def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
-    """Encode a command from its type byte and a map with wire field names."""
+    """Encode a Raft command from its type byte and its body.
+
+    ``body`` is a dict whose keys are Consul's field names.
+    """
     return _command(number, pack(dict(sorted(body.items()))))
 
 
 def encode_log_rules(version: int) -> bytes:
-    """Encode the Raft command that switches the state machine to newer log rules.
+    """Encode the Raft command that upgrades how later commands are applied.
 
-    The log rules are the versioned definition of each command's effect.
+    The effect of each Raft command is defined by a numbered set of rules. ``version``
+    is the number of the set to use from this command on.
     """
     return encode_plain(LOG_RULES | IGNORE_UNKNOWN, {"Version": version})
 
@@ -301,7 +313,10 @@ def encode_coordinates(batch: Iterable[Coordinate]) -> bytes:
 
 
 def decode_coordinates(plain: Any) -> list[Coordinate]:
-    """Return the coordinates of an unpacked batch; raises ``MsgpackError``."""
+    """Convert the decoded msgpack body of a batch update to ``Coordinate`` records.
+
+    Raises ``MsgpackError`` if the body is malformed.
+    """
     if not isinstance(plain, list):
         raise MsgpackError("msgpack decode error: coordinates are not a list")
     return [from_plain(one, Coordinate) for one in cast("list[Any]", plain)]

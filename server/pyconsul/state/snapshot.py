@@ -34,7 +34,10 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 
 INDEX, CHUNKING = 16, 29
 _ORDER = (0, 6, 3, 17, 19, 23, 25, 27, 4, 2, 5, 7, 9, 12, 13, 14, 15, 22, 30, 31, 11)
-"""Consul's order of record types; types that are not listed come last."""
+"""The type bytes of snapshot records, in the order in which Consul writes them.
+
+Record types that are not listed are written last.
+"""
 
 _LOG_RULES = "LogRules"
 _SLICE = 1000  # records per chunk
@@ -47,8 +50,10 @@ _MALFORMED_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 
 
 class Snapshot:
-    """A point-in-time view of the state, which copies the tables but not the
-    records.
+    """A point-in-time view of the state store that can be written as ``state.bin``.
+
+    Creating it copies each table's references to its records, but not the records
+    themselves.
     """
 
     __slots__ = ("_chunks", "_header", "_indexes", "_parts", "_service_names")
@@ -201,7 +206,11 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
 
 
 class _Loader:
-    """Loads snapshot records into tables, and derives missing table Raft indexes."""
+    """Loads snapshot records into the tables of a state store.
+
+    If the snapshot has no Raft index for a table, the index is derived from the table's
+    records.
+    """
 
     def __init__(self, tables: Tables, last_index: int) -> None:
         self._tables = tables

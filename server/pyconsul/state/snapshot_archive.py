@@ -42,7 +42,10 @@ class ArchiveError(BadRequestError):
 class SnapshotMeta(
     msgspec.Struct, frozen=True, kw_only=True, rename={"id": "ID"}, omit_defaults=False
 ):
-    """The contents of ``meta.json``; a restore needs only index, term and size."""
+    """The Raft metadata of a snapshot archive, as stored in ``meta.json``.
+
+    A restore needs only ``index``, ``term`` and ``size``.
+    """
 
     version: int = msgspec.field(name="Version", default=1)
     id: str = ""
@@ -69,9 +72,10 @@ def write_archive(meta: SnapshotMeta, state: bytes) -> bytes:
 
 
 def read_archive(data: bytes, limit: int) -> tuple[SnapshotMeta, bytes]:
-    """Return an archive's metadata and state, which may have at most ``limit`` bytes.
+    """Return the metadata and the ``state.bin`` contents of a snapshot archive.
 
-    Raises ``ArchiveError`` if the data is corrupt or is not a snapshot archive.
+    ``limit`` is the maximum size of ``state.bin`` in bytes. Raises ``ArchiveError`` if
+    the data is corrupt or is not a snapshot archive.
     """
     state = io.BytesIO()
     meta = read_archive_file(io.BytesIO(data), state, limit)
@@ -79,7 +83,11 @@ def read_archive(data: bytes, limit: int) -> tuple[SnapshotMeta, bytes]:
 
 
 def write_archive_file(meta: SnapshotMeta, state: BinaryIO, out: BinaryIO) -> None:
-    """Write an archive of the whole ``state`` file, setting ``meta.size`` from it."""
+    """Write a snapshot archive to the file ``out``.
+
+    The whole file ``state`` becomes ``state.bin``. The size in the archive's metadata
+    is set to the size of that file.
+    """
     size = state.seek(0, io.SEEK_END)
     state.seek(0)
     meta = msgspec.structs.replace(meta, size=size)
@@ -133,7 +141,10 @@ def read_archive_file(
 
 
 class _PrefixedReader:
-    """A reader that returns already consumed bytes before the rest of a file."""
+    """A file wrapper that replays the bytes that were already read from the file.
+
+    After those bytes, it returns the rest of the file.
+    """
 
     def __init__(self, start: bytes, rest: BinaryIO) -> None:
         self._start = start

@@ -1,7 +1,7 @@
 """Inspect ``state.bin`` record by record, and verify that it can be restored.
 
-A record's size includes its type byte. The header counts towards the first record, as
-in ``snapshot inspect`` of Consul 1.10.11.
+A record's size includes its type byte. The size of the file header is added to the
+first record, as in ``consul snapshot inspect`` of Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -60,9 +60,10 @@ class Record(msgspec.Struct, frozen=True):
 def records(
     chunks: Iterable[bytes], on_header: Callable[[Any], None] | None = None
 ) -> Iterator[Record]:
-    """Yield the records after the header; raises ``MsgpackError``.
+    """Yield the records of a ``state.bin`` snapshot.
 
-    ``on_header`` is called with the header before the first record is yielded.
+    ``on_header`` is called with the file header before the first record is yielded.
+    Raises ``MsgpackError`` if the data is corrupt.
     """
     values = _values(chunks)
     header, _ = next(values, (None, 0))
@@ -108,7 +109,7 @@ def plain(record: Record) -> Any:
 
 
 def _as_bytes(value: Any) -> Any:
-    """Return the bytes of a raw value, which msgpack has decoded as a string."""
+    """Convert a msgpack raw value, which was decoded as a string, back to bytes."""
     return raw_bytes(value) if isinstance(value, str) else value
 
 
@@ -151,7 +152,10 @@ def check_state(chunks: Iterable[bytes]) -> None:
 
 
 class RecordStats(msgspec.Struct):
-    """The count and total size in bytes of the records of one type or key prefix."""
+    """The number of snapshot records in a group, and their total size in bytes.
+
+    A group is either a record type or a KV key prefix.
+    """
 
     name: str
     sum: int = 0

@@ -45,9 +45,10 @@ _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 
 
 class StateStore:
-    """The replicated state of one datacenter, with its watch cells.
+    """The replicated state of one datacenter, including the catalog and KV store.
 
-    Query methods return a ``Read``, and their docstrings give the type of its value.
+    Query methods return a ``Read``, which has the result, its Raft index and the watch
+    cells for blocking queries. Each method's docstring describes ``Read.value``.
     """
 
     def __init__(self, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
@@ -66,10 +67,14 @@ class StateStore:
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
         self.on_changes: Callable[[int, Sequence[RecordChange]], None] | None = None
-        """Called after each command with its index and the records that it changed."""
+        """A callback that runs after each Raft command.
+
+        It receives the command's index and the records that the command changed.
+        """
         self.run_deferred: Callable[[DeferredWork], object] = _run_now
-        """Runs cleanup work, such as freeing deleted rows, in time slices between
-        commands.
+        """A callback that runs cleanup work, such as freeing deleted rows.
+
+        It runs the work in time slices between Raft commands.
         """
         self._handlers: dict[int, Handler] = {
             commands.REGISTER: self._register,
@@ -148,7 +153,10 @@ class StateStore:
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes
     ) -> object:
-        """Buffer one chunk of a large command, and apply the command when complete."""
+        """Buffer one chunk of a large Raft command.
+
+        When the last chunk arrives, the reassembled command is applied.
+        """
         try:
             command = self._tables.chunks.add(term, data, extensions)
         except CommandError as error:
@@ -244,10 +252,11 @@ class StateStore:
         self._tables.use_rules(rules or DEFAULT)
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the pairs of records whose IDs would collide under ``rules``.
+        """Return the pairs of stored records whose IDs differ only by case.
 
-        These IDs differ only by case, and they prevent the upgrade to that version of
-        the log rules.
+        ``rules`` is a version of the rules for applying Raft commands. Pairs are
+        reported if that version would treat their IDs as equal, and they prevent the
+        upgrade to it.
         """
         return self._tables.case_conflicts(rules)
 
@@ -276,11 +285,13 @@ class StateStore:
         self.prepare(chunks)()()
 
     def prepare(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
-        """Load a ``state.bin`` in any thread and return a function that installs it.
+        """Load a ``state.bin`` snapshot and return a function that installs it.
 
-        Call that function in the thread that applies commands. It is fast, fires every
-        watch cell, and returns another function that frees the old state in any thread.
-        Raises ``MsgpackError`` for corrupt input.
+        This method can run in any thread. It raises ``MsgpackError`` for corrupt input.
+
+        The returned function must be called in the thread that applies Raft commands.
+        It quickly replaces the state and wakes all blocking queries. It returns a
+        cleanup function that frees the old state and can run in any thread.
         """
         tables = Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
         try:
@@ -315,7 +326,10 @@ class StateStore:
         self._config.insert(entry, 1)
 
     def table(self, kind: Schema[R]) -> Table[R]:
-        """Return the table of a schema, for reading only."""
+        """Return the table that stores the records of the schema ``kind``.
+
+        The caller must not modify the table.
+        """
         return self._tables.declared[kind.number]
 
     def kv_get(self, key: str) -> Read:
@@ -334,7 +348,10 @@ class StateStore:
         return self._kv.hidden_below(prefix)
 
     def kv_keys(self, prefix: str, separator: str = "") -> Read:
-        """Read the key names under a prefix, truncated after the next separator."""
+        """Read the names of the KV keys under a prefix.
+
+        Each name is truncated after the first ``separator`` that follows the prefix.
+        """
         return self._kv.list_keys(prefix, separator)
 
     def usage(self) -> dict[str, int]:
@@ -389,7 +406,11 @@ class StateStore:
             read.cells += found.cells
 
     def node_services(self, node: str) -> Read:
-        """Read a node's ``NodeServices`` or ``None``, by node name or ID prefix."""
+        """Read a node and its services, as ``NodeServices``.
+
+        ``node`` is a node name or a prefix of a node ID. The value is ``None`` if no
+        node matches.
+        """
         return self._reads.node_services(node)
 
     def node_checks(self, node: str) -> Read:
@@ -440,9 +461,10 @@ class StateStore:
         return read
 
     def downstream_proxies(self, service: str) -> Read:
-        """Read the proxies with this service as upstream, as ``ServiceInstance`` rows.
+        """Read the proxies that have this service as an upstream.
 
-        An empty name selects the transparent proxies.
+        The value is a list of ``ServiceInstance`` rows. An empty service name selects
+        the transparent proxies.
         """
         return self._reads.downstream_proxies(service)
 
@@ -482,18 +504,21 @@ class StateStore:
         return self._config.chain(compile_request)
 
     def config_read(self, value: object, names: Iterable[str]) -> Read:
-        """Return a ``Read`` of ``value`` that watches the named config entries.
+        """Wrap ``value`` in a ``Read`` that depends on the config entries in ``names``.
 
-        Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
+        A blocking query on it wakes when a router, splitter, resolver,
+        ``service-defaults`` or ``proxy-defaults`` entry with one of these names
+        changes.
         """
         return self._config.routing_read(value, names)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
     ) -> None:
-        """Raise ``CommandError`` if writing a config entry would invalidate any entry.
+        """Raise ``CommandError`` if writing ``entry`` would make a config entry
+        invalid.
 
-        With ``gone``, the entry's deletion is checked instead.
+        If ``gone`` is true, this method checks the deletion of ``entry`` instead.
         """
         self._config.check_change(entry, datacenter, gone=gone)
 
@@ -565,7 +590,10 @@ class StateStore:
         return table.as_read(table.of_node(node))
 
     def txn_read(self, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Run a read-only transaction; the response contains any errors."""
+        """Run a read-only transaction and return its response.
+
+        Errors are reported in the response instead of being raised.
+        """
         return self._tables.txn.read(ops)
 
     # -- lookups without an index ----------------------------------------
@@ -608,7 +636,7 @@ class StateStore:
         return self._session_table.all()
 
     def tombstone_max(self) -> int:
-        """Return the highest tombstone index, 0 when there are none."""
+        """Return the highest Raft index of any KV tombstone, or 0 if there is none."""
         return self._kv.newest_tombstone()
 
     def table_index(self, *tables: str) -> int:
@@ -622,7 +650,11 @@ def _run_now(work: DeferredWork) -> None:
 
 
 def _free(discarded: list[list[Row] | dict[str, Any]]) -> DeferredWork:
-    """Free bulk-deleted rows in small slices."""
+    """Free the rows that a bulk delete removed.
+
+    The generator yields after each small batch, so that it does not block the event
+    loop.
+    """
     while discarded:
         one = discarded.pop()
         while isinstance(one, dict) and one:

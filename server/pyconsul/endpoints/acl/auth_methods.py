@@ -131,7 +131,10 @@ def write_method(
 def delete_method(
     server: Context, args: ACLAuthMethodDeleteRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``ACL.AuthMethodDelete``: delete a method with its binding rules and tokens."""
+    """``ACL.AuthMethodDelete``: delete an auth method.
+
+    The method's binding rules and the tokens that it issued are also deleted.
+    """
     check_write(server, authz)
     names, options = [args.auth_method_name], server.options
     is_secondary = options.datacenter != (

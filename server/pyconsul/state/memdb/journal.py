@@ -2,9 +2,10 @@
 
 The *index table* maps each table name to the Raft index of its last write.
 
-A command that can fail after its first write (a registration, a transaction) runs
-between ``begin`` and ``commit`` or ``rollback``, and each table write then records an
-undo step. At other times the undo log is ``None`` and costs one check per write.
+Some commands, such as registrations and transactions, can fail after their first write.
+Such a command starts with ``begin`` and ends with ``commit`` or ``rollback``. In
+between, each table write records an undo step. At other times the undo log is ``None``
+and costs one check per write.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ The node name is set only for service instances, and is otherwise empty.
 
 
 class Journal:
-    """Tracks each table's last Raft index and watch cell, and the undo log."""
+    """Tracks writes to the state store's tables, for blocking queries and rollback.
+
+    It holds the undo log, the watch cells and the Raft index of each table's last
+    write.
+    """
 
     __slots__ = (
         "cells",
@@ -46,7 +51,10 @@ class Journal:
         """The records that the current command changed, for the change history."""
         self.cells: dict[str, Cell] = {}
         self.discarded: list[list[Row] | dict[str, Any]] = []
-        """Bulk-deleted rows, which are freed later because freeing them is slow."""
+        """Rows that a bulk delete removed and that have not been freed yet.
+
+        Freeing many rows is slow, so it is done after the command.
+        """
 
     def index(self, *tables: str) -> int:
         """Return the Raft index of the latest write to these tables, at least 1."""
@@ -72,25 +80,34 @@ class Journal:
         self.watch.touch(self.watch.tables, table)
 
     def raise_index(self, name: str, index: int) -> None:
-        """Raise the Raft index of ``name`` to at least ``index`` during a restore."""
+        """Increase the Raft index that is recorded for ``name`` to at least ``index``.
+
+        This is used while a snapshot is restored.
+        """
         if index > self.indexes.get(name, 0):
             self.indexes[name] = index
 
     def set_index(self, name: str, index: int) -> None:
-        """Store a Raft index under ``name`` in the index table; this can be undone."""
+        """Record ``index`` as the Raft index of the last write to ``name``.
+
+        A rollback undoes this change.
+        """
         if self.undo is not None:
             self.undo.append(_undo_step(self.indexes, name))
         self.indexes[name] = index
 
     def drop_index(self, name: str) -> None:
-        """Remove ``name`` from the index table, with rollback support."""
+        """Remove the Raft index that is recorded for ``name``.
+
+        A rollback undoes this change.
+        """
         if name in self.indexes:
             if self.undo is not None:
                 self.undo.append(_undo_step(self.indexes, name))
             del self.indexes[name]
 
     def begin(self) -> None:
-        """Start recording undo steps."""
+        """Start recording table writes, so that ``rollback`` can undo them."""
         self.undo = []
 
     def commit(self) -> None:
@@ -110,13 +127,15 @@ class Journal:
         self.watch.rollback()
 
     def put(self, table: dict[Any, Any], key: Any, value: Any) -> None:
-        """Set a key in a dict and record the undo step."""
+        """Set a key in the dict ``table``, so that ``rollback`` can undo the write."""
         if self.undo is not None:
             self.undo.append(_undo_step(table, key))
         table[key] = value
 
     def remove(self, table: dict[Any, Any], key: Any) -> None:
-        """Delete an existing key from a dict and record the undo step."""
+        """Delete an existing key from the dict ``table``; ``rollback`` can undo
+        this.
+        """
         if self.undo is not None:
             self.undo.append(_undo_step(table, key))
         del table[key]

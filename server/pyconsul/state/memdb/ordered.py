@@ -19,7 +19,7 @@ _LAST = chr(0x10FFFF)
 
 
 class Chunk(Generic[V]):
-    """A run of consecutive keys and their values."""
+    """One segment of an ``OrderedTable``, with consecutive keys and their values."""
 
     __slots__ = ("keys", "max_index", "values")
 
@@ -231,15 +231,16 @@ class OrderedTable(Generic[V]):
         return found
 
     def values(self, prefix: str = "") -> list[V]:
-        """Return the values of the keys that start with ``prefix``, in key order."""
+        """Return the values of all keys that start with ``prefix``, in key order."""
         found: list[V] = []
         for chunk, low, high in self._prefix_ranges(prefix):
             found += chunk.values[low:high]
         return found
 
     def max_index(self, prefix: str = "") -> int:
-        """Return the highest index of the values under ``prefix``, or 0 if none
-        exist.
+        """Return the highest Raft index of the values whose keys start with ``prefix``.
+
+        Returns 0 if no key has this prefix.
         """
         found = 0
         for chunk, low, high in self._prefix_ranges(prefix):
@@ -284,7 +285,10 @@ class OrderedTable(Generic[V]):
         return found, []
 
     def _prefix_ranges(self, prefix: str) -> Iterator[tuple[Chunk[V], int, int]]:
-        """Yield each chunk that has keys with this prefix, and their slice bounds."""
+        """Yield the chunks that contain keys with this prefix.
+
+        Each chunk comes with the start and end positions of the matching keys.
+        """
         end = _prefix_end(prefix)
         first = max(bisect_right(self._first_keys, prefix) - 1, 0)
         for at in range(first, len(self._chunks)):
@@ -332,7 +336,10 @@ def _truncate_keys(
 
 
 def _prefix_end(prefix: str) -> str | None:
-    """Return the smallest string above all keys with this prefix, if one exists."""
+    """Return the smallest string that sorts after all keys with this prefix.
+
+    Returns ``None`` if there is no such string.
+    """
     trimmed = prefix.rstrip(_LAST)
     if not trimmed:
         return None

@@ -23,7 +23,7 @@ R = TypeVar("R")
 S = TypeVar("S", bound=Struct)
 
 TRANSIENT_INDEX_PREFIX = "\0"
-"""Index table entries whose name has this prefix are left out of snapshots."""
+"""A name prefix that keeps a table's Raft index out of snapshots."""
 
 
 def _default_write(record: Any) -> Plain:
@@ -35,38 +35,50 @@ class Schema(Generic[R]):
     """The description of a record type, from which a ``Table`` is built."""
 
     name: str
-    """The table name, which is also its key in the index table and its watch cell
-    name.
+    """The name of the table.
+
+    The table's last Raft index and its watch cell are also stored under this name.
     """
     number: int
     """The type byte of this table's records in snapshots."""
     key: Callable[[R], Any]
-    """Returns a record's primary key, which also orders lists and snapshots."""
+    """A function that returns a record's primary key.
+
+    Lists and snapshots are sorted by this key.
+    """
     read: Callable[[Any], R]
-    """Decodes an unpacked snapshot record; raises ``MsgpackError``."""
+    """A function that converts a decoded msgpack value from a snapshot to a record.
+
+    It raises ``MsgpackError`` if the value is malformed.
+    """
     write: Callable[[R], Any] = _default_write
-    """Converts a record to its snapshot form, ready to be packed."""
+    """A function that converts a record to the msgpack value for a snapshot."""
     indexes: Mapping[str, Callable[[R], Iterable[Any]]] = field(
         default_factory=dict[str, Callable[[R], Iterable[Any]]]
     )
-    """The secondary indexes by name; each function returns a record's index values."""
-    also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
-    """Returns the names of other tables that count as modified when a record is
-    written.
+    """The table's secondary indexes.
 
-    Their Raft indexes are updated and their watch cells fire.
+    Each index name maps to a function that returns the values under which a record is
+    indexed.
+    """
+    also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
+    """A function that names other tables to mark as modified when a record is written.
+
+    The Raft indexes of those tables are updated, and their watch cells fire.
     """
     commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
     )
-    """The command handlers by type byte, called as ``(table, index, unpacked body)``.
+    """The functions that apply this table's Raft commands, keyed by type byte.
 
-    If a handler raises ``CommandError``, its writes are rolled back.
+    Each function receives the table, the Raft index and the decoded command body. If it
+    raises ``CommandError``, its writes are rolled back.
     """
     keep_verbatim: bool = False
-    """Whether restored records are preserved verbatim for the next snapshot.
+    """Whether records from a snapshot are written unchanged to the next snapshot.
 
-    They keep their original order, including unknown fields and undecodable records.
+    This preserves the order of the records, their unknown fields, and any records that
+    cannot be decoded.
     """
 
 
@@ -76,7 +88,10 @@ def struct_reader(kind: type[S]) -> Callable[[Any], S]:
 
 
 class Table(Generic[R]):
-    """Stores the records of one schema; every write can be rolled back."""
+    """A state store table that holds the records of one ``Schema``.
+
+    Every write can be rolled back.
+    """
 
     __slots__ = (
         "_decode_error",
@@ -113,8 +128,9 @@ class Table(Generic[R]):
         return [self.rows[key].record for key in sorted(self.rows)]
 
     def where(self, name: str, value: Any) -> list[R]:
-        """Return the records with ``value`` in secondary index ``name``, sorted by
-        key.
+        """Return the records that have ``value`` in the secondary index ``name``.
+
+        The records are sorted by primary key.
         """
         keys = self._secondary[name].get(value)
         return [self.rows[key].record for key in sorted(keys)] if keys else []
@@ -212,7 +228,10 @@ class Table(Generic[R]):
         self.insert(record, last_index)
 
     def insert(self, record: R, last_index: int) -> None:
-        """Insert a restored record, keeping its own Raft indexes if it has any."""
+        """Insert a record from a snapshot.
+
+        The record keeps its own Raft indexes. If it has none, ``last_index`` is used.
+        """
         if not self.schema.keep_verbatim:
             record = with_default_indexes(record, last_index)
         index = getattr(record, "modify_index", last_index)
@@ -242,7 +261,10 @@ class Table(Generic[R]):
         return records
 
     def free(self) -> None:
-        """Free all records one by one, so that no single step takes long."""
+        """Remove all records from the table to free their memory.
+
+        They are removed one by one, so that other threads are not blocked for long.
+        """
         for rows in (self.rows, *self._secondary.values(), self._verbatim):
             while rows:
                 rows.popitem()

@@ -1,9 +1,11 @@
 """Watch cells, which notify blocking queries when the data they read changes.
 
-A read returns the cells that it depends on. A cell has no stored state until a waiter
-subscribes, so a read costs two small objects and a write costs one dict lookup per
-cell. The cells touched by a command fire together at ``commit``, when the state is
-consistent again. A rolled-back command fires nothing.
+A watch cell represents one piece of state, such as a KV key or a table. A read returns
+the cells that it depends on. A cell has no stored state until a waiter subscribes, so a
+read costs two small objects and a write costs one dict lookup per cell.
+
+The cells that a Raft command changed all fire at ``commit``, when the state is
+consistent again. No cell fires for a command that is rolled back.
 """
 
 from __future__ import annotations
@@ -78,9 +80,9 @@ class CellIndex:
 
 
 class PrefixCellIndex(CellIndex):
-    """The watch cells for KV key prefixes.
+    """Maps watched KV key prefixes to their subscribers.
 
-    To find the affected cells, a write does one lookup per distinct prefix length.
+    To find the affected prefixes, a write does one lookup per distinct prefix length.
     """
 
     __slots__ = ("lengths",)
@@ -126,7 +128,10 @@ class Cell:
         self.name = name
 
     def subscribe(self, waiter: Waiter) -> None:
-        """Call ``waiter.fire()`` once at the next change, then unsubscribe it."""
+        """Subscribe ``waiter`` to the next change of the watched state.
+
+        Its ``fire`` method is called once, and the subscription then ends.
+        """
         self.space.add(self.name, waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
@@ -138,7 +143,10 @@ class Cell:
 
 
 class WatchSet:
-    """All watch cells of a state store."""
+    """The subscriptions to all watch cells of a state store.
+
+    It collects the cells that a Raft command changes and fires them at ``commit``.
+    """
 
     __slots__ = ("connect", "keys", "prefixes", "rows", "services", "tables", "touched")
 
@@ -152,7 +160,10 @@ class WatchSet:
         self.touched: list[tuple[CellIndex, str]] = []
 
     def touch_key(self, key: str) -> None:
-        """Mark a KV key as changed, so its key and prefix watches fire at commit."""
+        """Mark a KV key as changed.
+
+        The watches on the key and on its prefixes fire at the next ``commit``.
+        """
         if key in self.keys.waiting:
             self.touched.append((self.keys, key))
         prefixes = self.prefixes
@@ -189,7 +200,7 @@ class WatchSet:
             self.touched.append((space, name))
 
     def commit(self) -> None:
-        """Notify each subscriber of the changed watch cells once."""
+        """Notify the subscribers of all changed watch cells, each subscriber once."""
         touched = self.touched
         if not touched:
             return

@@ -29,7 +29,10 @@ def check_chains(
     old: ConfigEntry | None,
     datacenter: str,
 ) -> None:
-    """Raise ``CommandError`` if a chain that reaches the entry's service is invalid."""
+    """Validate the discovery chains that include the service of a config entry.
+
+    Raises ``CommandError`` if one of these chains is invalid.
+    """
     if entry.kind not in _CHECKED_KINDS:
         return
     for root in sorted({name for kind, name in table.rows if kind in _ROUTING}):
@@ -39,7 +42,10 @@ def check_chains(
 
 
 class _Chain:
-    """The services and subsets that one service's config entries lead to."""
+    """The discovery chain of one service, reduced to what validation needs.
+
+    It collects the services and subsets that the service's config entries route to.
+    """
 
     def __init__(self, rows: Mapping[tuple[str, str], Row], root: str) -> None:
         self.services: dict[str, None] = {}

@@ -1,12 +1,13 @@
 """Version 2 of the discovery chain check that runs when a Raft command is applied.
 
-This module is frozen, because replaying an old log must give the same state.
+This module must never change, because replaying an old log must give the same state. It
+therefore shares no code with the chain compiler in ``mesh/chain.py``. It walks a chain
+in the order that the compiler used when this version was released.
 
-The check walks a chain in the same order as ``mesh/chain.py`` did when this version was
-frozen, but shares no code with it, so that the compiler can change. The first problem
-found ends the walk, and some problems do not reject the write. The leader's check
-(``tables/chain_validation.py``) is stricter, so this check rejects a new write only if
-it raced with another write.
+The walk ends at the first problem. Some problems, such as a cycle, do not reject the
+write. The leader runs a stricter check before it proposes a write
+(``tables/chain_validation.py``), so this check rejects a new write only if it raced
+with another write.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import Plain
 
 ROUTES_TO_INDEX = "mentions"
-"""The secondary index of config entries by the services that they route to."""
+"""The name of the index that finds config entries by the services they route to."""
 _DEFAULTS = "service-defaults"
 _INGRESS = "ingress-gateway"
 _INTENTIONS = "service-intentions"
@@ -84,7 +85,10 @@ def routed_services(entry: ConfigEntry) -> Iterable[str]:
 
 
 def find_services_routing_to(table: Table[ConfigEntry], name: str) -> Iterable[str]:
-    """Return a service, followed by all services that route to it transitively."""
+    """Return ``name`` and the names of all services that route to that service.
+
+    Services that route to it through other services are included.
+    """
     found = {name.lower(): name}
     todo = [*found]
     while todo:
@@ -105,8 +109,8 @@ def affected_names(
 ) -> Iterable[str]:
     """Return the service and gateway names to revalidate after a config entry change.
 
-    Thousands of services can route to one service, so they are included only if the
-    change can affect them.
+    Thousands of services can route to the changed service. Those services are included
+    only if the change can affect their discovery chains.
     """
     kind, name = entry.kind, entry.name
     if kind in (_INGRESS, _INTENTIONS):
@@ -145,7 +149,11 @@ def _chain_settings(defaults: ConfigEntry | None, shared: ConfigEntry | None) ->
 
 
 def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
-    """Return whether a resolver keeps its redirect, failover and existing subsets."""
+    """Return whether a ``service-resolver`` update leaves existing routes intact.
+
+    This is true if the redirect and the failover are unchanged and no subset was
+    removed.
+    """
     before: Plain = old.fields if old else {}
     after: Plain = new.fields if new else {}
     return (
@@ -158,7 +166,10 @@ def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
 
 
 class _ToleratedError(Exception):
-    """A problem that ends the walk of a chain without rejecting the write."""
+    """A discovery chain has a problem, such as a cycle, that does not reject a write.
+
+    Validation of that chain stops when this error is raised.
+    """
 
 
 class _Target(NamedTuple):
@@ -294,7 +305,10 @@ class _Chains:
         self._valid_targets.add((self._protocol, service, subset))
 
     def _follow(self, target: _Target) -> _Target:
-        """Follow redirects and default subsets, and return the final target."""
+        """Return the discovery chain target to which ``target`` finally resolves.
+
+        This follows the redirects and default subsets of ``service-resolver`` entries.
+        """
         path: dict[_Target, None] = {}
         inherits_subset = False
         while (end := self._valid_redirects.get((self._protocol, target))) is None:

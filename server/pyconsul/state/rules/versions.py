@@ -1,8 +1,8 @@
-"""The versions of the log rules, which define the effect of each Raft command.
+"""The versioned rules that define the effect of each Raft command (*log rules*).
 
-A server replays its log at every start, so a command must have the same effect in every
-release. Never change an existing version: add a field and a new version. See
-``docs/design/log-rules.md``.
+A server replays its Raft log at every start, so a command must have the same effect in
+every release. Never change an existing version. To change a behaviour, add a field to
+``Rules`` and define a new version. See ``docs/design/log-rules.md``.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ class Rules:
     This decides whether those identifiers are case-sensitive.
     """
     check_chains: ChainCheck
-    """Validates discovery chains; its ``CommandError`` rolls back a config entry
-    write.
+    """The function that validates discovery chains after a config entry write.
+
+    If it raises ``CommandError``, the write is rolled back.
     """
     exact_check_node: bool
     """Whether a registration and its checks must spell the node name identically."""
@@ -47,11 +48,17 @@ class Rules:
     wan_federation_meta: bool
     """Whether a mesh gateway can have the ``consul-wan-federation`` meta key."""
     txn_finds_nodes_by_name: bool
-    """Whether a transaction's node write ignores the node ID to find its target."""
+    """Whether a node write in a transaction finds the node by name instead of by ID."""
     strict_session_ids: bool
-    """Whether a session ID with misplaced dashes is an error and not just unknown."""
+    """Whether looking up a session ID with misplaced dashes raises an error.
+
+    Otherwise such an ID is treated as an unknown session.
+    """
     byte_prefixes: bool
-    """Whether the prefix of a recursive delete can end inside a UTF-8 sequence."""
+    """Whether a recursive KV delete matches its prefix by bytes instead of characters.
+
+    A prefix that is matched by bytes can end in the middle of a UTF-8 sequence.
+    """
 
 
 V1 = Rules(
@@ -88,7 +95,8 @@ This version matches Consul's behaviour.
 RULES = {rules.version: rules for rules in (V1, V2)}
 LATEST = RULES[max(RULES)]
 DEFAULT = V2
-"""The rules at the start of a new log, and of every log that Consul started.
+"""The version of the rules for applying Raft commands with which a new log starts.
 
-This never changes. A later version starts with a command in the log.
+It also applies to every log that Consul started. This value never changes. A cluster
+switches to a later version through a command in the log.
 """

@@ -1,1 +1,1 @@
-"""The tables of the state store, one per module; ``all.py`` wires them together."""
+"""The tables of the state store, such as the catalog, KV and session tables."""

@@ -1,4 +1,7 @@
-"""All tables of a store, wired together; a restore builds a fresh set."""
+"""The ``Tables`` class, which creates and connects all tables of a state store.
+
+Restoring a snapshot creates a new ``Tables`` object.
+"""
 
 from __future__ import annotations
 
@@ -90,9 +93,10 @@ class Tables:
         )
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the pairs of records whose IDs would collide under ``rules``.
+        """Return the pairs of stored records whose IDs differ only by case.
 
-        These IDs differ only by case, which that version of the log rules ignores.
+        ``rules`` is a version of the rules for applying Raft commands. Pairs are
+        reported if that version would treat their IDs as equal.
         """
         if rules.fold is self.rules.fold:
             return []

@@ -16,7 +16,10 @@ from pyconsul.types.operator import AutopilotConfig, AutopilotSetConfigRequest
 
 
 def _apply(table: Table[AutopilotConfig], index: int, body: Any) -> bool:
-    """Store the configuration; with ``cas``, only if its modify index matches."""
+    """Apply the Raft command that stores the autopilot configuration.
+
+    If the command has ``cas`` set, the write happens only if the modify index matches.
+    """
     request = from_plain(body, AutopilotSetConfigRequest)
     old = table.find("")
     if request.cas and (old is None or old.modify_index != request.config.modify_index):

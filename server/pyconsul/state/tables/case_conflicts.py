@@ -1,6 +1,7 @@
 """Find records whose IDs differ only by case.
 
-Only version 1 of the log rules (``state/rules/versions.py``) can store both records.
+Such records can coexist only under version 1 of the rules for applying Raft commands
+(``state/rules/versions.py``). Later versions treat the IDs as equal.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from pyconsul.types.records import HealthCheck, NodeService
 
 
 class CaseConflict(NamedTuple):
-    """Two records with the same lowercase ID."""
+    """Two stored records whose IDs differ only by case."""
 
     kind: str
     """The type of the two records: ``service``, ``check`` or a config entry kind."""
     node: str
-    """The node of a service or check; empty for a config entry."""
+    """The name of the node that has the two services or checks.
+
+    It is empty for config entries.
+    """
     first: str
     second: str
 
@@ -33,8 +37,10 @@ class DroppedRecord(NamedTuple):
     """
 
     conflict: CaseConflict
-    """The colliding IDs: ``first`` belongs to the dropped record, ``second`` to the
-    kept one.
+    """The two colliding IDs.
+
+    ``first`` is the ID of the dropped record, and ``second`` is the ID of the record
+    that was kept.
     """
     record: NodeService | HealthCheck | ConfigEntry
 

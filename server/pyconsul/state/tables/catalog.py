@@ -1,9 +1,14 @@
 """The write path of the catalog: nodes, services and checks.
 
-The index table entries are ``nodes``, ``services``, ``checks``, ``service_kind.KIND``,
-``service.NAME`` for each service with instances, and ``service_last_extinction``, the
-index at which a service last lost its final instance. Names and IDs are
-case-insensitive, and the most recently written spelling is stored.
+Names and IDs are case-insensitive, and the most recently written spelling is stored.
+
+For blocking queries, the catalog records the Raft index of the last change under these
+names:
+
+- ``nodes``, ``services`` and ``checks``, for the whole tables.
+- ``service_kind.KIND``, for each kind of service.
+- ``service.NAME``, for each service that has instances.
+- ``service_last_extinction``, for the last time that a service lost its final instance.
 """
 
 from __future__ import annotations
@@ -38,7 +43,10 @@ EXTINCTION = "service_last_extinction"
 SERF_CHECK = "serfHealth"
 CONNECT = TRANSIENT_INDEX_PREFIX + "connect."
 DOWNSTREAMS_CELL_PREFIX = TRANSIENT_INDEX_PREFIX + "callers "
-"""The name prefix of the watch cells for the proxies that have a given upstream."""
+"""The name prefix of the watch cells that track a service's downstream proxies.
+
+Such a cell fires when a proxy that has the service as an upstream changes.
+"""
 
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
@@ -142,7 +150,10 @@ class Catalog:
     # -- commands --------------------------------------------------------
 
     def register(self, index: int, request: RegisterRequest) -> None:
-        """Apply a registration; after a ``CommandError`` the caller must roll back."""
+        """Apply a catalog registration of a node, with its service and checks.
+
+        If this raises ``CommandError``, the caller must roll back the partial writes.
+        """
         if not request.skip_node_update or not self.has_node(request.node):
             node = Node(
                 id=request.id,
@@ -194,7 +205,7 @@ class Catalog:
     def set_node(self, index: int, node: Node) -> Node:
         """Create or update a node and return the stored record.
 
-        A known node ID with a new name renames the node.
+        If the node's ID is already registered under another name, that node is renamed.
         """
         key = node.node.lower()
         known = self.by_id.get(node.id.lower()) if node.id else None
@@ -302,7 +313,11 @@ class Catalog:
     # -- services --------------------------------------------------------
 
     def set_service(self, index: int, node: str, service: NodeService) -> NodeService:
-        """Create or replace an instance; raises ``CommandError``."""
+        """Create or replace a service instance and return the stored record.
+
+        Raises ``CommandError`` if the node is not registered or the service metadata is
+        invalid.
+        """
         entry = self.nodes.get(node.lower())
         if entry is None:
             raise CommandError("Missing node registration")
@@ -343,7 +358,7 @@ class Catalog:
         return stored
 
     def delete_service(self, index: int, node: str, service_id: str) -> None:
-        """Remove an instance with its checks."""
+        """Delete a service instance and its health checks."""
         entry = self.nodes.get(node.lower())
         instance = entry.instance(service_id) if entry is not None else None
         if entry is None or instance is None:
@@ -358,10 +373,10 @@ class Catalog:
     def _unlink_instance(
         self, index: int, old: Instance, new: NodeService | None
     ) -> None:
-        """Remove a service instance from the indexes by service name and upstream.
+        """Remove a service instance from the by-name and by-upstream lookup tables.
 
-        ``new`` is the registration that replaces the instance, or ``None`` for a
-        deletion.
+        ``new`` is the registration that replaces the instance, or ``None`` if the
+        instance is deleted.
         """
         self._with_undo(self._remove_from_groups, self._add_to_groups, old)
         name = old.svc.service.lower()
@@ -437,7 +452,10 @@ class Catalog:
     # -- checks ----------------------------------------------------------
 
     def set_check(self, index: int, check: HealthCheck) -> HealthCheck:
-        """Create or replace a check; raises ``CommandError``."""
+        """Create or replace a health check and return the stored record.
+
+        Raises ``CommandError`` if the check's node or service is not registered.
+        """
         entry = self.nodes.get(check.node.lower())
         if entry is None:
             raise CommandError("Missing node registration")
@@ -545,7 +563,10 @@ class Catalog:
     # -- restore ---------------------------------------------------------
 
     def load_node(self, node: Node) -> NodeEntry:
-        """Insert a node from a snapshot unless it exists, and return its entry."""
+        """Insert a node from a snapshot and return its ``NodeEntry``.
+
+        If the node already exists, its existing ``NodeEntry`` is returned.
+        """
         entry = self.nodes.get(node.node.lower())
         if entry is None:
             entry = NodeEntry(node, self.rules.fold)

@@ -1,6 +1,7 @@
-"""The read path of the catalog, with the index and watch cells of each query.
+"""The catalog's queries for nodes, services and health checks.
 
-Each result has the same index as in Consul, and its cells fire when the result changes.
+Each result has the same Raft index as it would have in Consul. It also has watch cells,
+which wake blocking queries when the result changes.
 """
 
 from __future__ import annotations
@@ -156,7 +157,10 @@ class CatalogReads:
         return Read(rows, index, (Cell(space, name),), cacheable=bool(own))
 
     def node_services(self, node: str) -> Read:
-        """Return a node, by name or unique ID prefix, with its services."""
+        """Return a node together with its services.
+
+        ``node`` is the node's name or a unique prefix of its ID.
+        """
         entry = self._catalog.nodes.get(node.lower()) or self._by_id_prefix(node)
         cells = self._catalog.journal.table_cells("nodes", "services")
         if entry is None:
@@ -226,7 +230,7 @@ class CatalogReads:
         return self._read(value, "nodes", "services", "checks")
 
     def service_dump(self) -> Read:
-        """Return the instances of every service with nodes and checks."""
+        """Return all service instances, each with its node and health checks."""
         groups = sorted(self._catalog.groups.values(), key=_group_name)
         rows = [one.check_row() for group in groups for one in group.ordered()]
         return self._read(rows, "nodes", "services", "checks")

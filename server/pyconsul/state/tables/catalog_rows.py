@@ -1,11 +1,12 @@
 """The catalog's in-memory nodes and service instances, with their cached rows.
 
-Names and IDs are case-insensitive, also for the order of results (as observed in Consul
-1.8). Under log rules 1, service and check IDs are case-sensitive.
+Names and IDs are case-insensitive, and results are sorted without regard to case, as
+observed in Consul 1.8. The exception is version 1 of the rules for applying Raft
+commands, under which service and check IDs are case-sensitive.
 
-The records are immutable and are replaced as a whole. The composite rows
-(``ServiceInstance``, ``CheckServiceNode``) are built on first read and dropped when a
-part changes, so their JSON is encoded only once.
+Records are immutable and are replaced as a whole. The rows that combine several records
+(``ServiceInstance`` and ``CheckServiceNode``) are built on first read and cached until
+one of their records changes, so their JSON is encoded only once.
 """
 
 from __future__ import annotations
@@ -98,7 +99,10 @@ class NodeEntry:
         self.invalidate_rows()
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return a service's checks sorted by ID; an empty ID selects node checks."""
+        """Return the health checks of a service instance, sorted by ID.
+
+        An empty ``service_id`` selects the node-level checks.
+        """
         checks = self._checks_of.get(self.fold(service_id))
         if checks is None:
             return []
@@ -107,8 +111,10 @@ class NodeEntry:
         return [checks[check_id].record for check_id in sorted(checks)]
 
     def checks_with(self, service_id: str) -> list[HealthCheck]:
-        """Return the node-level checks, then the service's checks, each sorted by
-        ID.
+        """Return all health checks that affect a service instance.
+
+        The node-level checks come before the service's checks. Both groups are sorted
+        by ID.
         """
         own = self._own_checks
         if own is None:
@@ -116,8 +122,9 @@ class NodeEntry:
         return own + self.checks_of(service_id)
 
     def containers(self) -> list[dict[str, Any]]:
-        """Return the dicts to clear after deleting the node, to break reference
-        cycles.
+        """Return this node's internal dicts.
+
+        After the node is deleted, the dicts must be cleared to break reference cycles.
         """
         return [self.instances, self.checks, self._checks_of]
 
@@ -175,7 +182,10 @@ class Instance:
 
 
 class InstanceGroup:
-    """The service instances that share a name, with their sort order cached."""
+    """A group of service instances, such as all instances of one service.
+
+    The group caches the sorted order of its instances.
+    """
 
     __slots__ = ("_ordered", "_tags", "members", "name")
 
@@ -225,8 +235,8 @@ def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
 def connect_names(service: NodeService) -> list[str]:
     """Return the lowercase service names for which an instance accepts mesh traffic.
 
-    This is the destination service for a proxy, and its own name for a Connect-native
-    service.
+    A proxy accepts traffic for its destination service. A Connect-native service
+    accepts traffic for itself.
     """
     names: list[str] = []
     if service.kind == "connect-proxy" and service.proxy:

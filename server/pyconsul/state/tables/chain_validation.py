@@ -32,10 +32,10 @@ _WILDCARD = "*"
 def check_change(
     table: Table[ConfigEntry], entry: ConfigEntry, datacenter: str, *, gone: bool
 ) -> None:
-    """Raise ``CommandError`` if a config entry write would invalidate any entry.
+    """Raise ``CommandError`` if writing ``entry`` would make a config entry invalid.
 
-    Discovery chains, ingress gateway listeners and L7 intentions are checked. With
-    ``gone``, the entry's deletion is checked instead.
+    Discovery chains, ingress gateway listeners and L7 intentions are checked. If
+    ``gone`` is true, this function checks the deletion of ``entry`` instead.
     """
     if entry.kind not in _VALIDATED_KINDS:
         return
@@ -48,7 +48,9 @@ def check_change(
 
 
 class _ChainProtocols:
-    """Finds the protocol that each chain would have after the proposed write."""
+    """Computes the protocols of discovery chains after a proposed config entry
+    write.
+    """
 
     def __init__(
         self,
@@ -73,7 +75,10 @@ class _ChainProtocols:
             self.of(name)
 
     def of(self, service: str) -> str:
-        """Return a chain's protocol; raises ``CommandError`` if it is invalid."""
+        """Return the protocol of a service's discovery chain.
+
+        Raises ``CommandError`` if the chain is invalid.
+        """
         if service not in self._known and (quick := self._quick.of(service)):
             self._known[service] = quick
         if service not in self._known:

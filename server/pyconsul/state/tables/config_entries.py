@@ -1,8 +1,11 @@
 """The config entry table, and the gateway services derived from it.
 
 Entries are keyed by kind and name. A gateway's services are derived at read time from
-its entry and, for wildcards, from the catalog. The command and the snapshot record have
-type 22, and their body is one raw value that holds two msgpack values.
+its config entry. Wildcards in that entry are expanded from the catalog.
+
+The Raft command and the snapshot record of a config entry both have type 22. Their body
+is a msgpack raw value that contains two nested msgpack values: the kind and the
+request.
 """
 
 from __future__ import annotations
@@ -57,7 +60,10 @@ GATEWAYS = "gateway-services"
 WILDCARD = "*"
 
 _ROUTING_OF = TRANSIENT_INDEX_PREFIX + "routing "
-"""The name prefix of the watch cells for a service's routing and defaults entries."""
+"""The name prefix of the watch cells that track one service's config entries.
+
+Such a cell covers the service's router, splitter, resolver and defaults entries.
+"""
 _ROUTING_KINDS = frozenset(
     (
         "proxy-defaults",
@@ -68,7 +74,10 @@ _ROUTING_KINDS = frozenset(
     )
 )
 _LINKS = "links"
-"""The secondary index of terminating gateways by lowercase linked service name."""
+"""The name of the index that finds terminating gateways by linked service.
+
+The service names in the index are lowercase.
+"""
 _INTENTIONS = "service-intentions"
 _GATEWAY_KINDS = ("ingress-gateway", "terminating-gateway")
 _LIMIT = 64 << 20
@@ -77,8 +86,8 @@ _LIMIT = 64 << 20
 def _row_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Row | None:
     """Return the row of a config entry, or ``None``.
 
-    The exact name is tried before the lowercase name, because version 1 of the log
-    rules stores case-sensitive keys.
+    The exact name is tried before the lowercase name, because names are case-sensitive
+    under version 1 of the rules for applying Raft commands.
     """
     return rows.get((kind, name)) or rows.get(entry_key(kind, name))
 
@@ -86,14 +95,18 @@ def _row_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Row | Non
 def _fields_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Plain | None:
     """Return the fields of a config entry, or ``None``.
 
-    This is a function because a bound method would create a reference cycle.
+    This is a module-level function, because storing a bound method of the table would
+    create a reference cycle.
     """
     row = _row_in(rows, kind, name)
     return None if row is None else row.record.fields
 
 
 class ConfigEntryTable(Table[ConfigEntry]):
-    """Stores config entries by kind and name, and serves gateway and chain queries."""
+    """Stores config entries by kind and name.
+
+    It also answers queries for gateway services and discovery chains.
+    """
 
     __slots__ = ("_catalog", "_chains", "dropped", "rules")
 
@@ -114,7 +127,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return None if row is None else row.record
 
     def case_conflicts(self) -> Iterator[CaseConflict]:
-        """Yield the entries of one kind whose names differ only by case."""
+        """Yield the pairs of same-kind config entries whose names differ only by
+        case.
+        """
         names: dict[str, set[str]] = {}
         for kind, name in self.rows:
             names.setdefault(kind, set()).add(name)
@@ -183,7 +198,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         super().insert(record, last_index)
 
     def _check_gateway_name(self, entry: ConfigEntry) -> None:
-        """Reject a gateway entry whose name a gateway of another kind already uses."""
+        """Reject a gateway config entry if another kind of gateway has the same
+        name.
+        """
         if entry.kind not in _GATEWAY_KINDS:
             return
         name = self.rules.fold(entry.name)
@@ -198,24 +215,29 @@ class ConfigEntryTable(Table[ConfigEntry]):
     # -- reads
 
     def list(self, kind: str = "") -> Read:
-        """Read the rows of one kind, or of all kinds, sorted by kind and name."""
+        """Read the config entries of one kind, sorted by kind and name.
+
+        An empty ``kind`` selects the entries of all kinds.
+        """
         return self.as_read(
             [self.rows[k] for k in sorted(self.rows) if kind in ("", k[0])]
         )
 
     def chain(self, compile_request: CompileRequest) -> Read:
-        """Read a compiled ``Chain`` that watches only the entries it looked up.
+        """Compile a service's discovery chain and return it as a ``Read``.
 
-        Raises ``ChainError``.
+        A blocking query on the result watches only the config entries that the compiler
+        looked up. Raises ``ChainError`` if the chain is invalid.
         """
         chain = self._chains.get(compile_request)
         return self.routing_read(chain, {name for _, name in chain.seen})
 
     def routing_read(self, value: Any, names: Iterable[str]) -> Read:
-        """Return a ``Read`` of ``value`` that watches the named config entries.
+        """Wrap ``value`` in a ``Read`` that depends on the config entries in ``names``.
 
-        Only the routing, ``service-defaults`` and ``proxy-defaults`` kinds are watched.
-        As in Consul, the result has the Raft index of the whole table.
+        A blocking query on it wakes when a router, splitter, resolver,
+        ``service-defaults`` or ``proxy-defaults`` entry with one of these names
+        changes. As in Consul, the result has the Raft index of the whole table.
         """
         journal = self.journal
         space = journal.watch.tables
@@ -273,7 +295,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(names, journal.index(GATEWAYS), tuple(cells))
 
     def services_routing_to(self, service: str) -> Read:
-        """Read the names of the services that route to a service transitively."""
+        """Read the names of the services that route to ``service``.
+
+        Services that route to it through other services are included.
+        """
         found = [
             name for name in find_services_routing_to(self, service) if name != service
         ]
@@ -351,7 +376,10 @@ def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:
 
 
 def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
-    """Build a ``ConfigEntry`` from a wire map, filling in missing fields with zeros."""
+    """Build a ``ConfigEntry`` from its decoded msgpack map.
+
+    Missing fields are set to their Go zero values.
+    """
     try:
         fields = cast(Plain, validate_free_form(plain, "Entry"))
     except BlockError as error:
@@ -385,7 +413,11 @@ def _normalise_source(source: Plain) -> None:
 
 
 def wire_entry(entry: ConfigEntry) -> Plain | bytes:
-    """Convert an entry to its wire map, or to packed bytes for ``proxy-defaults``."""
+    """Convert a config entry to the form in which it is written to the Raft log.
+
+    The result is a dict, except that a ``proxy-defaults`` entry is returned as msgpack
+    bytes.
+    """
     plain = {
         **entry.fields,
         "CreateIndex": entry.create_index,

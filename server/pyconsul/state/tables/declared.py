@@ -1,7 +1,7 @@
-"""The tables that need only a ``Schema`` and no custom code.
+"""The state store tables that need only a ``Schema`` and no custom code.
 
-The commands in ``apply_acl_mesh.py``, which use Consul's format, write the ACL,
-intention, CA and federation records.
+They hold the ACL, legacy intention, CA and federation state records. The Raft commands
+that write these tables use Consul's format and are applied in ``apply_acl_mesh.py``.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ def _wire_map_schema(
 ) -> Schema[Plain]:
     """Return the schema of a table that stores its records as plain dicts.
 
-    Dicts preserve the fields of later Consul versions. The primary key is the first
-    non-empty field in ``keys``; without keys the table has one record. ``indexes``
-    lists the fields that get a secondary index. An index on ``Name`` is
-    case-insensitive.
+    Dicts preserve the unknown fields that later Consul versions add. A record's primary
+    key is the value of its first non-empty field in ``keys``. If ``keys`` is empty, the
+    table has a single record. ``indexes`` lists the fields that get a secondary index.
+    An index on ``Name`` is case-insensitive.
     """
 
     def index_values(field: str) -> Callable[[Plain], Iterable[str]]:
@@ -67,7 +67,10 @@ INTENTIONS = Schema(
     read=struct_reader(Intention),
     keep_verbatim=True,
 )
-"""Legacy (pre-1.9) intentions; newer intentions are config entries."""
+"""The schema of the table of legacy (pre-1.9) intentions.
+
+Newer intentions are stored as config entries.
+"""
 
 FEDERATION_STATES = Schema(
     name="federation-states",

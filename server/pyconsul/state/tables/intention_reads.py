@@ -25,7 +25,10 @@ _OTHER_ORIGIN = frozenset(("Peer", "SamenessGroup", "Partition", "Namespace"))
 
 
 class IntentionReads:
-    """Reads intentions, caching each config entry's intentions until it changes."""
+    """Serves intention queries from the config entries and the legacy table.
+
+    The intentions of each config entry are cached until that entry changes.
+    """
 
     __slots__ = ("_cache", "_config", "_legacy")
 
@@ -70,10 +73,10 @@ class IntentionReads:
 def _sources(entry: ConfigEntry) -> Iterator[Intention]:
     """Yield the intentions in a ``service-intentions`` config entry.
 
-    An entry from a restored snapshot can use features of a newer Consul, which fail
-    closed. A source in another cluster or partition matches no local service. A source
-    with any other condition that cannot be checked, such as a JWT requirement, is
-    denied.
+    An entry from a restored snapshot can use features of a newer Consul version. These
+    features never allow traffic. A source in another cluster or partition matches no
+    local service. A source is denied if it has any other condition that cannot be
+    checked, such as a JWT requirement.
     """
     for plain in entry.fields.get("Sources") or ():
         unknown = set(unknown_fields(KINDS[KIND], {"Sources": [plain]}))

@@ -22,7 +22,11 @@ KIND = "service-intentions"
 def change_intention(
     config: ConfigEntryTable, old: Table[Intention], index: int, body: Plain
 ) -> bool:
-    """Apply an ``IntentionRequest``; ``old`` is the table of legacy intentions."""
+    """Apply the Raft command that creates, updates or deletes an intention.
+
+    ``config`` is the config entry table, and ``old`` is the table of legacy (pre-1.9)
+    intentions.
+    """
     op, mutation = body.get("Op"), body.get("Mutation")
     datacenter = str(body.get("Datacenter") or "")
     if op not in ("create", "update", "upsert", "delete", "delete-all"):
@@ -94,7 +98,7 @@ def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:
 
 
 def check_unique_sources(sources: Iterable[Plain]) -> None:
-    """Raise ``CommandError`` if two sources have the same name."""
+    """Raise ``CommandError`` if an intention config entry lists a source twice."""
     seen: set[str] = set()
     for at, source in enumerate(sources):
         name = source.get("Name") or ""

@@ -17,18 +17,25 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 
 HIDDEN_PREFIX = ".pyconsul/"
-"""The prefix of the internal KV keys that hold pyconsul-specific data.
+"""The prefix of the internal KV keys in which pyconsul stores its own data.
 
-Consul has no record type for this data. Only a listing whose prefix starts with this
-prefix shows the keys. Consul's servers treat them as ordinary keys.
+The KV store is used because Consul has no record type for this data. A listing shows
+these keys only if the requested prefix starts with ``.pyconsul/``. Consul's servers
+treat them as ordinary keys.
 """
 
 LIST_SLICE_SIZE = 5000
-"""The number of keys after which a key listing continues in time slices."""
+"""The number of keys that a key listing processes without interruption.
+
+A longer listing continues in time slices, so that it does not block the event loop.
+"""
 
 
 class FindSession(Protocol):
-    """A session lookup that raises ``CommandError`` for a malformed ID."""
+    """A function that looks up a session by its ID.
+
+    It raises ``CommandError`` if the ID is malformed.
+    """
 
     def __call__(self, session_id: str) -> Session | None:
         """Return the session, or ``None``."""
@@ -38,7 +45,8 @@ class FindSession(Protocol):
 class KVTable:
     """Stores KV entries, their session locks and the tombstones of deleted keys.
 
-    Its entries in the index table are ``kvs`` and ``tombstones``.
+    The Raft indexes of the last writes are recorded under the names ``kvs`` and
+    ``tombstones``.
     """
 
     __slots__ = (
@@ -65,7 +73,10 @@ class KVTable:
         """Whether all keys so far were ASCII, so that listings need no conversion."""
         self._tombstones: OrderedTable[int] = OrderedTable(int)
         self._reaped = 0
-        """Tombstones up to this index are reaped and must be ignored."""
+        """The Raft index up to which tombstones were reaped.
+
+        Older tombstones that are still stored must be ignored.
+        """
         self.locks_by_session: dict[str, dict[str, None]] = {}
         """The keys that each session has locked, by session ID."""
         self._lock_count = 0
@@ -73,7 +84,7 @@ class KVTable:
     # -- reads -----------------------------------------------------------
 
     def find(self, key: str) -> Row | None:
-        """Return one key's row."""
+        """Return the row of a KV key, or ``None`` if the key does not exist."""
         return self.rows.get(to_byte_key(key))
 
     def get(self, key: str) -> Read:
@@ -102,9 +113,11 @@ class KVTable:
         return self._prefix_read(below, prefix)
 
     def list_keys(self, prefix: str, separator: str) -> Read:
-        """Read the key names under a prefix, truncated after the next ``separator``.
+        """Read the names of the KV keys under a prefix.
 
-        The value is a ``LazyValue`` if there are very many names.
+        Each name is truncated after the first ``separator`` that follows the prefix. If
+        there are very many names, the value is a ``LazyValue`` that is computed
+        incrementally.
         """
         prefix = to_byte_key(prefix)
         if separator:
@@ -211,9 +224,10 @@ class KVTable:
         return self.set(index, entry)
 
     def lock(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write a key and acquire its lock; return ``None`` if another session has it.
+        """Write a key, acquire its lock for a session and return the stored entry.
 
-        Raises ``CommandError`` if the session is missing or invalid.
+        Returns ``None`` if another session holds the lock. Raises ``CommandError`` if
+        the session is missing or invalid.
         """
         if not entry.session:
             raise CommandError("missing session")
@@ -248,7 +262,10 @@ class KVTable:
             self._bump_index(index)
 
     def delete_cas(self, index: int, entry: DirEntry) -> bool:
-        """Delete a key if its modify index matches; a missing key counts as success."""
+        """Delete a key with check-and-set, and return whether the operation succeeded.
+
+        It succeeds if the modify index matches or the key does not exist.
+        """
         row = self.find(entry.key)
         if row is None:
             return True
@@ -292,9 +309,11 @@ class KVTable:
             self._bump_index(index)
 
     def _locks_in(self, taken: list[Chunk[Row]]) -> list[tuple[str, str]]:
-        """Return the locks in the removed chunks as ``(session, key)`` pairs.
+        """Return the locks on keys that a recursive delete removed.
 
-        This scans either all locks or all removed rows, whichever are fewer.
+        ``taken`` holds the removed rows, in chunks. Each lock is a ``(session, key)``
+        pair. This method scans either all locks or all removed rows, whichever are
+        fewer.
         """
         if self._lock_count < sum(len(chunk.keys) for chunk in taken):
             first, last = taken[0].keys[0], taken[-1].keys[-1]
@@ -308,15 +327,19 @@ class KVTable:
         return [(one.session, one.key) for one in records if one.session]
 
     def reap(self, up_to: int) -> Generator[None, None, None]:
-        """Reap the tombstones with an index of at most ``up_to``.
+        """Remove the KV tombstones whose Raft index is at most ``up_to``.
 
-        They are ignored immediately, and the returned generator removes them in slices.
+        Reads ignore these tombstones immediately. The returned generator frees them in
+        small batches.
         """
         self._reaped = max(self._reaped, up_to)
         return self._tombstones.sweep(up_to)
 
     def end_session(self, index: int, session: Session) -> list[str]:
-        """Release or delete the keys of an invalidated session, and return them."""
+        """Release or delete the keys that an invalidated session had locked.
+
+        Returns the affected keys.
+        """
         keys = list(self.locks_by_session.get(session.id, ()))
         for key in keys:
             if session.behavior == "delete":

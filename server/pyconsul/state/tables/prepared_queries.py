@@ -1,4 +1,7 @@
-"""The prepared query table, whose key in the index table is ``prepared-queries``."""
+"""The state store table of prepared queries.
+
+The Raft index of its last write is recorded under the name ``prepared-queries``.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class PreparedQueryTable(Table[PreparedQuery]):
         self._has_session = has_session
 
     def apply(self, index: int, body: Any) -> object:
-        """Apply a command and return the query's id; raises ``CommandError``."""
+        """Apply a Raft command that writes or deletes a prepared query.
+
+        Returns the query's ID. Raises ``CommandError`` to reject the command.
+        """
         request = from_plain(body, PreparedQueryRequest)
         query = request.query
         if request.op in ("create", "update"):

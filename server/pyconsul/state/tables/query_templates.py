@@ -22,7 +22,11 @@ _MATCH = re.compile(r"match\(\s*([0-9]+)\s*\)")
 _DIGITS_MAX = 4
 
 Part = tuple[bool, str]
-"""A template part: ``(False, literal)`` or ``(True, expression)``."""
+"""One part of a parsed template string, as a pair of a flag and a text.
+
+The flag is true if the text is a ``${...}`` expression, and false if it is literal
+text.
+"""
 
 
 class TemplateError(ValueError):
@@ -58,7 +62,7 @@ def parse(text: str) -> list[Part]:
 
 
 def check(query: PreparedQuery) -> None:
-    """Raise ``CommandError`` unless the query's template can be used."""
+    """Raise ``CommandError`` if a prepared query's template is invalid."""
     template = query.template
     if template.type != NAME_PREFIX:
         raise _compile_error(f"Bad Template.Type '{template.type}'")

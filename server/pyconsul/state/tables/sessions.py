@@ -30,7 +30,7 @@ class CatalogLookup(Protocol):
         ...
 
     def get_check(self, node: str, check_id: str) -> HealthCheck | None:
-        """Return a check of a node."""
+        """Return a health check by node name and check ID, or ``None``."""
         ...
 
 
@@ -52,7 +52,10 @@ class SessionTable(Table[Session]):
         self._release = release
 
     def look_up(self, session_id: str) -> Session | None:
-        """Return a session; raises ``CommandError`` for a malformed id."""
+        """Return the session with this ID, or ``None``.
+
+        Raises ``CommandError`` if the ID is malformed.
+        """
         session = self.find(session_id)
         strict = self.rules.strict_session_ids
         if session is None and (reason := uuid_problem(session_id, strict=strict)):
@@ -68,8 +71,9 @@ class SessionTable(Table[Session]):
         return self.as_read([found] if found is not None else [])
 
     def apply(self, index: int, body: Any) -> object:
-        """Apply a session command; return the new ID for a create, otherwise
-        ``True``.
+        """Apply a Raft command that creates or destroys a session.
+
+        Returns the ID of a created session, and otherwise ``True``.
         """
         request = from_plain(body, SessionRequest)
         if request.op == "create":

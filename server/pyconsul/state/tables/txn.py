@@ -1,7 +1,8 @@
 """Transactions, which apply their operations in order and atomically.
 
-``run`` collects results and errors, and the caller rolls back a failed transaction
-through the journal. As in Consul, the ``KV`` result of a write has no value.
+``Transactions.run`` collects the results and errors. If there are errors, the caller
+must roll back the writes through the ``Journal``. As in Consul, the result of a KV
+write omits the key's value.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ class Transactions:
         self._change_intention = change_intention
 
     def run(self, index: int, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Run the operations in order; if any fails, return only the errors."""
+        """Run a transaction's operations in order and return their results.
+
+        If any operation fails, the response has the errors and no results.
+        """
         results: list[TxnResult] = []
         errors: list[TxnError] = []
         for number, op in enumerate(ops):
@@ -69,7 +73,10 @@ class Transactions:
         return TxnResponse(results=[] if errors else results, errors=errors)
 
     def read(self, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Run read-only operations; a write verb is rejected as unknown."""
+        """Run a read-only transaction and return its results.
+
+        A write operation fails with an "unknown verb" error.
+        """
         results: list[TxnResult] = []
         errors: list[TxnError] = []
         for number, op in enumerate(ops):
