@@ -1,7 +1,7 @@
-"""The ``filter`` setting: Consul's filter expressions applied to source KV entries.
+"""Apply the ``filter`` setting, a Consul filter expression, to source KV entries.
 
-The selectors are ``Key``, ``Value`` (text; bytes that are not UTF-8 match nothing) and
-``Flags`` (decimal).
+An expression can use the selectors ``Key``, ``Value`` and ``Flags``. ``Value`` is
+decoded as UTF-8, with U+FFFD in place of invalid bytes. ``Flags`` is a decimal string.
 """
 
 from __future__ import annotations
