@@ -1,5 +1,6 @@
-"""A typed, asynchronous Consul client with views that follow blocking queries.
+"""A typed, asynchronous Consul client.
 
+It also provides views, which are query results that blocking queries keep up to date.
 Each public name is imported on first use, so that short-lived commands load only the
 modules that they need.
 """

@@ -1,7 +1,7 @@
 """Lazy placeholders for modules that a dependency imports but rarely uses.
 
-A module imported inside :func:`later` binds the placeholders. The real modules are
-imported on first use.
+A dependency that is imported inside a :func:`later` block gets the placeholders instead
+of the real modules. Each real module is imported on first use.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Explain failed and ACL-filtered requests by naming the permission or the setting.
+"""Advice for users whose requests failed or whose results were filtered by ACLs.
 
-This module has no heavy imports, because envconsul loads it at startup.
+The advice names the ACL permission to grant or the setting to check. This module has no
+heavy imports, because envconsul loads it at startup.
 """
 
 from __future__ import annotations
@@ -12,11 +13,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
 FILTERED = "filtered"
-"""The agent reported that ACLs removed results."""
+"""The reason for missing results when the agent reports that ACLs filtered them."""
 ANONYMOUS = "anonymous"
-"""An anonymous request got nothing. The agent never tells such callers of filtering."""
+"""The reason for missing results when a request without a token gets an empty result.
+
+ACLs might have filtered it, but the agent never reports filtering to anonymous callers.
+"""
 WARNINGS_MAX = 5
-"""Paths to warn about; one missing rule can affect thousands of lookups."""
+"""The maximum number of API paths for which a warning about missing results is logged.
+
+One missing ACL rule can affect thousands of lookups.
+"""
 
 TOOL_SETTINGS = {
     "address": "-consul-addr, consul.address or CONSUL_HTTP_ADDR",
@@ -40,9 +47,10 @@ CLI_SETTINGS = {
 
 
 def block_settings(block: str, flag: str) -> dict[str, str]:
-    """Return the names of the settings in another connection block, such as ``source``.
+    """Return the setting names of a connection block, for use in error advice.
 
-    ``flag`` is the flag for its address.
+    For example, the block ``source`` has the setting ``source.token``. ``flag`` is the
+    command-line flag that sets the block's address.
     """
     return {
         "address": f"{flag} or {block}.address",
@@ -76,7 +84,7 @@ _PERMISSIONS = {
     "/v1/connect/intentions": "intention:read",
     "/v1/config/": "service:read",
 }
-"""The permission that a read needs, by path prefix. The first match applies."""
+"""The ACL permission that a read needs, by API path prefix. The first match applies."""
 
 _INVALID_OPTIONS = (
     (("Error loading token file",), "token_file"),
@@ -121,9 +129,10 @@ def advice_for(
     permission: str = "",
     settings: Mapping[str, str] = TOOL_SETTINGS,
 ) -> str:
-    """Return advice for an error, or ``""`` if no setting is a likely cause.
+    """Return advice on which setting or ACL permission might fix ``error``.
 
-    ``permission`` is the ACL permission that the request needs, if it is known.
+    Return ``""`` if there is no such advice. ``permission`` is the ACL permission that
+    the request needs, if it is known.
     """
     return _advice(error).format(
         permission=permission or "more permissions", **settings
@@ -173,7 +182,12 @@ def is_single_key(path: str, params: Iterable[tuple[str, str]]) -> bool:
 def omission(
     headers: Mapping[str, str], body: bytes, *, has_token: bool, is_key: bool
 ) -> str:
-    """Return ``FILTERED`` or ``ANONYMOUS`` if a response lacks results, or ``""``."""
+    """Return why ACLs might have hidden results from a response, or else ``""``.
+
+    The reason is ``FILTERED`` if the agent reports filtering. It is ``ANONYMOUS`` if a
+    list request without a token got an empty result under the default ACL policy
+    ``deny``.
+    """
     if headers.get("x-consul-results-filtered-by-acls") == "true":
         return FILTERED
     # An unreadable key is denied, so an empty result means that it does not exist.
@@ -184,7 +198,10 @@ def omission(
 
 
 def describe_omission(kind: str, path: str) -> str:
-    """Describe a result of ``omission`` and name the likely missing permission."""
+    """Return a warning that ACLs hid results of ``path``, naming the permission needed.
+
+    ``kind`` is ``FILTERED`` or ``ANONYMOUS``.
+    """
     permission = read_permission(path)
     if kind == FILTERED:
         return f"ACLs filtered the results; the token probably lacks {permission}"
@@ -195,14 +212,21 @@ def describe_omission(kind: str, path: str) -> str:
 
 
 class OmissionWarnings:
-    """Warns once per path about missing results, up to ``WARNINGS_MAX`` times."""
+    """Logs warnings that ACLs have hidden results.
+
+    It warns at most once per API path, and at most ``WARNINGS_MAX`` times in total.
+    """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._causes: set[str] = set()
 
     def note(self, kind: str, path: str, label: str = "") -> None:
-        """Handle a result of ``omission``; ``label`` replaces the path in the text."""
+        """Warn that ACLs hid results of ``path``, unless this was already reported.
+
+        ``kind`` is ``FILTERED`` or ``ANONYMOUS``. If ``kind`` is empty, there is no
+        warning. If ``label`` is given, the warning shows it in place of the path.
+        """
         # A missing token is one problem, however many paths it affects.
         cause = ANONYMOUS if kind == ANONYMOUS else path
         if kind and cause not in self._causes and len(self._causes) < WARNINGS_MAX:

@@ -58,5 +58,5 @@ class Backoff:
         return delay if self._jitter is None else delay * (0.5 + self._jitter() / 2)
 
     def reset(self) -> None:
-        """Record a success, so that the next delay is the shortest again."""
+        """Reset the failure count, so that the next delay is ``base`` again."""
         self.failures = 0

@@ -19,10 +19,10 @@ Params = Iterable[tuple[str, str]]
 
 
 class Found(msgspec.Struct, Generic[T], frozen=True):
-    """The result of a read: its ``value`` and the ``index`` for a blocking query.
+    """The result of a read: the decoded ``value`` and the response's ``index``.
 
-    Pass ``index`` to ``Read`` to wait for the next change. It is 0 if the response had
-    no index.
+    Pass ``index`` to ``Read`` to block until the next change. ``index`` is 0 if the
+    response had no index header.
     """
 
     value: T
@@ -32,9 +32,10 @@ class Found(msgspec.Struct, Generic[T], frozen=True):
 class Read(msgspec.Struct, frozen=True):
     """Options for a read: datacenter, blocking, consistency, sorting and filter.
 
-    If ``index`` is above 0, the read is a blocking query: the agent responds when its
-    index exceeds ``index``, or after ``wait`` seconds. An empty ``dc`` means the
-    client's datacenter, or else the agent's.
+    If ``index`` is above 0, the read is a blocking query: the agent responds when the
+    data's index exceeds ``index``, or after ``wait`` seconds. An empty ``dc`` selects
+    the client's default datacenter, or the agent's datacenter if the client has no
+    default.
     """
 
     dc: str = ""
@@ -98,7 +99,9 @@ class Caller:
         return decode(decoder, await self.send(method, path, params, body=body, dc=dc))
 
     async def done(self, path: str, params: Params = (), *, body: bytes = b"") -> None:
-        """Send a ``PUT`` and ignore the body; raise ApiError unless it is a 200."""
+        """Send a ``PUT`` and discard the response body; raise ApiError unless the
+        status is 200.
+        """
         response = await self.send("PUT", path, params, body=body)
         if response.status != 200:
             raise error_of(response)

@@ -145,14 +145,16 @@ class Client:
         name: str = "",
         rules: LockRules | None = None,
     ) -> T:
-        """Join the leader election on ``key`` and run ``work`` while being the leader.
+        """Run ``work`` while this client is the leader of the election on ``key``.
 
-        ``work`` receives the lock. It is cancelled if leadership is lost, and called
-        again when leadership is regained. When ``work`` returns, the lock is released
-        and its result is returned.
+        ``work`` is called with the lock. ``work`` is cancelled if leadership is lost,
+        and called again when leadership is regained. When ``work`` returns, the lock is
+        released and the result of ``work`` is returned.
         """
         return await lead(lambda: self.lock(key, value, name=name, rules=rules), work)
 
     async def leader(self, key: str) -> KVPair | None:
-        """Return the election's KV entry if there is a leader, else ``None``."""
+        """Return the leader's KV entry at ``key``, or ``None`` if there is no
+        leader.
+        """
         return await holder(self.kv, key)

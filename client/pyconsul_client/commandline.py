@@ -50,12 +50,12 @@ _HELP.help = "Show the command's help."
 
 
 class Kind(ParamType):
-    """The type of a flag or operand: how to parse it and how to complete it.
+    """The type of a flag or argument, which defines its parsing and completion.
 
     ``read`` parses a value and raises ValueError if it is invalid. The error's message
     is shown only if ``explained`` is set, because some of Consul's flags report only
-    ``parse error``. ``offers`` is a completion source from ``completion.py``, or a
-    tuple of words to suggest.
+    ``parse error``. ``offers`` is either a tuple of values for shell completion to
+    suggest, or the name of a source of suggestions in ``completion.py``.
     """
 
     def __init__(
@@ -104,7 +104,10 @@ def one_of(*words: str) -> Kind:
 
 
 def words(*offers: str) -> Kind:
-    """Return a string flag type that suggests these words but accepts any value."""
+    """Return a string flag type that accepts any value.
+
+    Shell completion suggests the given values.
+    """
     return Kind("value", zero="", offers=offers)
 
 
@@ -163,10 +166,11 @@ class Flag(click.Option):
         self.help = help
 
     def about(self) -> str:
-        """Return the flag's help text, plus its default or a note that it can be
-        repeated.
+        """Return the flag's help text.
 
-        The default or the note is left out if the description already mentions it.
+        The text is the description, followed by the default value or by a note that the
+        flag can be repeated. This addition is left out if the description already
+        mentions it.
         """
         text = self.help or ""
         lower = text.lower()
@@ -187,7 +191,11 @@ class Flag(click.Option):
         return "true" if default is True else str(default)
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
-        """Return a default value unchanged; :class:`Command` parses the arguments."""
+        """Return the flag's default value without click's type conversion.
+
+        click sees only default values, because :class:`Command` parses the arguments
+        itself.
+        """
         return () if self.multiple and value is None else value
 
 
@@ -267,7 +275,7 @@ SERVER_FLAGS = (
 
 
 class Flags(click.Context):
-    """A parsed command line: the flag values by name, and the operands."""
+    """A parsed command line: the flag values by name, and the positional arguments."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -333,10 +341,10 @@ class WrongUsageError(click.UsageError, FlagError):
         self.hint = hint
 
     def show(self, file: Any = None) -> None:
-        """Print the message, the command's help, and the message again with a hint.
+        """Print the error message, the help text, and the message again with a hint.
 
-        The first copy matches Consul's output, for scripts. The last is for people, who
-        see the end of the output.
+        The first copy of the message matches Consul's output, for scripts. The second
+        copy is for users at a terminal, who see only the end of the output.
         """
         shown = self.ctx.get_help() if self.ctx else ""
         if self.message:
@@ -361,7 +369,9 @@ class Command(click.Command):
 
     context_class = Flags
     helps_anywhere = True
-    """Whether ``-help`` is also recognized among the operands, as in Consul."""
+    """Whether ``-help`` is also recognized after a positional argument, as in
+    Consul.
+    """
 
     def __init__(
         self,
@@ -379,7 +389,10 @@ class Command(click.Command):
         self.run = run
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the flags and return the operands; click supplies the defaults."""
+        """Parse the flags in ``args`` and return the remaining positional arguments.
+
+        Flags that are not given get their default values from click.
+        """
         assert isinstance(ctx, Flags)
         super().parse_args(ctx, [])
         end = args.index("--") if "--" in args else len(args)
@@ -402,7 +415,10 @@ class Command(click.Command):
     def _parse_flag(
         self, ctx: Flags, known: Mapping[str, Flag], word: str, after: list[str]
     ) -> int:
-        """Parse one flag; return how many following arguments it consumed (0 or 1)."""
+        """Parse the flag ``word``, and return how many further arguments it consumed.
+
+        The result is 1 if the flag's value is the next argument, and 0 otherwise.
+        """
         name = word[2:] if word[1] == "-" else word[1:]
         if not name or name[0] in "-=":
             self.refuse(ctx, f"bad flag syntax: {word}")
@@ -514,9 +530,10 @@ class Group(click.Group):
 
 
 def did_you_mean(word: str, known: Mapping[str, str]) -> str:
-    """Return a "Did you mean" hint for the key of ``known`` closest to ``word``.
+    """Return a "Did you mean" hint for a mistyped ``word``, or ``""`` if nothing is
+    similar.
 
-    The hint shows that key's value. It is empty if no key is similar.
+    ``known`` maps each candidate spelling to the text that the hint shows for it.
     """
     from difflib import get_close_matches
 
@@ -568,7 +585,7 @@ def _die_of_sigpipe() -> None:
 
 
 def exit_process(status: int) -> NoReturn:
-    """Exit the process like the interpreter does, but skip interpreter teardown.
+    """Exit the process with ``status``, skipping the Python interpreter's teardown.
 
     Teardown would take a sixth of a short command's run time.
     """

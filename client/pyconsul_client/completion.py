@@ -30,7 +30,11 @@ if TYPE_CHECKING:
 TIMEOUT_S = 1.0
 """Timeout in seconds for a completion request to the agent."""
 SUGGESTIONS_MAX = 500
-"""Maximum number of suggestions; shells already prompt before showing a hundred."""
+"""Maximum number of completion suggestions.
+
+More would not be useful, because shells ask for confirmation before showing even a
+hundred.
+"""
 _FILES = {"files": "file", "folders": "dir"}
 _PATHS = {
     "datacenters": "/v1/catalog/datacenters",
@@ -101,7 +105,9 @@ def _fetch_names(what: str, ctx: click.Context, incomplete: str) -> list[str]:
 
 
 def _connection(ctx: click.Context) -> Options:
-    """Return the connection options given on the partial command line."""
+    """Return the agent connection options from the command line that is being
+    completed.
+    """
     if "http_addr" in ctx.params:
         return from_flags(cast("Flags", ctx))
     given: dict[str, Any] = {
@@ -111,10 +117,10 @@ def _connection(ctx: click.Context) -> Options:
 
 
 def _keys(options: Options, prefix: str) -> list[str]:
-    """Return the keys and sub-prefixes directly under a KV prefix.
+    """Return completions: the keys and sub-prefixes directly under a KV prefix.
 
-    If the only match is a sub-prefix, descend into it, because a shell would treat a
-    single suggestion as the complete word.
+    If the only match is a sub-prefix, return its children instead, because a shell
+    would treat a single suggestion as the complete argument.
     """
     while True:
         path = f"/v1/kv/{_quoted(prefix)}?keys&separator=/"

@@ -55,10 +55,10 @@ class ApiError(ClientError):
 
 
 def ends_single_read(error: ClientError) -> bool:
-    """Return whether a one-shot command must fail on this error instead of retrying.
+    """Return whether a command that reads only once must exit on this error, not retry.
 
-    An unknown datacenter is such an error: a daemon waits for the datacenter to join,
-    but a script would hang on a typo.
+    An unknown datacenter is an example. A daemon waits for that datacenter to join, but
+    a script would hang forever on a mistyped name.
     """
     if isinstance(error, ApiError) and "No path to datacenter" in error.text:
         return True
@@ -78,11 +78,14 @@ class FlagError(ClientError):
 
 
 class HelpRequested(ClientError):
-    """``-h``, ``-help`` or ``--help`` was given."""
+    """The command line asks for help with ``-h``, ``-help`` or ``--help``."""
 
 
 class LockConflictError(ClientError):
-    """A lock's keys are in use for another purpose or with another semaphore limit."""
+    """The KV keys of a lock or semaphore are already in use in an incompatible way.
+
+    They are used for another purpose, or by a semaphore with a different limit.
+    """
 
 
 class LockTimeoutError(ClientError):
@@ -99,7 +102,7 @@ _REMEDIES = {
 
 
 def reason_of(error: OSError) -> str:
-    """Describe an operating system or TLS error in the words that Go uses."""
+    """Return the message that Go would give for an operating system or TLS error."""
     if isinstance(error, TimeoutError):
         return "i/o timeout"
     # asyncio replaces the system's message, so look it up by errno. TLS errors use

@@ -35,14 +35,20 @@ class Limit(int):
         self.times += 1
 
     def is_full(self, count: int) -> bool:
-        """Return whether ``count`` has reached the limit, and count it if so."""
+        """Return whether ``count`` has reached the limit.
+
+        If it has, increment the counter of how often the limit was reached.
+        """
         if count < self:
             return False
         self.times += 1
         return True
 
     def is_below(self, size: int) -> bool:
-        """Return whether ``size`` exceeds the limit, and count it if so."""
+        """Return whether ``size`` exceeds the limit.
+
+        If it does, increment the counter of how often the limit was reached.
+        """
         if size <= self:
             return False
         self.times += 1

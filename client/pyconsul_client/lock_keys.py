@@ -28,9 +28,10 @@ CONSISTENT = Read(consistent=True)
 class Attempt(msgspec.Struct, frozen=True):
     """The outcome of one attempt to acquire a lock.
 
-    If ``held`` is true, ``index`` is the fencing token. Otherwise, it is the index to
-    block on, or 0 if the lock is free but could not be acquired (as during a lock
-    delay), in which case the caller must pause.
+    If ``held`` is true, ``index`` is the fencing token. Otherwise, ``index`` is the
+    index for the next blocking query. An ``index`` of 0 means that the lock is free but
+    could not be acquired, as during a lock delay. The caller must then pause before
+    trying again.
     """
 
     held: bool
@@ -38,7 +39,10 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Claim(Protocol):
-    """The KV operations of one lock type; every method can raise ClientError."""
+    """The interface for the KV operations that implement a mutex or a semaphore.
+
+    Every method can raise ClientError.
+    """
 
     behavior: str
     """The ``Behavior`` of the session for this lock type: ``release`` or ``delete``."""
@@ -48,7 +52,11 @@ class Claim(Protocol):
         ...
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Try to acquire the lock; if ``index`` is set, first wait for a change."""
+        """Try to acquire the lock for ``session``, and return the outcome.
+
+        If ``index`` is not 0, first wait for a change after that index, for up to
+        ``wait`` seconds.
+        """
         ...
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
@@ -82,8 +90,10 @@ class Mutex:
         """Do nothing, because a mutex needs no preparation."""
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Acquire the key if it is free; if ``index`` is set, first wait for a
-        change.
+        """Try to lock the key for ``session``, and return the outcome.
+
+        If ``index`` is not 0, first wait for a change after that index, for up to
+        ``wait`` seconds.
         """
         pair, seen = await self._read(index, wait)
         if pair is None or not pair.session:
@@ -132,10 +142,12 @@ class Holders(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class SemaphoreState(msgspec.Struct, frozen=True):
-    """The state of a semaphore, as read at one index."""
+    """The state of a semaphore, as one read of its KV prefix returned it."""
 
     holders: dict[str, bool]
-    """The holding sessions whose contender key is still locked."""
+    """The sessions that hold a slot and still have their key ``<prefix>/<session>``
+    locked.
+    """
     version: int
     """The ``ModifyIndex`` of the lock key, or 0 if it does not exist."""
     index: int
@@ -156,7 +168,9 @@ class Semaphore:
         self._value = value
 
     async def enter(self, session: str) -> None:
-        """Create and lock the session's contender key."""
+        """Register the session as a contender by creating and locking
+        ``<prefix>/<session>``.
+        """
         acquired = await self._kv.put(
             self._prefix + session, self._value, flags=SEMAPHORE_FLAGS, acquire=session
         )
@@ -164,7 +178,10 @@ class Semaphore:
             raise LockConflictError("failed to make contender entry")
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Take a slot if one is free, retrying immediately after a lost CAS race."""
+        """Try to take a semaphore slot for ``session``, and return the outcome.
+
+        If a concurrent write makes the check-and-set fail, this retries immediately.
+        """
         while True:
             contest = await self._read(index, wait)
             if session in contest.holders:
@@ -180,7 +197,9 @@ class Semaphore:
         return session in contest.holders, contest.index
 
     async def release(self, session: str) -> None:
-        """Release the session's slot and delete its contender key."""
+        """Release the session's semaphore slot and delete its key
+        ``<prefix>/<session>``.
+        """
         while True:
             contest = await self._read(0, 0.0)
             if session not in contest.holders:

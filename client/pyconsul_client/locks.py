@@ -32,7 +32,10 @@ T = TypeVar("T")
 CLEANUP_S = 10.0
 """Timeout in seconds for releasing the lock when an ``async with`` block exits."""
 CLOCK_CHECK_S = 1.0
-"""Seconds between clock checks, because timers stop while a machine is suspended."""
+"""Seconds between checks of whether the session's TTL has elapsed.
+
+The clock is checked repeatedly because timers stop while a machine is suspended.
+"""
 BLOCKING_WAIT_S = 15.0
 """Wait time in seconds of the blocking queries that watch the lock."""
 
@@ -47,9 +50,15 @@ class LockRules(msgspec.Struct, frozen=True, kw_only=True):
     long a holder can continue without reaching its agent.
     """
     lock_delay: float | None = None
-    """How long the lock is unavailable after its holder fails; ``None`` means 15."""
+    """Seconds for which the lock is unavailable after its holder fails.
+
+    ``None`` selects the default of 15 seconds.
+    """
     retries: int | None = None
-    """Consecutive errors to tolerate; ``None`` means any number within the TTL."""
+    """The number of consecutive request errors to tolerate.
+
+    ``None`` tolerates any number of errors until the session's TTL has elapsed.
+    """
     retry: float = 1.0
     """Delay after an error, and between attempts during a lock delay."""
     tidy: bool = False
@@ -57,14 +66,21 @@ class LockRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def now() -> float:
-    """Return monotonic seconds, including time suspended where the OS supports it."""
+    """Return the monotonic time in seconds.
+
+    Where the operating system supports it, the clock keeps running while the machine is
+    suspended.
+    """
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
 
 
 class Lease:
-    """Tracks how long a session can be trusted. Once expired, it stays expired."""
+    """Tracks the local time until which a session is known to be valid.
+
+    An expired lease cannot be renewed.
+    """
 
     __slots__ = ("_over", "_ttl", "_until")
 
@@ -196,7 +212,10 @@ class Lock:
             raise LockLostError(lost)
 
     async def _clean_up(self) -> None:
-        """Release the lock and session; on failure, the session's TTL frees them."""
+        """Release the lock and destroy its session.
+
+        If these requests fail, the lock is freed when the session's TTL expires.
+        """
         try:
             await self.release()
             await self.close()
@@ -226,8 +245,8 @@ class Lock:
         return self._held
 
     async def watch(self) -> str:
-        """Renew the session and monitor the lock until it is lost; return the
-        reason.
+        """Renew the session and monitor the lock until the lock is lost; return why it
+        was lost.
         """
         reason = ""
         async with anyio.create_task_group() as group:
@@ -290,7 +309,7 @@ class Lock:
             pass
 
     async def _renew_loop(self) -> str:
-        """Renew the session until it is lost; return the reason."""
+        """Renew the session periodically until it is lost; return why it was lost."""
         while True:
             at = self._clock()
             if self._lease.left(at) <= 0:
@@ -315,7 +334,10 @@ class Lock:
                 return "the session no longer exists"
 
     async def _renew_while_waiting(self) -> None:
-        """Renew the session while waiting; ``_attempts`` replaces an expired one."""
+        """Keep renewing the session while this client waits for the lock.
+
+        If the session expires, ``_attempts`` creates a new session.
+        """
         while True:
             if self.session and self._lease.left(self._clock()) > 0:
                 await self._renew_loop()

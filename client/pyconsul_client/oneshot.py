@@ -123,7 +123,10 @@ class Chunks:
         self._socket.close()
 
     def interrupt(self) -> None:
-        """Interrupt a read from another thread; the iteration then stops or raises."""
+        """Interrupt a blocked read of the response body. Call this from another thread.
+
+        The iteration then either stops or raises an exception.
+        """
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -241,9 +244,10 @@ def _exchange(
 
 
 def _display_target(target: str) -> str:
-    """Format a target for errors as Go does: sorted query, each name with ``=``.
+    """Format a request's path and query string as Go's error messages show them.
 
-    ``raw`` is omitted, because it only selects the response format.
+    The parameters are sorted, and each name is followed by ``=``. The ``raw`` parameter
+    is omitted, because it only selects the response format.
     """
     path, _, query = target.partition("?")
     words = sorted(
@@ -328,7 +332,7 @@ _UNTRUSTED = frozenset((18, 19, 20, 21))
 
 
 def _tls_reason(error: OSError) -> str:
-    """Describe a failed TLS handshake in the words that Go uses."""
+    """Return the message that Go would give for a failed TLS handshake."""
     # Use getattr, so that ``ssl`` need not be imported here.
     code: object = getattr(error, "verify_code", None)
     if code is not None:

@@ -290,7 +290,11 @@ def add_server_flags(flags: FlagSet) -> None:
 
 
 def from_flags(flags: Flags, environ: Mapping[str, str] | None = None) -> Options:
-    """Build connection options from the parsed client flags and any server flags."""
+    """Build the agent connection options from parsed command-line flags.
+
+    This uses the address, token and TLS flags, and also ``-datacenter`` and ``-stale``
+    if the command declares them.
+    """
     server = "datacenter" in flags
     return resolve(
         environ,

@@ -33,7 +33,10 @@ POLL_S = 0.05
 OUTPUT_MAX = 4096
 CHUNK = 65536
 SLOW_AFTER = 1 << 20
-"""Output bytes after which reads are throttled, so the pipe blocks the writer."""
+"""The number of output bytes after which a child's output is read more slowly.
+
+The pipe then fills up, which slows down the child.
+"""
 SLOW_S = 0.02
 """Seconds between reads while the output is throttled."""
 
@@ -153,10 +156,10 @@ class Child:
         inherit_stdin: bool = False,
         cwd: str | None = None,
     ) -> Child:
-        """Start a program that inherits stdout and stderr.
+        """Start a program that inherits stdout and stderr; return its ``Child``.
 
-        Its input is empty by default, a pipe with ``stdin``, or inherited with
-        ``inherit_stdin``.
+        By default, the program's stdin is empty. If ``stdin`` is true, its stdin is a
+        pipe. If ``inherit_stdin`` is true, it inherits this process's stdin.
         """
         feed = subprocess.PIPE if stdin else subprocess.DEVNULL
         return cls(argv, env=env, cwd=cwd, stdin=None if inherit_stdin else feed)
@@ -199,14 +202,20 @@ class Child:
             pipe.close()
 
     async def read(self, size: int = CHUNK, *, errors: bool = False) -> bytes:
-        """Read from stdout, or from stderr with ``errors``; return ``b""`` at EOF."""
+        """Read up to ``size`` bytes from the child's stdout; return ``b""`` at EOF.
+
+        If ``errors`` is true, read from its stderr instead.
+        """
         pipe = self._popen.stderr if errors else self._popen.stdout
         assert pipe is not None
         await anyio.wait_readable(pipe)
         return os.read(pipe.fileno(), size)
 
     async def wait(self) -> int:
-        """Wait for the child to exit; return its status, negative for a signal."""
+        """Wait for the child to exit and return its exit status.
+
+        The status is -N if signal N killed the child.
+        """
         while (status := self._status()) is None:
             try:
                 watched = os.pidfd_open(self.pid)
@@ -272,9 +281,11 @@ class Child:
                 await anyio.sleep(SLOW_S)
 
     async def stop(self, number: int = signal.SIGTERM, grace: float = GRACE) -> int:
-        """Signal the process group, kill it after ``grace`` seconds; return the status.
+        """Stop the child's process group, and return the child's exit status.
 
-        This completes even if the task is cancelled, so that no child is left running.
+        The group first gets the signal ``number``. It is killed once the child has
+        exited or ``grace`` seconds have passed. This method completes even if the task
+        is cancelled, so that no child is left running.
         """
         status = -signal.SIGKILL
         try:

@@ -1,7 +1,8 @@
-"""The queries that a view can watch: each request and how to decode its response.
+"""Query definitions for views, which keep a query's result up to date.
 
-A :class:`Query` is hashable, and equal queries share one view. ``Queries`` builds the
-common ones. Empty ``dc`` and ``near`` values are omitted from the request.
+A :class:`Query` describes an API request and how to decode its response. It is
+hashable, and equal queries share one view. ``Queries`` builds the common queries. Empty
+``dc`` and ``near`` values are omitted from the request.
 """
 
 from __future__ import annotations
@@ -90,7 +91,10 @@ class Query(msgspec.Struct, frozen=True, cache_hash=True):
 _NEWER_LISTS = frozenset(
     ("/v1/peerings", "/v1/partitions", "/v1/exported-services", "/v1/imported-services")
 )
-"""List endpoints that older agents lack; their 404 counts as an empty list."""
+"""The list endpoints that older agents do not have.
+
+A 404 from one of these endpoints is treated as an empty list.
+"""
 
 # Most names need no quoting, and checking for that is faster than quoting.
 _PLAIN = re.compile(r"[\w/.~-]*", re.ASCII).fullmatch
@@ -120,9 +124,10 @@ def _decode_pair(body: bytes) -> Any:
 
 
 def _decode_entries(body: bytes) -> list[ServiceEntry] | None:
-    """Decode service instances, sharing one object among equal nodes.
+    """Decode service instances, sharing one node object among those on a node.
 
-    With 1,000 services on 100 nodes, duplicate nodes took a fifth of the memory.
+    This saves memory. With 1,000 services on 100 nodes, duplicate node objects would
+    take a fifth of the total.
     """
     entries = _ENTRIES.decode(body)
     for entry in entries or ():
@@ -224,8 +229,10 @@ class Queries:
         return Query("/v1/catalog/datacenters", (), Kind.DATACENTERS, blocking=False)
 
     def checks(self, state: str = "any", service: str = "", dc: str = "") -> Query:
-        """Return a query for the checks of ``service``, or else the checks in
-        ``state``.
+        """Return a query for health checks.
+
+        It selects the checks of ``service`` if that is given, and otherwise the checks
+        whose status is ``state``.
         """
         path = f"checks/{service}" if service else f"state/{state}"
         return Query(f"/v1/health/{path}", self._params(dc), Kind.CHECKS)

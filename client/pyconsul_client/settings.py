@@ -52,7 +52,11 @@ def parse(data: bytes, kind: type[T], name: str) -> T:
 
 
 def seconds(value: str | float, field: str) -> float:
-    """Convert a duration setting to seconds; a SettingsError mentions ``field``."""
+    """Convert a duration setting to seconds.
+
+    Raises SettingsError if it is invalid. ``field`` names the setting in the error
+    message.
+    """
     if isinstance(value, str):
         try:
             return parse_seconds(value)

@@ -1,13 +1,15 @@
-"""The HTTP transport: ordinary requests, non-blocking fetches and blocking queries.
+"""The client's HTTP transport, for ordinary requests and for watched queries (views).
 
-``request`` sends ordinary calls with httpx, whose pool is too slow for views: it takes
-38 s for 500 one-second blocking queries. Each blocking query holds a *lane* instead.
+``request`` sends ordinary API calls with httpx. The httpx pool is too slow for views:
+it takes 38 s for 500 one-second blocking queries. Each view therefore reserves a
+*lane*, which is a connection or stream for its blocking queries. ``fetch`` sends the
+non-blocking requests of views.
 
 - If the agent supports HTTP/2, lanes and fetches are streams on a few connections.
 - Otherwise, each lane is an HTTP/1.1 connection, and fetches share a small pool. The
-  lanes take only a share of the agent's limit of connections per client.
+  lanes use only part of the agent's limit of connections per client.
 
-A view that gets no lane polls, and the transport then logs one warning.
+A view that cannot get a lane polls instead, and the transport then logs one warning.
 """
 
 from __future__ import annotations
@@ -52,7 +54,10 @@ POOL_SIZE = 8
 MAX_LANES = share_of(None)
 """The maximum connections for blocking queries until the agent's limit is known."""
 LIMIT_CHECK_S = 60.0
-"""Initial seconds between reads of the agent's connection limit while views poll."""
+"""The initial interval in seconds between checks of the agent's connection limit.
+
+The limit is checked while some queries are polled for lack of a free connection.
+"""
 LIMIT_CHECK_MAX_S = 3600.0
 _LIMIT_TIMEOUT_S = 10.0
 LIMIT_HINT = 100
@@ -65,7 +70,7 @@ USER_AGENT = "pyconsul-client"
 
 
 class Lane(Protocol):
-    """A connection or an HTTP/2 stream for one view's blocking queries."""
+    """A connection or HTTP/2 stream reserved for one view's blocking queries."""
 
     @property
     def surplus(self) -> bool:
@@ -79,7 +84,7 @@ class Lane(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Close the connection or stream, so that another view can get a lane."""
+        """Close the connection or stream, so that another view can reserve one."""
         ...
 
 
@@ -124,11 +129,10 @@ class HttpTransport:
         http2: bool = True,
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
-        """Create the transport; ``max_lanes`` limits the connections for blocking
-        queries.
+        """Create the transport, with up to ``max_lanes`` blocking-query connections.
 
-        By default, that limit follows the agent's connection limit. ``warn`` is called
-        once if views have to poll.
+        By default, that limit is derived from the agent's connection limit. ``warn`` is
+        called once if some queries must be polled because no connection is free.
         """
         self._options = options
         self._warn: Callable[[str], None] | None = warn
@@ -256,10 +260,10 @@ class HttpTransport:
         return lane
 
     async def extra_lane(self) -> Lane | None:
-        """Reserve a connection like ``lane``, after rechecking the agent's limit if
-        due.
+        """Reserve a connection or stream for blocking queries, or return ``None``.
 
-        The first time that no connection is free, this logs a warning.
+        Unlike ``lane``, this first reads the agent's connection limit again if the last
+        check is old. It logs a warning the first time that no connection is free.
         """
         if self._configured_lanes == 0:
             return None
@@ -291,7 +295,9 @@ class HttpTransport:
         return min(share_of(self._agent_limit), allowed_by_open_files())
 
     def _remedy(self) -> str:
-        """Return advice on which setting to change so that no view has to poll."""
+        """Return advice on which setting to change so that all queries can block
+        instead of poll.
+        """
         if self.max_lanes == self._configured_lanes:
             return "raise max_conns_per_host (max_lanes in the client library)"
         if self.max_lanes == allowed_by_open_files():
@@ -304,7 +310,9 @@ class HttpTransport:
         return remedy if self._options.tls else f"{remedy}, or use HTTPS"
 
     def release(self, lane: _HttpLane) -> None:
-        """Remove a closing lane from the set of blocking-query connections in use."""
+        """Stop counting the connection or stream ``lane`` as reserved for blocking
+        queries.
+        """
         self._lanes.discard(lane)
 
     @property
@@ -386,9 +394,9 @@ class HttpTransport:
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
         """Return the exception for a request that hit the agent's connection limit.
 
-        If this transport's blocking queries caused it, some of their connections are
-        closed and the error is benign. Otherwise, other programs hold the connections,
-        and the error must be reported.
+        If this transport's own blocking queries used up the limit, some of their
+        connections are closed and the error is harmless. Otherwise, other programs hold
+        the connections, and the error must be reported.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
@@ -414,7 +422,10 @@ class HttpTransport:
 
 
 def _reason(error: Exception, options: Options) -> str:
-    """Describe a failed request in Go's words, consistently with ``oneshot``."""
+    """Return the message that Go would give for a failed request.
+
+    The ``oneshot`` client reports the same messages.
+    """
     cause = system_error(error)
     if cause is None:
         return str(error) or type(error).__name__
@@ -438,7 +449,9 @@ class _HttpLane:
 
     @property
     def is_open(self) -> bool:
-        """Whether this lane currently has an open HTTP/1.1 connection."""
+        """Whether this reservation for blocking queries has an open HTTP/1.1
+        connection.
+        """
         return self._connection is not None and self._connection.is_open
 
     @property

@@ -1,8 +1,6 @@
-"""Views: query results that are kept up to date by blocking queries.
+"""Views, which are query results that blocking queries keep up to date.
 
-``ViewCore`` (``blocking/core.py``) is the state machine, and ``View``
-(``blocking/driver.py``) sends the requests. ``Views`` keeps one shared view per
-distinct query.
+``Views`` manages a set of views, with one shared ``View`` for each distinct query.
 """
 
 from __future__ import annotations
@@ -30,8 +28,9 @@ if TYPE_CHECKING:
 __all__ = ["Ask", "Mode", "Rules", "Verdict", "View", "ViewCore", "Views"]
 
 BEGIN_TIMEOUT_S = 5.0
-"""Seconds after which delayed blocking queries start even if ``begin`` is not
-called.
+"""Seconds after which ``Views(patient=True)`` starts its delayed blocking queries.
+
+This timeout applies if ``Views.begin`` has not been called.
 """
 
 
@@ -72,18 +71,21 @@ class _InitialRequest:
 
 
 class Views:
-    """A set of views with one view per distinct query; use it with ``async with``.
+    """A set of query results (views) that blocking queries keep up to date.
 
-    Leaving the block stops every view and closes its connections. ``on_change`` is
-    called with the query when a view gets its first result and after each change.
-    ``on_error`` is called with the query, the error and the seconds until the retry.
-    ``on_omission`` is called with the query and the result of ``advice.omission`` when
-    ACLs start to hide results. No callback is allowed to block.
+    Use it with ``async with``. There is one view per distinct query. Leaving the block
+    stops every view and closes its connections. The callbacks must not block:
+
+    - ``on_change`` is called with the query when a view gets its first result and after
+      each change.
+    - ``on_error`` is called with the query, the error and the seconds until the retry.
+    - ``on_omission`` is called when ACLs start to hide results. It gets the query and
+      the reason, ``advice.FILTERED`` or ``advice.ANONYMOUS``.
 
     With ``patient``, views delay their first blocking query until ``begin`` is called,
-    or until five seconds have passed and no more initial results arrive. The queries
-    would otherwise slow down the initial results. No change is missed, because each
-    blocking query includes the last index.
+    or until five seconds have passed and no more initial results arrive. The blocking
+    queries would otherwise slow down the initial requests of other views. No change is
+    missed, because each blocking query includes the last index.
     """
 
     def __init__(
@@ -171,15 +173,18 @@ class Views:
         return {query: view.data for query, view in self._views.items() if view.ready}
 
     def inherit(self, results: dict[Query, Any]) -> None:
-        """Start the views created before ``begin`` with the ``results`` of other views.
+        """Provide initial data for new views, such as an earlier ``results()``.
 
-        A view serves inherited data until it receives its own result or a 403.
+        ``results`` maps queries to their data, and applies to the views that are
+        created before ``begin`` is called. A view serves the inherited data until it
+        receives its own result or a 403.
         """
         self._inherited = dict(results)
 
     def _soon(self, request: FetchRequest) -> bool:
-        """Queue a request with the transport's worker pool; ``False`` if it has
-        none.
+        """Queue a request in the transport's worker pool, and return ``True``.
+
+        Return ``False`` if the transport has no worker pool.
         """
         # ``soon`` is optional, so that test transports need not implement it.
         soon = cast(

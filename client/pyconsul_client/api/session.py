@@ -25,7 +25,7 @@ _UNKNOWN_NODE = "Missing node registration"
 
 
 class SessionApi:
-    """Sessions, the leases that hold locks on KV entries."""
+    """Client methods for sessions, which hold locks on KV entries."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -47,9 +47,10 @@ class SessionApi:
         ``release`` or ``delete``, and applies to the locked keys when the session is
         invalidated.
 
-        ``node`` defaults to the agent's node, which does not exist in other
-        datacenters. There, a session with a TTL is instead attached to a healthy
-        server, without node checks, so that only the TTL keeps it alive.
+        ``node`` defaults to the agent's node. That node does not exist in other
+        datacenters, so a session with a TTL in another datacenter is attached to a
+        healthy server instead. Such a session has no node checks, and only its TTL
+        keeps it alive.
         """
         body = {
             "Name": name or None,

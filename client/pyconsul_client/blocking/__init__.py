@@ -1,1 +1,4 @@
-"""The blocking queries behind ``view.py``: their state machine and its driver."""
+"""The state machine and the I/O loop that keep a query's result up to date.
+
+They use blocking queries, and implement the views in ``view.py``.
+"""

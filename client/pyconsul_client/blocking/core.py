@@ -1,14 +1,17 @@
-"""Sans-IO state machine of a view: plans blocking queries and evaluates responses.
+"""The sans-IO state machine that keeps a query's result (a view) up to date.
 
-- An index below 1 is treated as 1. An index below the previous one means that the state
-  went back (after a restore). The response is dropped, and the query restarts from
-  index 0.
-- An unchanged index, or an equal payload with a new index, is not a change.
+It plans each blocking query and evaluates each response by these rules:
+
+- An index below 1 is treated as 1.
+- An index below the previous index means that the cluster state was reset, for example
+  by a snapshot restore. The response is dropped, and the query restarts from index 0.
+- A response is not a change if its index or its payload is unchanged.
 - A result that has become empty is confirmed with a ``consistent`` read, because a
-  newly elected server can return empty results. A stale response that is too old is
-  read again from the leader.
-- Requests are limited to ``rate`` per second. After an error, the view backs off
-  exponentially with jitter, resets the index and keeps the data.
+  newly elected server can return empty results.
+- If a stale response is too old, the query is repeated on the leader.
+- Requests are limited to ``rate`` per second.
+- After an error, the view backs off exponentially with jitter, resets the index and
+  keeps the data.
 
 Sources: the Consul documentation on blocking queries, and the observed behaviour of
 consul-template.
@@ -29,12 +32,19 @@ from ..http.responses import Freshness
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """Timing and consistency settings for views. All times are in seconds."""
+    """Timing and consistency settings for the blocking queries that update views.
+
+    All times are in seconds.
+    """
 
     wait: float = 60.0
-    """Maximum duration of a blocking query, and so the time to detect a dead server."""
+    """Maximum duration of a blocking query. It also bounds the time to detect a dead
+    server.
+    """
     margin: float = 10.0
-    """Time added to ``wait`` and the agent's jitter (wait/16) to get the timeout."""
+    """Extra time in a request's timeout, beyond ``wait`` and the agent's jitter
+    (``wait``/16).
+    """
     stale: bool = True
     """Whether any server can respond, within the ``max_stale`` limit."""
     max_stale: float = 2.0
@@ -69,7 +79,10 @@ class Mode(enum.Enum):
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """The parameters of a view's next request; an ``index`` of 0 does not block."""
+    """The parameters of the next request that updates a view.
+
+    If ``index`` is 0, the request does not block.
+    """
 
     index: int
     delay: float
@@ -91,7 +104,7 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """The outcome of evaluating a response: changed, unchanged or discarded."""
+    """Whether a response changed a view's data, left it as is, or was discarded."""
 
     CHANGED = enum.auto()
     SAME = enum.auto()
@@ -175,11 +188,12 @@ class ViewCore:
         digest: bytes,
         decoded: Callable[[], Any],
     ) -> Verdict:
-        """Process the response to the pending request; return whether the data changed.
+        """Process the response to the pending request, and return a ``Verdict``.
 
-        An accepted response updates ``index``, ``data`` and ``ready``. A response that
-        cannot be trusted is discarded. ``digest`` is a hash of the body. ``decoded``
-        returns the decoded body, and is called only if the digest has changed.
+        The verdict says whether the data changed, stayed the same, or the response was
+        discarded as untrustworthy. An accepted response updates ``index``, ``data`` and
+        ``ready``. ``digest`` is a hash of the body. ``decoded`` returns the decoded
+        body, and is called only if the digest has changed.
         """
         request = self._pending
         assert request is not None, "a response without a request"

@@ -63,11 +63,20 @@ class View:
         """The error of the last request, or ``None`` if that request succeeded."""
         # Copied from the core for speed: a template can read thousands of views.
         self.ready = core.ready
-        """Whether the first result has arrived, even if it is "not found"."""
+        """Whether the first result has arrived. A "not found" response counts as a
+        result.
+        """
         self.data: Any = core.data
-        """The decoded result, whose type depends on ``Kind``; ``None`` if missing."""
+        """The decoded result, or ``None`` if the resource does not exist.
+
+        Its type depends on the query's ``Kind``.
+        """
         self.omission = ""
-        """Why the last response lacked results (see ``advice.omission``), or ``""``."""
+        """Why ACLs might have hidden results in the last response, or ``""`` if they
+        did not.
+
+        The value is ``advice.FILTERED`` or ``advice.ANONYMOUS``.
+        """
         self._on_omission = on_omission
         self._options = options
         self._on_change = on_change
@@ -98,7 +107,10 @@ class View:
         return self._stopped
 
     def stop(self) -> None:
-        """Stop updating the view but keep its data. Prefer ``Views.keep``."""
+        """Stop updating the view but keep its data.
+
+        Applications should normally stop views with ``Views.keep`` instead.
+        """
         self._stopped = True
         if self._scope is not None:
             self._scope.cancel()
@@ -214,9 +226,10 @@ class View:
             self._on_error(self.query, error, delay)
 
     def judge(self, response: Response) -> Verdict:
-        """Pass a response to the state machine and return whether the data changed.
+        """Pass a response to the view's state machine and return its ``Verdict``.
 
-        Raises ClientError if the response reports an error.
+        The verdict says whether the data changed, stayed the same, or the response was
+        discarded. Raises ClientError if the response reports an error.
         """
         status, body = response.status, response.body
         if status != 200 and not (status == 404 and self.query.missing_is_data):

@@ -1,7 +1,7 @@
-"""Compile filter expression trees into predicates, checking types on the way.
+"""Type-check filter expression trees and compile them into predicates.
 
 Selectors, operators and value conversions are all resolved at compile time, so that a
-predicate only reads and compares.
+predicate only has to read fields and compare values.
 """
 
 from __future__ import annotations
@@ -75,9 +75,10 @@ def _match(match: Match, schema: Schema) -> Predicate:
 
 
 def _select(match: Match, chosen: Field, depth: int) -> Predicate:
-    """Compile the rest of a selector into a predicate on the object with ``chosen``.
+    """Compile a comparison, starting at part ``depth`` of its dotted selector.
 
-    ``chosen`` is the field that the first ``depth`` parts of the selector name.
+    ``chosen`` is the field that the first ``depth`` parts of the selector name. The
+    returned predicate takes the object that contains that field.
     """
     get = chosen.get
     if depth == len(match.selector):
@@ -146,7 +147,11 @@ def _quoted(text: str) -> str:
 
 
 def _coerce(kind: Kind, value: str, selector: str) -> tuple[Any, Any]:
-    """Return the zero value of ``kind``, and ``value`` converted to that kind."""
+    """Convert a filter's literal ``value`` to the field type ``kind``.
+
+    Return ``(zero value of the type, converted value)``. Raise ``ExpressionError`` if
+    the conversion fails.
+    """
     if kind in _STRINGS:
         return "", value
     try:

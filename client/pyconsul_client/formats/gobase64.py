@@ -18,7 +18,8 @@ _LINE_ENDS = b"\r\n"
 def decode(text: str | bytes, alphabet: bytes = STANDARD) -> bytes:
     """Decode base64; raise ValueError with the offset of the first invalid byte.
 
-    ``alphabet`` contains the two characters that follow the letters and digits.
+    ``alphabet`` contains the last two characters of the base64 alphabet, such as
+    ``+/``.
     """
     data = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
     plain = data

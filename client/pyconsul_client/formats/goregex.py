@@ -23,7 +23,10 @@ _CACHE_ENTRIES_MAX = 16_384
 _CACHED_CHARS_MAX = 64
 
 Spans = Sequence[tuple[int, int]]
-"""The start and end of a match and of each group; ``(-1, -1)`` if unmatched."""
+"""The ``(start, end)`` offsets of a regular expression match and of each of its groups.
+
+A group that did not participate in the match has ``(-1, -1)``.
+"""
 Replacement = Sequence[str | int]
 """A parsed replacement: a sequence of literal strings and group numbers."""
 
@@ -124,7 +127,11 @@ class Regex:
         return found
 
     def groups(self, text: str) -> list[str] | None:
-        """Return the first match and its groups (``""`` if unmatched), or ``None``."""
+        """Return the text of the first match and of its groups, or ``None`` if nothing
+        matches.
+
+        A group that did not participate in the match gives ``""``.
+        """
         for spans in self.matches(text):
             return [text[begin:end] for begin, end in spans]
         return None
@@ -132,8 +139,8 @@ class Regex:
     def matches(self, text: str, *, beside: bool = False) -> Iterator[Spans]:
         """Yield the start and end offsets of each match in the text, and of its groups.
 
-        Go skips an empty match directly after the previous match. Set ``beside`` to
-        include it, as Python does.
+        By default, an empty match directly after the previous match is skipped, as in
+        Go. If ``beside`` is true, such a match is included, as in Python.
         """
         data = _encoded(text)
         size, at, last = len(data), 0, -1
@@ -173,8 +180,9 @@ class Regex:
 def replaced(
     text: str, matches: Iterator[Spans], replacement: Replacement, count: int = 0
 ) -> str:
-    """Return the text with ``matches`` replaced; a nonzero ``count`` limits how
-    many.
+    """Return ``text`` with each of the ``matches`` replaced by ``replacement``.
+
+    If ``count`` is not 0, only the first ``count`` matches are replaced.
     """
     found: list[str] = []
     at = 0

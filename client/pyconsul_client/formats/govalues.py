@@ -1,7 +1,7 @@
-"""Parse booleans, integers and pairs as Go does on a command line.
+"""Parse booleans, integers and ``key=value`` pairs as Go programs parse flag values.
 
-``commandline.py`` parses the command line itself. This module imports nothing, so that
-programs without a command line can also use it cheaply.
+This module imports nothing, so that programs without a command line can also use it
+cheaply.
 """
 
 from __future__ import annotations

@@ -200,7 +200,11 @@ class _Lexer:
         raise self._error("illegal char escape", at)
 
     def _surrogate(self, at: int) -> tuple[str, int]:
-        """Decode a JSON surrogate pair; a lone surrogate becomes U+FFFD, as in Go."""
+        """Decode the escaped UTF-16 surrogate pair at offset ``at``.
+
+        Return the character and the offset after the escape. An unpaired surrogate
+        becomes U+FFFD, as in Go.
+        """
         pair = _PAIR.match(self._text, at)
         if pair is None:
             return "\ufffd", at + 5
@@ -227,8 +231,9 @@ class _Lexer:
 
     @staticmethod
     def _dedent(lines: list[str], closing: str) -> list[str]:
-        """Unindent a heredoc's lines as far as its closing marker, if all lines allow
-        it.
+        """Remove the indentation of a heredoc's closing marker from each of its lines.
+
+        If any line lacks that indentation, return the lines unchanged.
         """
         indent = closing[: len(closing) - len(closing.lstrip(" \t"))]
         if not all(line.startswith(indent) for line in lines):

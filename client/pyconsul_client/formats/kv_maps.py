@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class SourceScalar:
-    """A non-string scalar together with its source text."""
+    """A non-string JSON or YAML scalar, together with its original text."""
 
     __slots__ = ("text", "value")
 
@@ -26,7 +26,11 @@ class SourceScalar:
 
 
 def source_scalar(event: ScalarEvent) -> object:
-    """Convert a YAML scalar for ``parse_yaml``, keeping a non-string's source text."""
+    """Convert a YAML scalar event to a value, preserving its original spelling.
+
+    Strings and null are returned as they are. Any other value is wrapped in a
+    ``SourceScalar``.
+    """
     from .yaml_load import scalar
 
     value = scalar(event)
@@ -36,7 +40,10 @@ def source_scalar(event: ScalarEvent) -> object:
 
 
 def flatten_keys(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
-    """Yield the flattened ``(key, value)`` pairs of a map; lists are stored as JSON."""
+    """Yield a nested map as ``(key, value)`` pairs, joining keys with slashes.
+
+    ``key`` is the prefix of all keys. A list is encoded as one JSON value.
+    """
     if isinstance(value, dict):
         for name, inner in cast("dict[str, object]", value).items():
             yield from flatten_keys(inner, f"{key}/{name}" if key else name)

@@ -34,9 +34,10 @@ _OUTSIDE = {
 """RE2 equivalents of Python's character classes, which match all of Unicode."""
 _INSIDE = {r"\d": r"\p{Nd}", r"\D": r"\P{Nd}", r"\w": r"\pL\pN_", r"\s": _SPACE}
 _MARK = 0x10_0000
-"""The code point that stands for group 0 while a replacement string is parsed.
+"""The placeholder code point for group 0, used while a replacement string is parsed.
 
-Group N uses this code point plus N. They are private-use characters of plane 16.
+Group N uses this code point plus N. These code points are private-use characters of
+Unicode plane 16.
 """
 
 
@@ -96,10 +97,11 @@ class PythonRegex:
         return found
 
     def replaced(self, text: str, replacement: str, count: int = 0) -> str:
-        r"""Replace every match in the text; a nonzero ``count`` limits how many.
+        r"""Return the text with every match replaced, or only the first ``count`` if it
+        is not 0.
 
-        ``\1`` and ``\g<name>`` insert groups. Raises ``re.error`` or ``IndexError`` for
-        an invalid replacement.
+        ``\1`` and ``\g<name>`` in ``replacement`` insert groups. Raises ``re.error`` or
+        ``IndexError`` for an invalid replacement.
         """
         return replaced(text, self.matches(text), _parts(self, replacement), count)
 

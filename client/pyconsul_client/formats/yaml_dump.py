@@ -1,8 +1,8 @@
 """Write JSON-like data as YAML in the layout of Go's ``yaml.v2``, using PyYAML.
 
-libyaml, from which Go's emitter is derived, chooses the quotes and folds the lines.
-This module reproduces Go's earlier decisions: the key order, and which strings must be
-quoted so that they are not read as another type.
+Go's emitter is derived from libyaml, so the choice of quotes and the line folding are
+left to libyaml. This module reproduces what Go decides before it calls its emitter: the
+key order, and which strings must be quoted so that they are not read as another type.
 """
 
 from __future__ import annotations

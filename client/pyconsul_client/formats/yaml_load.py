@@ -1,7 +1,8 @@
 """Read YAML as Go's ``yaml.v2`` does, using PyYAML's event parser.
 
-Scalars are resolved here, because Go and Python disagree about numbers. Tags only ever
-produce plain data. Each use of an alias counts toward the size limit, because a few
+This module determines the type of each scalar itself, because the Go and Python
+libraries parse numbers differently. YAML tags can produce only plain data, never
+arbitrary objects. Each use of an alias counts toward the size limit, because a few
 lines of aliases can expand to a billion values.
 """
 

@@ -1,1 +1,1 @@
-"""The HTTP/1.1 and HTTP/2 connections behind ``transport.py``."""
+"""The client's HTTP/1.1 and HTTP/2 connections, which ``HttpTransport`` uses."""

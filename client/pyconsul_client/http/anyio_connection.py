@@ -21,7 +21,10 @@ T = TypeVar("T")
 
 
 class _StreamExchange:
-    """The anyio equivalent of ``asyncio_connection.Exchange``."""
+    """An open HTTP/1.1 connection over an anyio stream.
+
+    It is the anyio equivalent of ``asyncio_connection.Exchange``.
+    """
 
     __slots__ = ("_stream", "is_open")
 

@@ -52,11 +52,12 @@ Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[object]]
 
 
 class ResponseParser:
-    """Incremental parser for one HTTP response: call ``feed``, and ``end`` at EOF.
+    """An incremental parser for one HTTP response.
 
-    By default, a truncated body or a body over ``max_body`` is an error. With ``tail``,
-    only the last ``tail`` bytes of the body are kept, and either condition simply
-    completes the response.
+    Call ``feed`` with each chunk of received bytes, and call ``end`` at EOF. By
+    default, it is an error if the body is truncated or exceeds ``max_body``. If
+    ``tail`` is set, only the last ``tail`` bytes of the body are kept, and a truncated
+    or oversized body completes the response without an error.
     """
 
     __slots__ = (
@@ -143,7 +144,11 @@ class ResponseParser:
         return self.is_complete
 
     def end(self, error: OSError | None) -> None:
-        """Handle EOF; raise TransportError unless EOF completes the response."""
+        """Finish parsing the response after the connection has closed.
+
+        ``error`` is the socket error, or ``None`` for a clean close. Raises
+        TransportError or ProtocolError if the response is incomplete.
+        """
         if not self._received:
             raise UnansweredError(f"read: {reason_of(error)}" if error else "EOF")
         if self.status and (self._tail or self._is_ended_by(error)):
@@ -375,7 +380,9 @@ class KeepAliveConnection(ABC):
         return self._exchange is not None and self._exchange.is_open
 
     async def get(self, target: str, within: float) -> Response:
-        """Send ``GET target`` and return the response, with the errors of ``ask``."""
+        """Send ``GET target`` and return the response; this raises the same errors as
+        ``ask``.
+        """
         return await self.ask("GET", target, within)
 
     async def ask(
@@ -501,7 +508,10 @@ def is_asyncio() -> bool:
 
 
 def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
-    """Return a function that connects to the agent; ``tls`` supplies the context."""
+    """Return a function that opens a connection to the agent.
+
+    ``tls`` supplies the SSL context for HTTPS.
+    """
 
     async def connect(factory: Callable[[], asyncio.BaseProtocol]) -> object:
         loop = asyncio.get_running_loop()

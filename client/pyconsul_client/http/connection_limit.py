@@ -1,4 +1,4 @@
-"""How many HTTP/1.1 connections the blocking queries of one client can occupy."""
+"""Compute how many HTTP/1.1 connections one client's blocking queries can occupy."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from .responses import Response
 AGENT_DEFAULT = 200
 """The default of ``limits.http_max_conns_per_client``."""
 HEADROOM = 120
-"""The number of the agent's per-client connections that blocking queries leave free.
+"""The part of the agent's per-client connection limit that blocking queries leave free.
 
-They remain available to other programs on the host and to short requests. Consul counts
-a closed connection until its blocking query ends. At the default limit, the headroom
-therefore also lets the program restart.
+These connections remain available to other programs on the host and to short requests.
+Consul counts a closed connection until its blocking query ends. At the default limit,
+the headroom is large enough for this program to restart while its old connections are
+still counted.
 """
 
 

@@ -1,8 +1,8 @@
-"""A small asyncio worker pool for the non-blocking requests of many views.
+"""A small asyncio worker pool that sends many non-blocking ``GET`` requests.
 
-For a thousand initial requests, one task and timer each would cost more than the
-requests themselves. Instead, the requests are queued, and the workers call each
-request's callbacks directly.
+When a thousand watched queries start, creating a task and a timer for each initial
+request would cost more than the requests themselves. Instead, the requests are queued,
+and the workers call each request's callbacks directly.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """One client connection that carries many concurrent ``GET`` requests over HTTP/2.
 
 A background task connects, reads, writes and enforces timeouts for all requests, so a
-waiting request costs only an event. The task is not in a task group, because a
-``Client`` can be used without entering it.
+waiting request needs only an ``anyio.Event``. The task is not in a task group, because
+a ``Client`` can be used without an ``async with`` block.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Http2Connection:
 
     def __init__(self, connect: Connect) -> None:
         self.settled = anyio.Event()
-        """Set when the handshake has succeeded or failed."""
+        """An event that is set when the HTTP/2 handshake has succeeded or failed."""
         self.connect_error: ClientError | None = None
         """The reason why no TCP or TLS connection could be opened."""
         self.is_http1_only = False

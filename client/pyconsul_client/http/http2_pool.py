@@ -1,8 +1,9 @@
 """Spreads requests over a few HTTP/2 connections, if the server supports HTTP/2.
 
-With TLS, ALPN decides. Without TLS, the pool sends the HTTP/2 preface, which a
-pyconsul agent accepts and Consul rejects with a 400. The pool remembers a rejection
-until the transport reports that the server might have been replaced.
+With TLS, HTTP/2 is negotiated with ALPN. Without TLS, the pool sends the HTTP/2
+preface, which a pyconsul agent accepts and Consul rejects with a 400. After a
+rejection, the client uses HTTP/1.1 until the transport reports that the server might
+have been replaced.
 """
 
 from __future__ import annotations
@@ -135,7 +136,11 @@ class Http2Pool:
         return streams - min(FETCHES_MAX, streams // 2) if is_blocking else streams
 
     def _choose(self, is_blocking: bool) -> Http2Connection:
-        """Return the first connection that has a free stream, or a new one."""
+        """Return a connection with a free stream, opening one if necessary.
+
+        Raises ``ConnectionRefusedByLimitError`` if the pool has reached its connection
+        limit.
+        """
         room = self._room(is_blocking)
         for connection in self._connections:
             load = connection.load

@@ -1,18 +1,20 @@
-"""One HTTP/2 connection (RFC 9113) for either side, without I/O.
+"""A sans-IO HTTP/2 connection (RFC 9113), for clients and servers.
 
 The caller passes received bytes to ``feed``, calls ``process``, and writes whatever
-``data_to_send`` returns. ``process`` reports each message part to a ``Handler``, which
-can send from within the callback.
+``data_to_send`` returns. ``process`` reports received headers, data and trailers to a
+``Handler``, which can send from within the callback.
 
-* Flow control of outgoing data is handled here: data that does not fit the peer's
-  windows is queued without being copied, and streams take turns.
+* Flow control of outgoing data is handled here. Data that does not fit the peer's
+  windows is queued without being copied, and streams send in round-robin order.
 * Incoming data counts as consumed when the handler returns, so the handler must limit
   its buffers.
-* Sending on a closed stream does nothing, because the peer can reset it at any time.
+* Sending on a closed stream does nothing, because the peer can reset a stream at any
+  time.
 * Server push is disabled and priorities are ignored.
 
-The ``h2`` package needs about 400 µs for a request and its response, about ten times
-the cost of a whole cached read on the agent. The tests use ``h2`` as their oracle.
+The ``h2`` package is not used because it needs about 400 µs for a request and its
+response, about ten times the cost of a whole cached read on the agent. The tests use
+``h2`` as the reference implementation.
 """
 
 from __future__ import annotations
@@ -52,14 +54,17 @@ connection is closed."""
 WINDOW_BYTES = 1 << 20
 """The receive window of the connection and of each stream."""
 BATCH_BYTES = 1 << 18
-"""The body bytes after which one ``data_to_send`` call leaves the rest queued."""
+"""The number of body bytes at which one ``data_to_send`` call stops adding frames.
+
+The remaining data stays queued for the next call.
+"""
 
 _pack_head = HEAD.pack
 _unpack_head = HEAD.unpack_from
 
 
 class Handler(Protocol):
-    """Receives the events of a connection."""
+    """The callbacks through which an HTTP/2 connection reports its events."""
 
     def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
         """Handle the validated headers of a request or of a final response."""
@@ -78,8 +83,9 @@ class Handler(Protocol):
         ...
 
     def on_drained(self, stream_id: int) -> None:
-        """Handle a stream whose send queue has become empty; ``data_to_send`` calls
-        this.
+        """Handle the event that all queued data of a stream has been sent.
+
+        This is called from within ``data_to_send``.
         """
         ...
 
@@ -283,10 +289,11 @@ class Connection:
             self._discard(stream_id)
 
     def data_to_send(self, *, is_paused: bool = False) -> bytes:
-        """Return the next bytes to write. Call it until the result is empty.
+        """Return the next bytes to write to the socket. Call this until the result is
+        empty.
 
-        ``is_paused`` means that the socket is full. Bodies then stay queued until a
-        call without it.
+        ``is_paused`` means that the socket's write buffer is full. Body data then stays
+        queued until a call in which ``is_paused`` is false.
         """
         if is_paused:
             self._room = 0

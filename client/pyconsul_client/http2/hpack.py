@@ -210,7 +210,10 @@ class Decoder:
 
 
 def headers_too_large(max_bytes: int) -> RemoteProtocolError:
-    """Count a message whose headers exceed the limit, and return the error for it."""
+    """Return the error for a message whose headers exceed ``max_bytes``.
+
+    This also increments the counter of the header size limit.
+    """
     HEADER_BYTES_MAX.reached()
     text = f"headers exceed {max_bytes} bytes"
     return RemoteProtocolError(text, ErrorCode.ENHANCE_YOUR_CALM)

@@ -28,7 +28,8 @@ _CACHED_NAMES_BYTES = 1024
 def request_headers(fields: list[Field]) -> Headers | None:
     """Return the headers of a request, or ``None`` if the request is malformed.
 
-    No name or value of a valid request can break out of an HTTP/1.1 header line.
+    The returned names and values are safe to write as HTTP/1.1 header lines, because
+    they cannot inject additional lines.
     """
     headers = _merge(fields)
     if headers is None:
@@ -60,7 +61,11 @@ def trailers(fields: list[Field]) -> Headers | None:
 
 
 def _merge(fields: list[Field]) -> Headers | None:
-    """Return the fields by name. Cookies are joined; otherwise the last value wins."""
+    """Return a dict of the header fields by name.
+
+    Repeated ``cookie`` fields are joined. For any other repeated field, the last value
+    wins.
+    """
     headers = dict(fields)
     if len(headers) == len(fields):
         return headers

@@ -1,7 +1,7 @@
-"""Authorize connections to a service from a local, watched copy of its intentions.
+"""Authorize mesh connections to a service, using a local copy of its intentions.
 
-A connection therefore needs no request to the agent, and authorization keeps working
-while the agent is unreachable.
+Blocking queries keep the copy up to date. A connection therefore needs no request to
+the agent, and authorization keeps working while the agent is unreachable.
 """
 
 from __future__ import annotations
@@ -67,7 +67,9 @@ class IntentionAuthorizer:
         self.service = service
         self.on_change: list[Callable[[], None]] = []
         self.changes = 0
-        """The number of times that the rules have changed."""
+        """The number of times that the intentions or the default policy have
+        changed.
+        """
         self._client = client
         self._queries = followed
         self._query = Query(

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Connect:
-    """Makes and accepts mesh connections as the ``Client``'s ``service``.
+    """Makes and accepts mesh connections as the service that ``Client`` names.
 
     It requires asyncio. The leaf certificate is fetched on first use and then renewed
     automatically.

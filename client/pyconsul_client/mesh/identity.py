@@ -1,4 +1,4 @@
-"""A service's leaf certificate and CA roots, as automatically updated TLS contexts."""
+"""Watch a service's leaf certificate and the CA roots, and build TLS contexts."""
 
 from __future__ import annotations
 
@@ -55,7 +55,9 @@ class Identity:
 
     @property
     def client(self) -> ssl.SSLContext:
-        """The TLS context for outgoing connections; verify peers with
+        """The TLS context for outgoing mesh connections.
+
+        After the handshake, the caller must verify the peer's identity with
         ``check_peer``.
         """
         assert self._client is not None, "used before start()"
@@ -105,7 +107,10 @@ def configure_context(context: ssl.SSLContext) -> None:
 
 
 def peer_uri(peer: ssl.SSLObject | ssl.SSLSocket) -> str:
-    """Return the peer certificate's URI SAN, or ``""`` unless it has exactly one."""
+    """Return the URI SAN of the peer's certificate.
+
+    Return ``""`` if the certificate does not have exactly one URI SAN.
+    """
     names = (peer.getpeercert() or {}).get("subjectAltName", ())
     uris = [value for kind, value in cast("Any", names) if kind == "URI"]
     return uris[0] if len(uris) == 1 else ""

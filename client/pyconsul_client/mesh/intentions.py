@@ -90,7 +90,11 @@ class NotAServiceError(ValueError):
 
 
 def decide(intentions: Iterable[R], source: str, default: DefaultPolicy) -> Decision[R]:
-    """Authorize a source service; ``intentions`` must be in precedence order."""
+    """Return whether the service ``source`` is allowed to connect, as a ``Decision``.
+
+    ``intentions`` must be in precedence order. If no intention matches, the policy
+    ``default`` applies.
+    """
     for one in intentions:
         if one.source_name in (source, WILDCARD):
             return Decision(allows(one), _reason(one), one)

@@ -17,7 +17,11 @@ _AGENT = re.compile(r"/agent/client/dc/([^/?#]+)/id/([^/?#]+)")
 _PLAIN = "-_.~$&+,/:;=@"
 _OTHER = re.compile("[^a-z0-9]")
 _SHORT = 8
-"""The number of cluster ID characters in a common name, whose maximum length is 64."""
+"""The number of characters of the cluster ID that appear in a certificate's common
+name.
+
+The ID is shortened because a common name is limited to 64 characters.
+"""
 
 
 class SpiffeError(ValueError):

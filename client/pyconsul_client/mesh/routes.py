@@ -1,7 +1,7 @@
 """Resolve a discovery chain to the targets of a TCP connection.
 
-Routers match on HTTP requests, so a connection always takes the last, default route.
-Splitters are applied per connection.
+Service routers match on HTTP requests, so a TCP connection always takes a router's last
+route, which is the default route. Service splitters are applied to each connection.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Target:
         return Query(path, tuple(params), Kind.SERVICE)
 
     def search(self, here: str) -> Query:
-        """Return a query for the mesh gateway services, whatever their service names.
+        """Return a query that finds mesh gateways by service kind, not by name.
 
         ``here`` is the local datacenter. The query scans the whole catalog, so use it
         only as a fallback.

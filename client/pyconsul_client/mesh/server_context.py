@@ -1,8 +1,8 @@
 """A server ``ssl.SSLContext`` that always uses the current mesh certificates.
 
-Servers accept a context only once, at startup. This context switches each new
-connection to the latest certificates. Intentions are checked at the end of the
-handshake, and again after they change.
+Server libraries accept an SSL context only once, at startup. This context switches each
+new connection to the latest certificates. A connection is checked against the
+intentions at the end of its handshake, and again after the intentions change.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _NEVER = -1
 
 
 class RotatingContext(ssl.SSLContext):
-    """A server TLS context that follows certificate rotation; create it with ``of``."""
+    """A server TLS context that always uses the latest mesh certificates.
+
+    Create it with the class method ``of``.
+    """
 
     identity: Identity
     guard: IntentionAuthorizer
@@ -75,7 +78,10 @@ class _ConnectionAuthorizer:
         self._decide("connection denied")
 
     def check(self) -> None:
-        """Authorize the peer again if the intentions have changed; raise if denied."""
+        """Authorize the peer again if the intentions have changed.
+
+        Raise an exception if the peer is now denied.
+        """
         if self._checked_version != self._guard.changes:
             self._decide("open connection ended")
 

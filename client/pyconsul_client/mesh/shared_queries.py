@@ -14,7 +14,10 @@ if TYPE_CHECKING:
     from ..queries import Query
 
 RULES = Rules(backoff_cap=5.0, refused_delay=5.0)
-"""Short retry delays, because connections wait for these results."""
+"""The settings for mesh blocking queries.
+
+The retry delays are short, because new mesh connections wait for the query results.
+"""
 FIRST_RESULT_TIMEOUT_S = 15.0
 """Timeout in seconds for the first result of a query."""
 
@@ -80,8 +83,9 @@ class SharedQueries:
         return self._views.get(query).data if query in self._subscribers else None
 
     async def first(self, query: Query) -> Any:
-        """Return a query's result, waiting for the first one; raises
-        ``ClientError``.
+        """Return a query's latest result, waiting if no result has arrived yet.
+
+        Raises ``ClientError`` on failure.
         """
         assert self._views is not None, "used before start()"
         view = self._views.get(query)

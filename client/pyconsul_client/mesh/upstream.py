@@ -82,8 +82,10 @@ class Upstream:
         self._found: _PreparedQueryResult | None = None
         self._watched: set[Query] = set()
         self._gateway_names: dict[Query, list[str]] = {}
-        """The non-default service names of mesh gateways, by the query that found
-        them.
+        """The service names of mesh gateways that are not registered as
+        ``mesh-gateway``.
+
+        They are keyed by the query that found them.
         """
         self._healthy: dict[Query, tuple[object, list[ServiceEntry]]] = {}
 
@@ -130,8 +132,8 @@ class Upstream:
     def _update_watches(self) -> None:
         """Start and stop blocking queries to match the upstream's current targets.
 
-        The results of these queries can change the targets, so each result calls this
-        again.
+        The results of these queries can change the targets, so this method runs again
+        after each result.
         """
         assert self._chain is not None, "the discovery chain must be loaded first"
         all_targets = routes.every_target(self._chain, self._local_dc, self._gateways)
@@ -177,7 +179,9 @@ class Upstream:
         return [usual, *(target.query(self._local_dc, name) for name in names)]
 
     def _lacks_gateways(self, target: Target) -> bool:
-        """Return whether a target needs gateways but no known gateway is healthy."""
+        """Return whether a target must be reached through a mesh gateway but none is
+        healthy.
+        """
         if (
             not target.gateways
             or self._shared.data(target.query(self._local_dc)) is None
@@ -210,8 +214,9 @@ class Upstream:
     def _sample(
         self, target: Target, entries: list[ServiceEntry]
     ) -> list[UpstreamAddress]:
-        """Return a few random instances, those with the fewest open connections
-        first.
+        """Return the addresses of up to ``TRIES`` randomly chosen instances.
+
+        The addresses are sorted by their number of open connections, fewest first.
         """
         tried = self._random.sample(entries, min(TRIES, len(entries)))
         places = [self._place(target, entry) for entry in tried]

@@ -1,9 +1,10 @@
 """Atomic file replacement: readers see either the old file or the new file.
 
-The new contents go to a private temporary file in the same directory, which is given
-its mode, synced and renamed. A failure before the rename, such as a full disk, leaves
-the old file unchanged and removes the temporary file. After a power failure, one of the
-two versions exists; ``lasting`` guarantees that it is the new one.
+The new contents are written to a private temporary file in the same directory. That
+file gets the requested permissions, is synced to disk, and is renamed. A failure before
+the rename, such as a full disk, leaves the old file unchanged and removes the temporary
+file. After a power failure, either the old or the new version exists. Pass
+``lasting=True`` to guarantee that it is the new version.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ NONCE_BYTES = 12
 
 
 def read_key(path: str) -> bytes:
-    """Return the key in a file that holds 32 bytes in base64."""
+    """Read an encryption key from a file that holds 32 base64-encoded bytes."""
     try:
         with open(path, "rb") as file:
             text = file.read(KEY_FILE_BYTES)

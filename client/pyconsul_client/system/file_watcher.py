@@ -1,9 +1,10 @@
-"""Detect files that are edited, replaced by a rename, or switched by a symlink.
+"""Detect when files are edited, replaced by a rename, or changed via a symlink.
 
-**watchfiles** reports events in every directory on the way to a file, and a ``stat``
-then shows whether the file itself changed. This covers symlinks anywhere in the path
-(Kubernetes' ``..data``, a release's ``current``) and files that do not exist yet. The
-files are also polled every 2 seconds, for file systems without events, such as NFS.
+The watchfiles library reports events in every directory along a file's path, and a
+``stat`` call then shows whether the file itself changed. This covers files that do not
+exist yet, and symlinks anywhere in the path, such as the ``..data`` link of a
+Kubernetes volume or a ``current`` link to the latest release. The files are also polled
+every 2 seconds, for file systems without events, such as NFS.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def stamp(path: Path) -> Stamp:
 
 
 def files_in(path: Path) -> Iterable[Path]:
-    """Return the files directly in a directory, or ``path`` if not a directory."""
+    """Return the files directly in the directory ``path``.
+
+    If ``path`` is not a directory, return only ``path`` itself.
+    """
     if not path.is_dir():
         return (path,)
     return [entry for entry in path.iterdir() if entry.is_file()]
@@ -145,7 +149,10 @@ class WatchedFiles:
             return {}
 
     def _directories(self) -> dict[str, int]:
-        """Return the directories to watch, with inode numbers to detect re-creation."""
+        """Return the directories to watch for events, each with its inode number.
+
+        The inode number shows whether a directory was deleted and created again.
+        """
         paths: set[str] = set()
         for path, stamps in self._known.items():
             if path not in stamps:

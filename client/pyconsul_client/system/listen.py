@@ -13,10 +13,10 @@ MAPPED = "::ffff:"
 
 
 def listen_arguments(host: str, port: int) -> dict[str, Any]:
-    """Return the keyword arguments that make asyncio's ``create_server`` listen here.
+    """Return the address arguments to pass to asyncio's ``create_server``.
 
-    They are normally ``host`` and ``port``. For the host ``::``, this binds a
-    dual-stack socket and returns it as ``sock``. Raises ``OSError`` if that fails.
+    They are normally ``host`` and ``port``. For the host ``::``, this function binds a
+    dual-stack socket and returns it as ``sock``. Raises ``OSError`` if binding fails.
     """
     if host != "::" or not socket.has_dualstack_ipv6():
         return {"host": host, "port": port}

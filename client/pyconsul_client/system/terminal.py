@@ -42,9 +42,9 @@ class _Terminal:
 
 
 def escape_terminal_output() -> None:
-    """Escape control characters in text written to a terminal's stdout and stderr.
+    """Make stdout and stderr escape control characters if they are terminals.
 
-    Writes to the underlying ``buffer`` are not escaped.
+    Writes to the streams' underlying ``buffer`` are not escaped.
     """
     for name in ("stdout", "stderr"):
         stream: TextIO | None = getattr(sys, name)
@@ -53,7 +53,10 @@ def escape_terminal_output() -> None:
 
 
 def hint(text: str) -> None:
-    """Print a hint to stderr only if it is a terminal; scripts see Consul's output."""
+    """Print a hint to stderr, but only if stderr is a terminal.
+
+    Scripts therefore see the same output as from Consul.
+    """
     if sys.stderr.isatty():
         sys.stdout.flush()
         print(text, file=sys.stderr)

@@ -1,7 +1,7 @@
-"""Decode text files that users write, whichever editor they use.
+"""Decode user-written text files in the encodings that common editors produce.
 
-UTF-8 is accepted with or without a byte-order mark, and UTF-16 with one. All line
-endings are converted to newlines.
+UTF-8 is accepted with or without a byte-order mark. UTF-16 is accepted only with a
+byte-order mark. All line endings are converted to LF.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ def read_text(path: str | PathLike[str], most: int = MAX_BYTES) -> str:
 
 
 def decoded(data: bytes, errors: str = "strict", *, keep_ends: bool = False) -> str:
-    """Decode a file's bytes; raise ValueError, with the invalid byte, on failure.
+    """Decode a text file's bytes to a string.
 
+    Raises ValueError, whose message shows the invalid byte, if decoding fails.
     ``keep_ends`` preserves the line endings, for text that is passed on verbatim.
     """
     code = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"

@@ -31,7 +31,7 @@ STATUS_FORMAT = Flag(
     "pretty",
     group=GENERAL,
 )
-"""The ``-format`` flag, for tools whose only formatted output is their status."""
+"""The ``-format`` flag for tools in which it applies only to the status output."""
 _PLACEHOLDERS: dict[object, str] = {
     duration: "duration",
     integer: "int",
@@ -60,10 +60,11 @@ def setting_flags(
     others: Mapping[str, str] | None = None,
     kind: type[Kind] = Kind,
 ) -> list[Flag]:
-    """Return the flags generated from a schema, plus the flags that all tools have.
+    """Return the flags generated from the schema ``keys``, plus the common flags.
 
-    ``others`` maps additional flag names to key paths. ``kind`` is the class that
-    parses the values.
+    The common flags are ``-consul-auth``, ``-config``, ``-version`` and ``-v``.
+    ``others`` maps additional flag names to dotted key paths. ``kind`` is the class
+    that parses the values.
     """
     rows = list(schema.flagged(keys))
     for name, path in (others or {}).items():
@@ -97,10 +98,13 @@ class ToolArguments(Flags):
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self.journal = ToolLogger()
-        """The logger for fatal errors; a tool replaces it once it is configured."""
+        """The logger for fatal errors.
+
+        A tool replaces this default logger after it has loaded its configuration.
+        """
 
     def settings(self) -> Values:
-        """Return the configuration values set by flags, nested by key path."""
+        """Return the configuration values that flags have set, as nested dicts."""
         values: Values = {}
         for flag in self.command.params:
             if isinstance(flag, SettingFlag) and flag.label in self.given:
@@ -125,10 +129,11 @@ class ToolUsageError(click.UsageError, FlagError):
 
 
 class Tool(Command):
-    """A companion tool's command; ``run`` returns the status or raises ClientError.
+    """The click command of a companion tool, such as envconsul.
 
-    ``verbs`` maps each subcommand to its description. With ``runs_command``, the
-    arguments after the flags are a child command to run.
+    The function ``run`` returns the exit status or raises ClientError. ``verbs`` maps
+    each subcommand to its description. With ``runs_command``, the arguments after the
+    flags are a child command to run.
     """
 
     context_class = ToolArguments
@@ -169,8 +174,8 @@ class Tool(Command):
     def unknown(self, name: str) -> tuple[str, str]:
         """Return the error message and hint for an unknown flag.
 
-        If the tool has no Vault or Nomad flags, such a flag is reported as not
-        supported.
+        If the flag starts with ``-vault`` or ``-nomad`` and the tool has no such flags,
+        the message says that Vault or Nomad is not supported.
         """
         owner = name.partition("-")[0]
         has_flags = any(flag.opts[0].startswith(f"-{owner}-") for flag in self.params)

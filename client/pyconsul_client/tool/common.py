@@ -1,7 +1,8 @@
-"""The configuration that all companion tools share: agent, retries, logs, child.
+"""The configuration blocks that all companion tools share.
 
-Later layers override earlier ones: defaults, files, environment, flags. Names and
-defaults match consul-template and envconsul. The ``vault`` block is in
+They cover the agent connection, retries, logging and the child process. In increasing
+order of precedence, settings come from defaults, files, the environment and flags.
+Names and defaults match consul-template and envconsul. The ``vault`` block is in
 ``vault_settings``.
 """
 
@@ -47,11 +48,17 @@ if TYPE_CHECKING:
 AGENT = "Consul Options"
 EXEC = "Child Options"
 LOCAL_CONFIG = "CT_LOCAL_CONFIG"
-"""The environment variable that holds inline configuration, applied after files."""
+"""The environment variable that holds inline configuration text.
+
+Its settings override the settings from configuration files.
+"""
 
 
 def read_wait(value: object) -> tuple[float, float]:
-    """Parse ``"5s:10s"`` or a ``wait`` block into (min, max) seconds; 0 disables it."""
+    """Parse a ``wait`` setting into ``(min, max)`` seconds; 0 disables waiting.
+
+    The setting is either a string such as ``"5s:10s"`` or a ``wait`` block.
+    """
     if isinstance(value, str):
         return schema.wait_times(value)
     wait = Wait(schema.check({"wait": value}, {"wait": One(Wait)}, "wait")["wait"])
@@ -94,7 +101,10 @@ class Retry(Block):
 
 
 class Tls(Block):
-    """The ``consul { ssl }`` block; any of its keys in a file or flag enables TLS."""
+    """The ``consul { ssl }`` block: TLS settings for the connection to the agent.
+
+    Setting any of its keys in a file or with a flag enables TLS.
+    """
 
     enabled = field(boolean, False, "Connect to the agent over TLS.", flag="consul-ssl")
     verify = field(boolean, True, "Verify the agent's certificate.")
@@ -215,7 +225,10 @@ class Syslog(Block):
 
 
 class Common(Block, group="General Options"):
-    """The top-level keys of all tools; subclasses add keys or override defaults."""
+    """The top-level configuration keys that all companion tools share.
+
+    Each tool subclasses this block to add keys or override defaults.
+    """
 
     block_query_wait = field(
         duration, "60s", "Maximum duration of a blocking query.", flag=""
@@ -371,7 +384,10 @@ def _comparable(value: object) -> str:
 
 
 def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Values:
-    """Merge the file, environment and flag values; later layers take precedence."""
+    """Merge the configuration values from files, the environment and flags.
+
+    Flags override the environment, and the environment overrides files.
+    """
     for layer in (file, flags):
         tls = schema.get(layer, "consul.ssl")
         if tls:
@@ -386,9 +402,10 @@ def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Value
 
 
 def connection(values: Values, settings: Mapping[str, str] = TOOL_SETTINGS) -> Options:
-    """Build the agent connection options from the configuration.
+    """Build the agent connection options from a tool's configuration ``values``.
 
-    Raises OptionsError if they are invalid; ``settings`` names them in its message.
+    Raises OptionsError if the options are invalid. ``settings`` holds the setting names
+    that the error message tells the user to check.
     """
     consul = Consul(values.get("consul"))
     tls, auth = consul.ssl, consul.auth

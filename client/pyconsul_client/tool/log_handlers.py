@@ -112,7 +112,9 @@ class RotatingFile(logging.Handler):
         self._open()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record as one line, first rotating the file if that is due."""
+        """Write a log record as one line, first rotating the file if it is too large or
+        too old.
+        """
         data = self.format(record).encode("utf-8", "backslashreplace") + b"\n"
         self._rotate_if_due(len(data) if self._exact else 1)
         try:

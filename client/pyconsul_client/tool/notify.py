@@ -12,13 +12,19 @@ from collections.abc import Callable, Mapping
 from ..system.terminal import printable
 
 NAMES = (b"NOTIFY_SOCKET", b"WATCHDOG_USEC", b"WATCHDOG_PID")
-"""The systemd variables that are meant for this process and not for its child."""
+"""The environment variables that systemd sets for notifications and the watchdog.
+
+They are meant for this process and not for its child.
+"""
 STATUS_S = 5.0
 """Maximum interval in seconds between status notifications."""
 
 
 class Notifier:
-    """Sends notifications to ``NOTIFY_SOCKET``, if it is set. It never raises."""
+    """Sends status notifications to systemd if ``NOTIFY_SOCKET`` is set.
+
+    Its methods never raise exceptions.
+    """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
@@ -97,7 +103,10 @@ class Notifier:
 
 
 def for_this_process() -> Notifier:
-    """Create a notifier from the environment, and hide its variables from children."""
+    """Create a systemd notifier from this process's environment variables.
+
+    The systemd variables are then hidden from child processes.
+    """
     notifier = Notifier(os.environ)
     for name in NAMES:
         os.environ.pop(os.fsdecode(name), None)

@@ -17,9 +17,10 @@ PERIOD_S = 5.0
 
 
 class OrphanReaper:
-    """Reaps the zombie children that two consecutive scans have both found.
+    """Reaps orphaned zombie processes, scanning for them each time ``reap`` is called.
 
-    The delay avoids reaping children that other code in this process is waiting for.
+    A zombie is reaped only if two consecutive scans find it. This delay avoids reaping
+    children that other code in this process is waiting for.
     """
 
     def __init__(self, parent: int, folder: Path = Path("/proc")) -> None:

@@ -48,11 +48,15 @@ if TYPE_CHECKING:
     T = TypeVar("T")
     B = TypeVar("B", bound="Block")
     Values = dict[str, Any]
-    """The values that were set, by key; blocks are dicts and repeated blocks are
-    lists.
+    """The configuration values that were explicitly set, as a dict by key name.
+
+    A nested block is a dict, and a repeated block is a list.
     """
     Offers = str | tuple[str, ...]
-    """Completions for a value: a word list, or a source name from ``completion.py``."""
+    """The shell completion suggestions for a setting's value.
+
+    This is either a tuple of values or the name of a source in ``completion.py``.
+    """
     Scalar = Callable[[object], Any]
     Schema = dict[str, "Scalar | Blocks"]
     Arrange = Callable[[Values, str, str], Values]
@@ -74,7 +78,10 @@ class Entry:
 
 
 class Key(Entry):
-    """A configuration key with one value; ``default`` uses the file syntax."""
+    """A schema entry for a key that holds a value instead of a nested block.
+
+    ``default`` is written as in a configuration file, such as ``"250ms"``.
+    """
 
     def __init__(
         self, read: Scalar, default: object, text: str = "", offers: Offers = ()
@@ -107,11 +114,14 @@ class Blocks(Entry):
 
 
 class One(Blocks):
-    """A block that occurs once; multiple occurrences are merged."""
+    """A schema entry for a single nested block.
+
+    If the block occurs several times, the occurrences are merged.
+    """
 
 
 class Many(Blocks):
-    """A block that can be repeated."""
+    """A schema entry for a nested block that can be repeated to form a list."""
 
     def to_attribute(self, value: Any) -> Any:
         """Convert validated values to a list of blocks."""
@@ -119,7 +129,9 @@ class Many(Blocks):
 
 
 class Named(Blocks):
-    """A labelled block that occurs once per name, such as ``notify "name" {}``."""
+    """A schema entry for labelled blocks, such as ``notify "name" {}``, with one per
+    label.
+    """
 
     def to_attribute(self, value: Any) -> Any:
         """Convert validated values to a dict of blocks by name."""
@@ -127,7 +139,10 @@ class Named(Blocks):
 
 
 class Block:
-    """A configuration block whose attributes are the given values or the defaults."""
+    """The base class of configuration blocks, which expose each key as an attribute.
+
+    An attribute has the configured value, or the key's default if it was not set.
+    """
 
     keys: ClassVar[Schema] = {}
 
@@ -172,7 +187,11 @@ def field(
     group: str = "",
     offers: Offers = (),
 ) -> T:
-    """Declare a key of a :class:`Block`; ``default`` uses the file syntax."""
+    """Declare a configuration key of a :class:`Block`.
+
+    ``read`` parses the value, and ``text`` is the key's description. ``default`` is
+    written as in a configuration file, such as ``"250ms"``.
+    """
     return _marked(Key(read, default, text, offers), flag, group)
 
 
@@ -248,9 +267,10 @@ def take(
 
 
 def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
-    """Return raw values with known keys in lower case: ``Log_Level`` is ``log_level``.
+    """Return raw configuration values with the known keys converted to lower case.
 
-    HashiCorp's tools match keys case-insensitively.
+    For example, ``Log_Level`` becomes ``log_level``. HashiCorp's tools match keys
+    case-insensitively.
     """
     raw: Any = value
     if isinstance(value, list):
@@ -335,7 +355,11 @@ def _invalid(unknown: list[str], schema: Schema, where: str) -> str:
 
 
 def _line_of(text: str, key: str) -> str:
-    """Return ``:LINE`` for a key's first occurrence in the text, or ``""``."""
+    """Return ``:LINE``, where LINE is the number of the first line that contains
+    ``key``.
+
+    Return ``""`` if the key does not occur in ``text``.
+    """
     if not text:
         return ""
     import re
@@ -490,7 +514,10 @@ def parse(words: str, name: str) -> Values:
 
 
 def without_empty(values: Values) -> Values:
-    """Drop empty strings, which existing files use to mean "not set"."""
+    """Return the configuration values without the keys set to an empty string.
+
+    Existing configuration files use an empty string to mean "not set".
+    """
     return {
         key: without_empty(values[key]) if type(value) is dict else value
         for key, value in values.items()

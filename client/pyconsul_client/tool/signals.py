@@ -24,9 +24,9 @@ _SHELLS = frozenset(("ash", "bash", "dash", "ksh", "sh", "zsh"))
 
 
 def parse_signal(text: str) -> int:
-    """Return the number of a signal name such as ``SIGHUP`` or ``HUP``; 0 for ``""``.
+    """Return the number of a signal name such as ``SIGHUP`` or ``HUP``.
 
-    Raises ValueError for an unknown name.
+    An empty name gives 0. Raises ValueError for an unknown name.
     """
     if not text:
         return 0
@@ -65,10 +65,10 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
 
 
 def with_shell_traps(argv: list[str]) -> list[str]:
-    """Add traps to a ``sh -c`` command so that the shell outlives the program it runs.
+    """Add signal traps to a ``sh -c`` command, so that the shell outlives its program.
 
-    A signal to the process group reaches both. If the shell exited first, the program
-    would be killed in the middle of its shutdown or reload.
+    A signal to the process group reaches both the shell and the program. If the shell
+    exited first, the program would be killed in the middle of its shutdown or reload.
     """
     match argv:
         case [shell, "-c", text, *rest] if os.path.basename(shell) in _SHELLS:

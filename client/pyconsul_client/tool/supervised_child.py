@@ -1,7 +1,7 @@
-"""The base class that performs the actions chosen by ``supervisor_rules``.
+"""The base class that starts, signals and restarts a tool's child process.
 
-It has two drivers: the synchronous loop in ``supervisor``, and the asyncio loop of
-pyconsul-template.
+It performs the actions that the state machine in ``supervisor_rules`` returns. Both the
+synchronous loop in ``supervisor`` and the asyncio loop of pyconsul-template use it.
 """
 
 from __future__ import annotations
@@ -92,9 +92,10 @@ class Supervised:
         return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Return the child's exit status, as -N if signal N from this process ended it.
+        """Return the child's exit status, accounting for signals from this process.
 
-        A shell reports such an exit as 128+N.
+        If the child exited because of such a signal N, the result is -N. A shell
+        reports that exit as 128+N.
         """
         by_signal = (
             self.program.shell
@@ -108,7 +109,9 @@ class Supervised:
         raise NotImplementedError
 
     def _tell(self) -> None:
-        """Run the command that notifies the child of a change."""
+        """Run the command that is configured to notify the child when its data has
+        changed.
+        """
         raise NotImplementedError
 
     def _leave(self, status: int) -> None:

@@ -52,11 +52,12 @@ def spawn(argv: list[str], env: Mapping[bytes, bytes], *, group: bool = True) ->
 
 
 class Supervisor(Supervised):
-    """Runs a child until it exits or a stop signal arrives.
+    """Runs and supervises a child process until it exits or a stop signal arrives.
 
-    ``environment`` is called before each start. Signals in ``handlers`` call their
-    function. Signals in ``stops`` stop the child and exit with status 12. Other signals
-    are forwarded to the child, or to its process group if a shell runs it.
+    ``environment`` is called before each start to get the child's environment.
+    ``handlers`` maps signals to the functions that handle them. A signal in ``stops``
+    makes the supervisor stop the child and exit with status 12. Other signals are
+    forwarded to the child, or to its process group if a shell runs it.
     """
 
     def __init__(
@@ -118,7 +119,10 @@ class Supervisor(Supervised):
         return bool(self._helpers)
 
     def helper(self, program: Program) -> None:
-        """Run a helper program in addition to the child, and log it if it fails."""
+        """Run an additional program alongside the supervised child.
+
+        If that program fails, the failure is logged.
+        """
         try:
             self._helpers.add(spawn(program.argv, self._environment()))
         except ToolError as error:

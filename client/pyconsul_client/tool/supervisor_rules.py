@@ -16,13 +16,13 @@ from .exits import KILLED, STOPPED
 SPAWN = "spawn"
 """Action: start the child with the latest environment."""
 SEND = "send"
-"""Action: send the child the signal given by the action's number."""
+"""The action that sends the child a signal. Its argument is the signal number."""
 KILL_GROUP = "sweep"
 """Action: kill the processes that remain in the child's process group."""
 RUN = "run"
-"""Action: run the command that notifies the child of a change."""
+"""The action that runs the configured command to notify the child of changed data."""
 EXIT = "leave"
-"""Action: exit with the status given by the action's number."""
+"""The action that makes the supervisor exit. Its argument is the exit status."""
 
 RESTART_S = 1.0
 """Initial delay in seconds before restarting a child that exited; it then doubles."""
@@ -56,7 +56,11 @@ class ChildRules:
         self.splay = splay
         """The maximum random delay before a restart."""
         self.reload_signal = reload_signal
-        """The signal to send on a change instead of restarting; 0 means restart."""
+        """The signal to send the child when its environment changes, instead of
+        restarting it.
+
+        If it is 0, the child is restarted.
+        """
         self.restart = restart
         """Whether to restart a child that exits: ``never``, ``on-failure`` or
         ``always``.
@@ -64,11 +68,16 @@ class ChildRules:
         If it is not restarted, the supervisor exits with the child's status.
         """
         self.runs_command = runs_command
-        """Whether a change runs a command instead of restarting the child."""
+        """Whether to run a command, instead of restarting the child, when its
+        environment changes.
+        """
 
 
 class Supervision:
-    """The state machine for one supervised child; each event returns the actions."""
+    """The state machine that decides when to start, signal and restart a child.
+
+    Each event method returns the list of actions that the caller must perform.
+    """
 
     def __init__(self, rules: ChildRules) -> None:
         self.rules = rules
@@ -94,10 +103,10 @@ class Supervision:
     def changed(
         self, now: float, chance: float, *, force: bool = False
     ) -> list[Action]:
-        """Handle a change of the child's environment.
+        """Return the actions to perform after the child's environment has changed.
 
-        ``chance`` is a random number from 0 to 1 that scales the splay. ``force``
-        restarts the child immediately, even if a reload signal is configured.
+        ``chance`` is a random number from 0 to 1 that scales the ``splay`` delay.
+        ``force`` restarts the child immediately, even if a reload signal is configured.
         """
         if not self.running or self._stopping or self._terminating:
             return []  # The next start uses the latest environment.
@@ -110,7 +119,11 @@ class Supervision:
         return self._act(now, restart=force)
 
     def forward_signal(self, number: int) -> list[Action]:
-        """Handle a signal that must be forwarded to the child."""
+        """Return the actions that forward the signal ``number`` to the child.
+
+        If SIGTERM arrives while the supervisor is waiting to restart the child, the
+        supervisor exits instead.
+        """
         if not self.running:
             if self._in_backoff and number == signal.SIGTERM:
                 return [(EXIT, STOPPED)]
@@ -124,7 +137,10 @@ class Supervision:
         return [(SEND, number)]
 
     def quit(self, now: float, status: int = STOPPED) -> list[Action]:
-        """Stop the child without a splay delay, and then exit with ``status``."""
+        """Return the actions that stop the child and then exit with ``status``.
+
+        The random ``splay`` delay does not apply.
+        """
         self._exit_status = status
         if not self.running:
             return [(EXIT, status)]
@@ -133,9 +149,10 @@ class Supervision:
         return self._act(now, restart=True)
 
     def exited(self, status: int, now: float = 0.0) -> list[Action]:
-        """Handle the child's exit; ``status`` is negative if a signal killed it.
+        """Return the actions to perform after the child has exited.
 
-        ``now`` is needed only for the restart backoff.
+        ``status`` is negative if a signal killed the child. ``now`` is needed only for
+        the restart backoff.
         """
         self.running = False
         self.deadline = None
@@ -162,7 +179,11 @@ class Supervision:
         return [(EXIT, KILLED if status < 0 else status)]
 
     def tick(self, now: float) -> list[Action]:
-        """Return the actions that are due if ``deadline`` has passed."""
+        """Return the actions scheduled for ``deadline``, if that time has passed.
+
+        They restart the child after a backoff, apply a change after the ``splay``
+        delay, or send SIGKILL after the kill timeout.
+        """
         if self.deadline is None or now < self.deadline:
             return []
         self.deadline = None

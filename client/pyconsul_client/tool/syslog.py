@@ -1,8 +1,8 @@
-"""A non-blocking syslog (RFC 3164) client that survives daemon restarts.
+"""A non-blocking syslog (RFC 3164) client that survives restarts of the syslog daemon.
 
-Messages go to ``/dev/log``, or else to UDP port 514 on this host. Messages that cannot
-be sent are dropped, and a broken socket is reopened. For fast startup, this module does
-not import ``logging``.
+Messages go to ``/dev/log`` or, if that is unavailable, to UDP port 514 on this host.
+Messages that cannot be sent are dropped, and a broken socket is reopened. For fast
+startup, this module does not import ``logging``.
 """
 
 from __future__ import annotations

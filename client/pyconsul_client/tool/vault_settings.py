@@ -198,9 +198,10 @@ class VaultSettings(Block):
     """
 
     def attempts(self, *, is_running: bool) -> int:
-        """Return the maximum attempts to fetch a secret's first value; 0 is unlimited.
+        """Return the maximum number of attempts to fetch a secret for the first time.
 
-        If the number is not configured, ``is_running`` makes it unlimited.
+        0 means unlimited. If retries are enabled but ``attempts`` is not configured,
+        the result is 0 if ``is_running`` is true, and ``DEFAULT_ATTEMPTS`` otherwise.
         """
         if not self.retry.enabled:
             return 1

@@ -184,8 +184,9 @@ class Api:
 
     @staticmethod
     def _relative_mount(path: str, mount: str) -> str:
-        """Return ``mount`` prefixed with the Vault namespace with which ``path``
-        begins.
+        """Return a secret's mount path, including the Vault namespace in ``path``.
+
+        For example, the path ``team/kv/app`` and the mount ``kv/`` give ``team/kv/``.
         """
         namespace, found, _ = f"{path}/".partition(f"/{mount}")
         return f"{namespace}/{mount}" if found and mount else f"{path}/"

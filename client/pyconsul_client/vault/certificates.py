@@ -127,7 +127,10 @@ def _pem(certificate: x509.Certificate) -> str:
 
 
 def _requested_names(arguments: Mapping[str, str]) -> list[x509.GeneralName]:
-    """Return the subject alternative names of a request; raises ``ValueError``."""
+    """Return the subject alternative names that a PKI request's ``arguments`` ask for.
+
+    Raises ``ValueError`` if they are invalid.
+    """
 
     def listed(name: str) -> list[str]:
         words = (word.strip() for word in arguments.get(name, "").split(","))
@@ -178,7 +181,10 @@ def _chain(
 
 
 class LocalKey:
-    """A locally generated private key, and the Vault request arguments with its CSR."""
+    """A locally generated private key, for requesting a certificate from Vault.
+
+    It also holds the request arguments, which include a CSR for the key.
+    """
 
     def __init__(self, arguments: Mapping[str, str]) -> None:
         """Generate the key that the arguments ``key_type`` and ``key_bits`` describe.

@@ -1,7 +1,8 @@
-"""When to renew or replace a secret or token, and which path to request. No I/O.
+"""Sans-IO logic that decides when to renew or replace a Vault secret or token.
 
-Times are seconds on a monotonic clock. Every timer has jitter, so that hosts that
-started together do not reach Vault together.
+It also builds the API paths of KV version 2 secrets. Times are seconds on a monotonic
+clock. Every timer has jitter, so that hosts that started together do not send their
+requests to Vault at the same time.
 """
 
 from __future__ import annotations
@@ -14,21 +15,27 @@ from typing import Any
 from .records import Request, Secret
 
 RENEW_AFTER = (0.55, 0.65)
-"""The range of the random fraction of a lease's TTL after which it is renewed.
+"""When to renew a lease, as a range of fractions of its TTL that have elapsed.
 
-The rest of the TTL is how long a Vault outage can last without losing the lease.
+The fraction is chosen at random from this range. The rest of the TTL is how long a
+Vault outage can last without losing the lease.
 """
 REPLACE_BEFORE = (0.28, 0.35)
-"""The range of the random fraction of the TTL that remains when a lease is replaced.
+"""When to replace a lease, as a range of fractions of its TTL that remain.
 
-This applies to a lease that has reached its maximum TTL.
+The fraction is chosen at random from this range. This applies to a lease that has
+reached its maximum TTL.
 """
 CAPPED_BELOW = 0.9
-"""A lease has reached its maximum TTL if a renewal grants less than this fraction."""
-LAST_CHANCE = 0.15
-"""The remaining fraction of the TTL at which a rejected renewal is not retried.
+"""The fraction of a lease's TTL below which a renewal indicates the maximum TTL.
 
-The secret is replaced instead.
+If Vault grants less time than this, the lease is assumed to have reached its maximum
+TTL.
+"""
+LAST_CHANCE = 0.15
+"""The remaining fraction of a lease's TTL below which a rejected renewal is final.
+
+The secret is then replaced instead of retrying the renewal.
 """
 THRESHOLD_JITTER = 0.05
 DELAY_MIN_S = 0.25
@@ -41,8 +48,9 @@ change.
 
 @dataclass(slots=True)
 class Schedule:
-    """When a secret or token expires, is renewed and is replaced; ``math.inf`` is
-    never.
+    """The times at which a Vault secret or token expires, is renewed and is replaced.
+
+    ``math.inf`` means never.
     """
 
     ttl: float = math.inf
@@ -141,7 +149,11 @@ def plan(
 
 
 def is_polled(request: Request, secret: Secret, policy: Policy) -> bool:
-    """Return whether a secret is fetched again at the refresh interval."""
+    """Return whether a secret is kept up to date by repeating its request periodically.
+
+    This applies only to secrets without a lease. A write request is repeated only if
+    ``policy.repeats_writes`` is set.
+    """
     is_repeated = request.operation != "write" or policy.repeats_writes
     return is_repeated and not secret.is_leased
 
@@ -151,8 +163,9 @@ def _lifetime(
 ) -> float:
     """Return the number of seconds for which a secret is valid, or infinity.
 
-    The first of these that is known applies: a certificate's expiry, an AppRole secret
-    ID's TTL, an SSH certificate's expiry, the lease duration.
+    The lifetime comes from the first available source in this order: an X.509
+    certificate's expiry, an AppRole secret ID's TTL, an SSH certificate's expiry, and
+    the lease duration.
     """
     candidates: list[float] = []
     if "certificate" in fields:

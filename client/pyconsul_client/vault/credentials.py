@@ -1,4 +1,7 @@
-"""Where the Vault token comes from: a setting, a file or a login."""
+"""Read the credential from which a tool gets its Vault token.
+
+The credential is a token in a setting or a file, or the parameters of a login.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +52,11 @@ def digest(text: str) -> str:
 
 
 def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
-    """Return the first configured credential; raises ``VaultError``.
+    """Return the first Vault credential that ``settings`` configures.
 
-    The files of JWTs and secret IDs are read only if ``for_login`` is set, because they
-    can be removed after use.
+    Raises ``VaultError`` if it cannot be read. A file that holds a JWT or an AppRole
+    secret ID is read only if ``for_login`` is set, because such a file can be removed
+    after use.
     """
 
     def secret(setting: str, value: str, path: str) -> str:

@@ -26,7 +26,10 @@ class MissingSecretError(VaultError):
 
 
 class DeniedError(VaultError):
-    """The token, its policy, the login or a TLS certificate was not accepted."""
+    """Vault denied a request or a login, or a TLS certificate was not accepted.
+
+    A request is denied if the token is not accepted or its policy lacks the permission.
+    """
 
 
 class InvalidTokenError(DeniedError):

@@ -50,10 +50,11 @@ class SecretManager:
         once: bool = False,
         is_dry: bool = False,
     ) -> None:
-        """Prepare the client; Vault is not contacted until a secret is needed.
+        """Create the secret manager. Vault is not contacted until a secret is needed.
 
-        ``on_update`` is called after each request for a secret. With ``once``
-        nothing is renewed or revoked. ``is_dry`` leaves the state file unchanged.
+        ``on_update`` is called after each request for a secret. If ``once`` is true,
+        nothing is renewed or revoked. If ``is_dry`` is true, the state file is not
+        written.
         """
         self._context = Context(settings, Connection(settings), log)
         self._on_update = on_update
@@ -81,7 +82,10 @@ class SecretManager:
         self._keep_token_if_requested()
 
     def subscribe(self, request: Request, find: Finder | None = None) -> Subscription:
-        """Return the subscription of a request, and start it if it is new."""
+        """Return the ``Subscription`` that keeps the secret for ``request`` up to date.
+
+        If no such subscription exists, one is created and started.
+        """
         if request not in self._subscriptions:
             subscription = Subscription(
                 request, self._context, self._api, self._updated
@@ -221,7 +225,11 @@ class SecretManager:
         self._unused.pop(request, None)
 
     def _is_issued(self, certificate: Secret) -> bool:
-        """Return whether a certificate on disk belongs to another request."""
+        """Return whether a certificate on disk is the result of another request.
+
+        The certificate's serial number is searched for in all secrets that this manager
+        holds.
+        """
         serial = str(certificate.fields()["serial_number"]).encode()
         known = [s.secret for s, _ in self._subscriptions.values() if s.secret]
         known += [saved.secret for saved in self._unused.values()]
@@ -346,8 +354,10 @@ class SecretManager:
 
 
 def _remember(secrets: dict[Any, SavedSecret], key: object, saved: SavedSecret) -> None:
-    """Add ``saved`` to ``secrets``, evicting old entries that are expired or in
-    excess.
+    """Store the secret ``saved`` in the dict ``secrets`` under ``key``.
+
+    The oldest entries are evicted first, for as long as they are expired or the dict is
+    full.
     """
     now = time.time()
     while secrets:

@@ -1,4 +1,4 @@
-"""Requests for secrets and Vault's responses.
+"""The data types of requests for Vault secrets and of Vault's responses.
 
 The state file stores these structs, so their field names must not change.
 """
@@ -76,7 +76,7 @@ class Secret(Struct, frozen=True):
     data: Raw = Raw(b"null")
     """The response's ``data`` as raw JSON, so that numbers keep their exact spelling.
 
-    Go templates and envconsul depend on that.
+    Go templates and envconsul must output numbers as Vault sent them.
     """
     warnings: list[str] | None = None
     auth: Auth | None = None

@@ -1,4 +1,4 @@
-"""One secret that is kept up to date: fetched, renewed and replaced."""
+"""Keep one Vault secret up to date by fetching, renewing and replacing it."""
 
 from __future__ import annotations
 
@@ -42,14 +42,18 @@ class Subscription:
         """The number of times that ``secret`` has changed."""
         self.renewals = 0
         self.is_loading = True
-        """Whether the first request since the start or a reload is unfinished."""
+        """Whether the first request for the secret is still unfinished.
+
+        This is true again after a configuration reload, until the next request
+        finishes.
+        """
         self.interval_s: float | None = None
         """This secret's refresh interval in seconds, or ``None`` to use the configured
         one.
         """
         self.schedule = Schedule(replace_at=0.0)
         self.owner = ""
-        """The fingerprint of the token that fetched the secret."""
+        """The hash of the Vault token with which the secret was fetched."""
         self._context = context
         self._api = api
         self._notify = notify
@@ -67,7 +71,9 @@ class Subscription:
 
     @property
     def is_polled(self) -> bool:
-        """Whether the request is simply repeated at the refresh interval."""
+        """Whether the secret is kept up to date by repeating its request at the refresh
+        interval.
+        """
         secret = self.secret
         return secret is None or core.is_polled(self.request, secret, self._policy())
 
@@ -89,10 +95,10 @@ class Subscription:
         )
 
     def saved(self) -> SavedSecret | None:
-        """Return the secret in storable form, or ``None`` if it is missing or is
-        polled.
+        """Return the secret as a ``SavedSecret`` for later reuse.
 
-        A polled secret is not worth storing, because it is cheap to read again.
+        Return ``None`` if the secret is missing. Also return ``None`` if it is
+        refreshed by polling, because such a secret is cheap to read again.
         """
         if self.secret is None or self.is_polled:
             return None
@@ -115,12 +121,12 @@ class Subscription:
                 self._wake.set()
 
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
-        """Handle a configuration reload.
+        """Update the subscription after the tool's configuration has been reloaded.
 
-        A failed request is retried immediately, and the secret is read again if that
-        issues no new credential. ``has_moved`` means that Vault's address has changed,
-        so the lease is checked by renewing it. ``replaces`` forces a new secret to be
-        fetched.
+        If the last request failed, it is retried immediately. The secret is read again
+        unless reading it would issue a new credential. ``has_moved`` means that Vault's
+        address has changed, so the lease is checked by renewing it. ``replaces`` forces
+        a new secret to be fetched.
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"
@@ -131,10 +137,11 @@ class Subscription:
         self._wake.set()
 
     def token_changed(self, fingerprint: str) -> None:
-        """Schedule a leased secret's replacement if a different token fetched it.
+        """Schedule a leased secret's replacement after the Vault token has changed.
 
-        ``fingerprint`` identifies the current token. Vault revokes a lease when the
-        token that fetched it expires.
+        Vault revokes a lease when the token that fetched it expires. ``fingerprint`` is
+        the hash of the current token. Nothing is scheduled if that token fetched the
+        secret.
         """
         self._orphaned_at = math.inf
         if self.secret and self.secret.is_leased and self.owner != fingerprint:

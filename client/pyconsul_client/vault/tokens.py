@@ -49,7 +49,10 @@ class TokenKeeper:
     """Obtains the tool's Vault token, and renews or replaces it before it expires."""
 
     def __init__(self, context: Context, on_change: Callable[[Token], None]) -> None:
-        """Start without a token; ``on_change`` is called with each new token."""
+        """Create the token keeper, which has no Vault token yet.
+
+        ``on_change`` is called with each new token.
+        """
         self._context = context
         self._on_change = on_change
         self.token: Token | None = None
@@ -66,14 +69,15 @@ class TokenKeeper:
         self._retry_at = 0.0
 
     def reload(self) -> None:
-        """Read the credential again before the next request."""
+        """Make the next request to Vault read the configured credential again."""
         self._is_stale, self._retry_at = True, 0.0
         self._backoff = self._context.backoff()
         self._wake.set()
 
     def track_expiry(self) -> None:
-        """Track the token's expiry even if it is not renewed, since leases expire with
-        it.
+        """Track the Vault token's expiry time even if the token is not being renewed.
+
+        The leases that were obtained with the token expire together with it.
         """
         if not self._owns_leases:
             self._owns_leases = True
@@ -98,10 +102,10 @@ class TokenKeeper:
         return token.is_invalid or (has_expired and bool(token.credential.login_path))
 
     async def _refresh(self, outdated: Token | None = None) -> Token:
-        """Reread the credential, obtain a new token if needed, and return the token.
+        """Reread the credential, obtain a Vault token if needed, and return the token.
 
-        Concurrent callers share one login. After a failure, all callers get the same
-        error until the retry is due.
+        Concurrent callers share one login. After a failed login, all callers get the
+        same error until the retry delay has elapsed.
         """
         async with self._lock:
             if self._failure is not None and time.monotonic() < self._retry_at:
@@ -224,8 +228,9 @@ class TokenKeeper:
                 return
 
     async def _maintain(self) -> float:
-        """Look up, renew or replace the token if that is due; return when to check
-        again.
+        """Look up, renew or replace the Vault token if its schedule calls for it.
+
+        Return the time at which to check the token again.
         """
         token = await (self._refresh() if self._is_stale else self.current())
         logs_in = bool(token.credential.login_path)

@@ -1,7 +1,8 @@
-"""Sans-IO filter that decides which watch results are changes for the handler.
+"""Sans-IO filter that decides which results of a watch must invoke its handler.
 
-Only content changes count. A new index, or a new order of a prepared query's instances,
-does not. Each user event is reported once, however many results contain it.
+The handler is invoked only if the content of the result has changed. A new index is not
+a change, and neither is a new order of a prepared query's instances. Each user event is
+reported only once, even if several results contain it.
 """
 
 from __future__ import annotations
@@ -43,10 +44,11 @@ class ChangeFilter:
         skip_first: bool = False,
         seen: Iterable[str] | None = None,
     ) -> None:
-        """Create the filter; ``seen`` has the event IDs of earlier runs, oldest first.
+        """Create the filter for a watch of the given ``type``.
 
-        If ``seen`` is given, the initial result is treated like any other: only events
-        that were not seen before are reported.
+        ``seen`` holds the IDs of the user events that earlier runs of the watch
+        handled, oldest first. If ``seen`` is given, even the initial result reports
+        only the events that are not in it.
         """
         self.has_initial_result = False
         """Whether the initial result has been processed."""
@@ -123,7 +125,10 @@ class ChangeFilter:
         return self._call(after.index, [*before.events, *after.events], before.first)
 
     def done(self, call: Invocation) -> None:
-        """Record that an invocation has finished, whether or not it succeeded."""
+        """Mark the user events of a finished handler invocation as handled.
+
+        This applies whether or not the handler succeeded.
+        """
         self._finish(_ids(call.events))
 
     def skip(self, data: Any) -> None:
@@ -137,7 +142,7 @@ class ChangeFilter:
             self._finish(ids)
 
     def take_finished(self) -> list[str] | None:
-        """Return and clear the IDs of the events handled since the last call.
+        """Return the IDs of the user events handled since the last call.
 
         Returns ``None`` if there is nothing to persist.
         """

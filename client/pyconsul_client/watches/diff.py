@@ -18,8 +18,10 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     event: Event
-    """``added`` if the old result is empty, ``removed`` if the new one is, else
-    ``changed``.
+    """The type of change: ``added``, ``removed`` or ``changed``.
+
+    It is ``added`` if the old result is empty, and ``removed`` if the new result is
+    empty.
     """
     old: Any
     new: Any
@@ -29,9 +31,10 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def difference(type: str, old: Any, new: Any) -> Difference | None:
-    """Compare two results from ``shape``; return ``None`` if they do not differ.
+    """Return the ``Difference`` between two watch results, or ``None`` if equal.
 
-    ``old`` is ``None`` if there is no previous result.
+    Both results must be in the format that ``payload.shape`` returns. ``old`` is
+    ``None`` if there is no previous result.
     """
     before, after = _items_by_name(type, old), _items_by_name(type, new)
     added = sorted(after.keys() - before.keys())

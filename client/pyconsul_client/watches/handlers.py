@@ -28,7 +28,10 @@ class Handler(Protocol):
     """The interface of a watch handler, which processes one change at a time."""
 
     async def call(self, call: Invocation) -> HandlerResult:
-        """Process a change; raises OSError only if writing the output fails."""
+        """Invoke the handler for one change of the watched data, and return the result.
+
+        Raises OSError only if writing the handler's output fails.
+        """
         ...
 
     def send_signal(self, number: int) -> None:

@@ -1,8 +1,8 @@
 """Convert API responses to the JSON that ``consul watch`` passes to handlers.
 
-Consul encodes the structs of its Go SDK: fields have a fixed order, missing fields get
-zero values, and some empty fields are omitted. The format was observed with Consul
-1.10.11.
+That JSON is the encoding of the structs in Consul's Go SDK: fields have a fixed order,
+missing fields get zero values, and some empty fields are omitted. The format was
+observed with Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -97,9 +97,11 @@ _QUERY = {
 
 
 def shape(type: str, data: Json) -> Json:
-    """Convert response data (``None`` if missing) to the payload of a watch ``type``.
+    """Convert an API response to the payload that a watch handler receives.
 
-    Raises ValueError if the data does not have the endpoint's format.
+    ``type`` is the watch type. ``data`` is the decoded response, or ``None`` if the
+    resource does not exist. Raises ValueError if the data does not have the endpoint's
+    format.
     """
     match type:
         case "services":

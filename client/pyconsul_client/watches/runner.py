@@ -1,7 +1,7 @@
-"""Run a set of watches that can be reconfigured.
+"""Run a set of watches that can be reconfigured while running.
 
-A watch whose definition is unchanged keeps running, so its handler is not invoked again
-for data that it has already seen.
+A watch whose definition is unchanged keeps running after a reconfiguration, so its
+handler is not invoked again for data that the handler has already seen.
 """
 
 from __future__ import annotations

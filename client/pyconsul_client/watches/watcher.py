@@ -1,9 +1,10 @@
-"""Run one watch: follow a view and invoke a handler for each change.
+"""Run one watch: follow a query's result and invoke a handler for each change.
 
-Handler failures are reported and, depending on ``WatchOptions.on_error``, the watch
-continues. A handler that hangs is killed after its timeout. By default, changes during
-an invocation are merged into one more invocation with the latest data. No user event is
-lost in a merge, because that invocation gets all events since the last one.
+Handler failures are reported, and ``WatchOptions.on_error`` determines whether the
+watch continues. A handler that hangs is killed after its timeout. By default, all
+changes that arrive while the handler is running lead to one further invocation with the
+latest data. No user event is lost, because that invocation gets all events since the
+previous invocation.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ QUEUE_MAX = Limit(1000, "watch_changes")
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options for when a handler is invoked and a watch stops; times are in seconds."""
+    """Options that control when a watch invokes its handler and when the watch stops.
+
+    All times are in seconds.
+    """
 
     once: bool = False
     """Whether to stop after the first result, or after a non-retryable error."""
@@ -59,7 +63,11 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self.on_error == "exit" or (first and self.on_error == "first")
 
     quiet: float = 0.0
-    """Changes less than this far apart are handled together; 0 disables debouncing."""
+    """The debounce interval: changes that are closer together than this are handled
+    together.
+
+    0 disables debouncing.
+    """
     most: float = 0.0
     """The maximum time for which debouncing can delay a change."""
     diff: bool = False
@@ -106,7 +114,10 @@ class EventIdStore(Protocol):
 
 
 class _FinishedError(Exception):
-    """Ends the watch loop; ``ok`` is the return value of :meth:`Watcher.watch`."""
+    """Raised to end a watch's loop.
+
+    ``ok`` is the value that :meth:`Watcher.watch` then returns.
+    """
 
     def __init__(self, ok: bool) -> None:
         super().__init__()
@@ -164,9 +175,10 @@ class Watcher:
         self._has_named_permission = False
 
     async def watch(self, client: Client, *, stale: bool = False) -> bool:
-        """Run the watch until it is cancelled or ``WatchOptions`` makes it stop.
+        """Run the watch until it is cancelled or its ``WatchOptions`` make it stop.
 
-        Returns whether it succeeded. Raises OSError if writing the output fails.
+        Return whether the watch ended successfully. Raises OSError if writing the
+        handler's output fails.
         """
         rules = msgspec.structs.replace(self._rules, stale=stale or self._rules.stale)
         warnings = OmissionWarnings(self._reports.wrong)
@@ -251,8 +263,10 @@ class Watcher:
         self._changed.set()
 
     async def _handle(self, call: Invocation) -> tuple[bool, bool]:
-        """Invoke the handler; return whether it succeeded, and whether this was its
-        first run.
+        """Invoke the watch handler, report its result, and return two booleans.
+
+        The first is whether the handler succeeded. The second is whether the invocation
+        was for the watch's initial result.
         """
         done: HandlerResult | None = None
         if self._options.parallel == "replace" and not self._options.once:

@@ -108,7 +108,9 @@ class Command(commandline.Command):
 
 
 def wants_json(flags: Flags, failing: str = "") -> bool:
-    """Return whether ``-format=json`` was given; reject an unknown format."""
+    """Return whether ``-format=json`` was given; raise ``CommandError`` for an unknown
+    format.
+    """
     form = flags.text("format")
     if form not in ("pretty", "json"):
         raise CommandError(f"{failing}Unknown format: {form}")
@@ -116,7 +118,11 @@ def wants_json(flags: Flags, failing: str = "") -> bool:
 
 
 def require_arguments(flags: Flags, count: int, missing: str = "") -> list[str]:
-    """Return the positional arguments; raise unless there are exactly ``count``."""
+    """Return the positional arguments, of which there must be exactly ``count``.
+
+    Otherwise raise ``CommandError``. ``missing`` is the error message if there are too
+    few.
+    """
     operands = flags.operands
     if len(operands) > count:
         raise CommandError(

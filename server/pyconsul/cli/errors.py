@@ -1,4 +1,4 @@
-"""Exceptions that give a command's error message and exit status.
+"""Exceptions that carry a CLI command's error message and exit status.
 
 The exit statuses match the Consul 1.10.11 CLI.
 """

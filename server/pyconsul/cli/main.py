@@ -1,8 +1,8 @@
 """Entry point of the ``pyconsul`` command: find the subcommand and run it.
 
-Imports are deferred so that ``kv get`` starts as fast as Consul's. A command's module
-is imported only when the command runs, and the command list only for help. The
-behaviour matches the Consul 1.10.11 CLI.
+Imports are deferred so that ``pyconsul kv get`` starts as fast as ``consul kv get``. A
+command's module is imported only when the command runs. The command descriptions are
+imported only to show help. The behaviour matches the Consul 1.10.11 CLI.
 """
 
 from __future__ import annotations
@@ -150,7 +150,10 @@ class Commands(Group):
     """The top-level command group, or a subgroup such as ``kv``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Normalize help and version requests, and reject an unknown subcommand."""
+        """Parse the arguments of a command group, and reject an unknown subcommand.
+
+        This also handles the arguments that request help or the version.
+        """
         if not ctx.resilient_parsing:
             args = self._in_group(ctx, args) if self.path else self._at_top(ctx, args)
         return super().parse_args(ctx, args)

@@ -102,7 +102,12 @@ class AddressResolver:
     def _segment(
         self, name: str, given: Mapping[str, Any], bind: str, advertise: str
     ) -> Segment:
-        """Build a network segment; it advertises its bind address by default."""
+        """Build a network segment from its configuration block ``given``.
+
+        ``bind`` and ``advertise`` are the agent's addresses, which are the defaults. A
+        segment that sets a specific bind address but no advertise address advertises
+        that bind address.
+        """
         own = self._single(f"{name}.bind", str(given.get("bind", "")))
         advertised = self._single(f"{name}.advertise", str(given.get("advertise", "")))
         if advertised in ANY:

@@ -243,8 +243,10 @@ class _Builder:
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
 
     def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values that cause no "not implemented" warning, keyed by config
-        key.
+        """Return the values of unimplemented configuration keys that need no warning.
+
+        The result maps each such key to the one value for which the "not implemented"
+        warning is suppressed.
         """
         return {
             "acl.default_policy": "allow",
@@ -303,7 +305,10 @@ class _Builder:
             return 0
 
     def _drop_zeroes(self, result_fields: dict[str, Any]) -> None:
-        """Remove the settings that are 0 where Consul treats 0 as "use the default"."""
+        """Remove the duration settings that are set to 0, so that their defaults apply.
+
+        This affects only the settings for which Consul treats 0 as "use the default".
+        """
         for name in ("reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min"):
             if result_fields.get(name) == 0:
                 del result_fields[name]

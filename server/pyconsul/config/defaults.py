@@ -1,7 +1,7 @@
-"""The default values shown in the help of agent flags.
+"""The default values that the help shows for the agent's flags.
 
-They are read from the configuration dataclasses in ``model.py``, so that they stay
-correct.
+The values are read from the configuration dataclasses in ``model.py``, so that the help
+always matches the actual defaults.
 """
 
 from __future__ import annotations

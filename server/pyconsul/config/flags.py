@@ -1,4 +1,7 @@
-"""Flags of ``agent`` and ``validate``, and the configuration key that each sets."""
+"""The flags of ``pyconsul agent`` and ``pyconsul validate``.
+
+Most flags set a configuration key.
+"""
 
 from __future__ import annotations
 
@@ -388,7 +391,10 @@ class ParsedFlags:
 
 
 def settings(flags: Flags, table: Iterable[Setting]) -> ParsedFlags:
-    """Collect the values of the flags that were given on the command line."""
+    """Return the values of the flags given on the command line, as ``ParsedFlags``.
+
+    ``table`` lists the flag definitions, which map the flags to configuration keys.
+    """
     result = ParsedFlags(operands=flags.operands)
     for flag in table:
         if flag.label not in flags.given:

@@ -124,7 +124,10 @@ _COLUMNS = "| Key | Flag | Type | Default | Description |\n|---|---|---|---|---|
 def leaves(
     spec: Spec = SCHEMA, path: str = "", support: KeySupport = SUPPORTED
 ) -> Iterator[tuple[str, Spec, KeySupport]]:
-    """Yield the path, type and support status of each key, sorted by path."""
+    """Yield the dotted path, type and support status of each configuration key.
+
+    Nested objects are expanded to their keys, and the results are sorted by path.
+    """
     support = spec.support if support is SUPPORTED else support
     if not isinstance(spec, Obj) or path in _WHOLE:
         yield path, spec, support

@@ -224,8 +224,9 @@ class AgentConfig:
     disable_keyring_file: bool = False
     encrypt: str = ""
     segment: str = ""
-    """The network segment that a client agent joins. Servers instead join every segment
-    in ``segments``.
+    """The network segment that a client agent joins.
+
+    A server cannot set this key. It joins every segment in ``segments`` instead.
     """
     segments: tuple[Segment, ...] = ()
     enable_debug: bool = False

@@ -1,8 +1,9 @@
-"""The schema of configuration files: each key's type, description and support status.
+"""The schema of the agent's configuration files.
 
-``SCHEMA`` is the tree of Consul's keys. ``decode.py`` validates files against it, and
-``key_table.py`` generates the configuration reference from it. Keys that have no effect
-have a reason instead of a description.
+``SCHEMA`` is a tree that gives the type, description and support status of each Consul
+configuration key. A key that has no effect in pyconsul has an explanation in place of a
+description. The schema is used to validate files and to generate the configuration
+reference.
 """
 
 from __future__ import annotations

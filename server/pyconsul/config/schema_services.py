@@ -1,4 +1,4 @@
-"""The keys of service and check definitions."""
+"""The configuration schema of service definitions and check definitions."""
 
 from __future__ import annotations
 

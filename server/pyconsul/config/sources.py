@@ -134,7 +134,11 @@ def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
 
 
 def merge(base: dict[str, Any], over: dict[str, Any]) -> None:
-    """Merge ``over`` into ``base``: append lists, merge objects, replace the rest."""
+    """Merge the configuration ``over`` into the configuration ``base``.
+
+    Lists are concatenated, and objects are merged. Any other value in ``over`` replaces
+    the value in ``base``.
+    """
     for key, value in over.items():
         if key in ("service", "check"):  # Each file can add one definition.
             base.setdefault(key + "s", []).append(value)

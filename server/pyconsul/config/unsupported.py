@@ -22,8 +22,8 @@ def unsupported_key_warnings(
 ) -> Iterator[str]:
     """Yield a warning for each unimplemented or Enterprise key that is set.
 
-    Disabled keys (false, empty or negative) are skipped, and so are unimplemented keys
-    that have the value listed in ``defaults``.
+    There is no warning for a key whose value is false, empty or negative. There is also
+    no warning for an unimplemented key whose value equals its entry in ``defaults``.
     """
     for path, value, support in sorted(
         _set_keys(raw, SCHEMA, ""), key=lambda one: one[0]

@@ -52,7 +52,10 @@ Fields = Mapping[str, Any]
 
 
 def validate(fields: Fields, raw: Fields, expect: int, max_files: int) -> None:
-    """Raise ``ConfigError`` for the first invalid setting."""
+    """Raise ``ConfigError`` for the first problem in the agent configuration.
+
+    ``max_files`` is the process's limit on open files, or 0 if it is unknown.
+    """
     for text in _problems(fields, raw, expect):
         raise ConfigError(text)
     max_conns: int = fields["limits"].http_max_conns_per_client

@@ -1,8 +1,9 @@
-"""Check a request's token before a large body is read or decoded.
+"""Check a request's ACL token before a large request body is read or decoded.
 
-A handler authorizes a write by the names in its body, so it has to decode the body
-first. This check only asks whether the token could be allowed for any name, which keeps
-anonymous requests cheap.
+A handler must decode the body before it can authorize a write, because the body names
+the keys, services or nodes to write. This earlier check only tests whether the token
+can write any resource through the route. Anonymous requests can therefore be rejected
+cheaply.
 """
 
 from __future__ import annotations
@@ -85,9 +86,11 @@ def _could_write(request: Request, token: str) -> bool:
 
 
 async def _exists_in_target_datacenter(request: Request, token: str) -> bool:
-    """Return whether ``?dc`` names another datacenter that knows the token.
+    """Return whether ``token`` exists in the remote datacenter that ``?dc`` selects.
 
-    Local tokens and policies can differ there, so that datacenter has to decide.
+    Return ``False`` if ``?dc`` is absent or names the local datacenter. A remote
+    datacenter can have different tokens and policies, so it must authorize the request
+    itself.
     """
     datacenter = request.query.get("dc")
     if is_anonymous(token) or datacenter in ("", request.app.options.datacenter):

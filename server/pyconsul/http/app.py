@@ -70,13 +70,13 @@ DNS_REBINDING_MESSAGE = (
 
 
 class HttpApp:
-    """The HTTP API's route table, options and caches. Handlers make RPCs via
-    ``caller``.
+    """The HTTP API application, with its route table, options and caches.
 
-    ``default_token`` (the agent's default ACL token) can be set at any time.
-    ``response_cache`` holds encoded responses, and ``agent_cache`` holds the RPC
-    replies for ``?cached`` requests. The agent calls ``invalidate_cache()`` when
-    leadership, its tokens or its settings change.
+    Handlers make RPCs through ``caller``. ``default_token`` (the agent's default ACL
+    token) can be set at any time. ``response_cache`` holds encoded responses, and
+    ``agent_cache`` holds the RPC replies for ``?cached`` requests. The agent calls
+    ``invalidate_cache()`` when the Raft leader, the agent's tokens or its settings
+    change.
     """
 
     def __init__(
@@ -93,12 +93,17 @@ class HttpApp:
         self.agent_cache = QueryCache(caller, self.resolver)
         self.agent_cache.limit(options.cache_fetch_rate, options.cache_fetch_burst)
         self.has_lease: Callable[[], bool] = lambda: False
-        """Returns whether this agent's server holds the leader lease, so that cached
-        responses can serve default reads. Called at most once per millisecond.
+        """A function that returns whether this agent's server holds the leader lease.
+
+        Cached responses can serve reads in the default consistency mode only while it
+        does. The function is called at most once per millisecond.
         """
         self.contact_ms: Callable[[], int] = lambda: -1
-        """Returns the milliseconds since the last contact with the leader, for cached
-        stale reads, or -1 if there is no known leader and the cache must not be used.
+        """A function that returns the milliseconds since the last contact with the
+        leader.
+
+        The value is reported in cached responses to stale reads. It is -1 if there is
+        no known leader, in which case the cache must not be used.
         """
         self.on_invalidate: Callable[[], None] | None = None
         """Called after the response cache is cleared."""
@@ -115,8 +120,10 @@ class HttpApp:
             + user
         )
         self._targets: dict[bytes, tuple[str, Query, Route, str]] = {}
-        """Cache of resolved targets. All routes must be added before the first
-        request.
+        """The cached result of parsing and routing each request target (path and
+        query).
+
+        All routes must be added before the first request.
         """
         self._has_restrictions = bool(
             options.block_endpoints or options.allow_write_from
@@ -202,7 +209,10 @@ class HttpApp:
         return request
 
     def handle(self, request: Request) -> HandlerResult:
-        """Run the request's handler, converting any exception to an error response."""
+        """Run the request's handler and return a response or a future of one.
+
+        An exception from the handler is converted to an error response.
+        """
         route = request.route
         if route is None:
             return request.early_response or Response(404)

@@ -9,7 +9,10 @@ GZIP_MIN = 1400
 
 
 def accepts_gzip(request: Request) -> bool:
-    """Return whether the client accepts gzip, honouring ``q=0``."""
+    """Return whether the request's ``Accept-Encoding`` header allows gzip.
+
+    A quality value of ``q=0`` for gzip means that it is not allowed.
+    """
     value = request.headers.get(b"accept-encoding")
     if not value or b"gzip" not in (value := value.lower()):
         return False

@@ -1,9 +1,9 @@
 """Protection against CSRF and DNS rebinding.
 
-The agent rejects cross-origin writes from a browser, and requests from a browser on its
-own machine that use a public host name. Otherwise any web page could read or change an
-agent that its visitor can reach. Other clients are unaffected, because they send
-neither ``Origin`` nor ``Accept-Language``.
+The agent rejects two kinds of browser requests: cross-origin writes, and requests from
+the agent's own machine that address the agent by a public host name. Otherwise any web
+page could read or change an agent that the page's visitor can reach. Clients other than
+browsers are unaffected, because they send neither ``Origin`` nor ``Accept-Language``.
 """
 
 from __future__ import annotations
@@ -59,12 +59,14 @@ def is_cross_origin_write(
 def is_dns_rebinding(
     headers: Mapping[bytes, bytes], allowed: Mapping[str, str], remote: str
 ) -> bool:
-    """Return whether a request from a local browser looks like DNS rebinding.
+    """Return whether a request from a local browser looks like a DNS rebinding attack.
 
-    The browser treats such a request as same-origin, so it sends no ``Origin``, and
-    without TLS no ``Sec-Fetch-Site``. A page can neither remove ``Accept-Language`` nor
-    add ``Sec-Fetch-*`` headers. Node's ``fetch`` also sends ``Accept-Language``, but
-    with a ``Sec-Fetch-Mode`` that browsers omit in this case.
+    A browser treats a rebound request as same-origin. It therefore sends no ``Origin``
+    header, and over plain HTTP it also sends no ``Sec-Fetch-Site`` header. Browsers are
+    recognized by ``Accept-Language`` instead, because a web page can neither remove
+    that header nor add ``Sec-Fetch-*`` headers. Node.js's ``fetch`` also sends
+    ``Accept-Language``, but it adds ``Sec-Fetch-Mode``, which a rebound browser request
+    lacks.
     """
     if (
         b"accept-language" not in headers

@@ -1,8 +1,9 @@
 """The mapping from exceptions to HTTP status codes.
 
-The closest base class in the table determines the status. Errors forwarded from another
-server are also classified by message: ``Permission denied`` is a 403 rather than a 500,
-because clients match on both the message and the status.
+An exception gets the status of its closest base class that has a status assigned.
+Errors forwarded from another server are also classified by their message. For example,
+``Permission denied`` gives a 403 rather than a 500, because clients check both the
+message and the status.
 """
 
 from __future__ import annotations

@@ -37,7 +37,9 @@ class HttpOptions:
     max_query_time: int = 600 * 10**9
     use_cache: bool = True
     cache_fetch_rate: float = math.inf
-    """Maximum refreshes per second of each ``?cached`` entry from the servers."""
+    """Maximum number of times per second that the agent refreshes one ``?cached``
+    entry.
+    """
     cache_fetch_burst: int = 2
     response_headers: Mapping[str, str] = field(default_factory=dict[str, str])
     dns_domain: str = "consul"

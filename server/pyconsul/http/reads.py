@@ -36,8 +36,10 @@ sent to anonymous callers.
 _MS = 1_000_000
 _QUERY = "PreparedQuery."
 _COALESCED_METHODS = ("KVS.Get", "Catalog.", "Health.")
-"""Prefixes of the RPC methods whose identical blocking queries can be coalesced. Their
-responses are built in the same event loop iteration that reads the state store.
+"""Prefixes of the RPC methods whose identical blocking queries can share a response.
+
+These methods qualify because their responses are built in the same event loop iteration
+that reads the state store.
 """
 _INDEXED_ERROR_METHODS = (
     "Catalog.",
@@ -83,9 +85,11 @@ def check_edition(request: Request) -> None:
 
 
 def _check_scope(request: Request) -> None:
-    """Reject a peer or partition, so that a client never gets local data instead.
+    """Raise ``BadRequestError`` if the query selects a peer or a non-default partition.
 
-    KV reads keep ignoring these parameters, as in Consul 1.10.
+    Cluster peering and admin partitions are not supported. If the parameters were
+    ignored, the client would silently get local data. KV reads are an exception: they
+    ignore these parameters, as in Consul 1.10.
     """
     if request.path.startswith("/v1/kv/"):
         return
@@ -120,8 +124,9 @@ def read_options(
 ) -> dict[str, Any]:
     """Parse a read request's token, datacenter, consistency and blocking options.
 
-    ``discovery`` applies ``discovery_max_stale``, for catalog and health endpoints.
-    ``filtered`` accepts ``?filter``.
+    If ``discovery`` is true, the ``discovery_max_stale`` setting applies, as it does
+    for catalog and health endpoints. If ``filtered`` is true, the ``?filter`` parameter
+    is accepted.
     """
     check_edition(request)
     options: dict[str, Any] = {"token": token_of(request)}
@@ -189,7 +194,11 @@ def wait_options(request: Request) -> dict[str, Any]:
 
 
 def cache_control(request: Request) -> int | None:
-    """Validate ``Cache-Control`` and return its maximum age in seconds, if any."""
+    """Return the maximum age in seconds that the ``Cache-Control`` header allows.
+
+    Return ``None`` if it sets no maximum. Raise ``BadRequestError`` if the header is
+    invalid.
+    """
     ages: list[int] = []
     for part in request.header(b"cache-control").lower().split(","):
         name, given, value = part.strip().partition("=")
@@ -214,7 +223,7 @@ def node_meta(request: Request) -> dict[str, str] | None:
 
 
 def source_of(request: Request) -> QuerySource:
-    """Return the node given by ``?near``, from which results are sorted by RTT.
+    """Return the node that ``?near`` names, for sorting results by RTT from that node.
 
     The value ``_agent`` means this agent's node.
     """
@@ -235,9 +244,10 @@ def parse_bool(text: str) -> bool | None:
 
 
 def meta_headers(reply: Reply, mode: bytes | None = None) -> bytes:
-    """Return the index, leader and last-contact headers of a read.
+    """Return the encoded ``X-Consul-*`` header lines for the reply of a read RPC.
 
-    If ``mode`` is given, also include the effective consistency mode.
+    They report the index, whether a leader is known, and the time since the last leader
+    contact. If ``mode`` is given, it is reported as the effective consistency mode.
     """
     lines = (
         b"X-Consul-Index: %d\r\n"
@@ -305,9 +315,10 @@ def _indexed_error_response(error: ConsulError) -> Response:
 
 
 def _allow_coalescing(request: Request, args: QueryOptions) -> None:
-    """Let identical requests share this blocking query's response until it times out.
+    """Mark a blocking query so that identical requests can share its response.
 
-    Only queries in the default consistency mode are shared.
+    They can do so until the query times out. Only queries in the default consistency
+    mode are marked.
     """
     if not (args.allow_stale or args.require_consistent):
         options = request.app.options
@@ -318,7 +329,10 @@ def _allow_coalescing(request: Request, args: QueryOptions) -> None:
 def _read_bounded(
     request: Request, method: str, args: QueryOptions, view: View, discovery: bool
 ) -> HandlerResult:
-    """Make a stale read, and retry it on the leader if it exceeds ``max_stale``."""
+    """Make a stale read, and repeat it on the leader if the reply is too stale.
+
+    A reply is too stale if its time since leader contact exceeds ``max_stale``.
+    """
 
     def check_staleness(reply: Reply) -> HandlerResult:
         if reply.last_contact_ms * _MS <= args.max_stale_duration:
@@ -358,7 +372,10 @@ def read_cached(
     view: View,
     discovery: bool = False,
 ) -> HandlerResult:
-    """Serve a read from the agent cache, which keeps working if the servers fail."""
+    """Serve a ``?cached`` read from the agent cache.
+
+    The cache keeps serving results while the servers are unavailable.
+    """
     options = request.app.options
     if args.min_query_index:
         wait = args.max_query_time or options.default_query_time

@@ -1,9 +1,10 @@
-"""The cache of encoded HTTP responses (see ``calls/cache.py`` for invalidation).
+"""The cache of encoded HTTP responses.
 
 It maps the bytes of a whole request to the bytes of its response, so a repeated request
-costs one lookup and one write. A response is cached the second time its request is
-seen. Each hit checks the leader lease for a default read, or fills in the last-contact
-time for a stale read.
+costs one lookup and one socket write. A response is cached the second time that its
+request is seen. A cache hit in the default consistency mode checks the leader lease. A
+cache hit for a stale read fills in the time since the last leader contact.
+``calls/cache.py`` implements invalidation.
 """
 
 from __future__ import annotations
@@ -23,10 +24,13 @@ MAX_RESPONSE = 1 << 20
 """Size in bytes above which a response is not cached."""
 
 ANY_CONTACT = 1 << 62
-"""The ``max_contact_ms`` of a stale read that has no staleness limit."""
+"""The value of ``max_contact_ms`` for a stale read that accepts any staleness."""
 
 FROM_AGENT_CACHE = -2
-"""The ``max_contact_ms`` of a ``?cached`` response, which needs no leader."""
+"""The value of ``max_contact_ms`` that marks the response to a ``?cached`` request.
+
+Such a response can be served without a leader.
+"""
 
 TIMED_HITS = 256
 """Sampling interval for timing cache hits. One in this many hits is timed, and the
@@ -40,11 +44,12 @@ _MAX_JOINED_BODY = 4096  # bodies up to this size are stored joined to the head
 
 
 class CachedResponse(CacheEntry):
-    """A cached response: the headers after the status and date lines, and the body.
+    """A cached HTTP response, without its status line and ``Date`` header.
 
-    A small body is appended to ``head``, and ``body`` is then ``None``. For a stale
-    read, ``head`` ends before the value of ``X-Consul-LastContact`` and ``tail`` is the
-    rest. For a default read, ``tail`` is ``None``.
+    ``head`` holds the remaining headers. A small body is appended to ``head``, and
+    ``body`` is then ``None``. For a stale read, ``head`` is cut just before the value
+    of ``X-Consul-LastContact``, and ``tail`` holds the bytes after that value. For a
+    read in the default consistency mode, ``tail`` is ``None``.
     """
 
     __slots__ = ("body", "head", "max_contact_ms", "status", "tail")
@@ -96,8 +101,9 @@ class ResponseCache(Cache[CachedResponse]):
     ) -> None:
         """Cache a response if the same request has been seen before.
 
-        ``key`` is the raw request. The entry is invalidated when one of the watch
-        ``cells`` changes.
+        ``key`` is the raw request. ``cells`` are the state store's change notifiers
+        (watch cells) for the data in the response. The entry is invalidated when any of
+        them reports a change.
         """
         if len(body) > MAX_RESPONSE or key in self.entries:
             return

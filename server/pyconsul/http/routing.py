@@ -72,12 +72,14 @@ class Response:
     """An HTTP response: status, body, content type line and other header lines.
 
     - ``headers`` contains encoded header lines, each ending in CRLF.
-    - ``cells`` are the watch cells of a cacheable read (see ``response_cache.py``).
+    - ``cells`` are the state store's change notifiers (watch cells) for a cacheable
+      read. A change to any of them removes the response from the response cache.
     - ``max_contact_ms`` is the maximum time since leader contact at which a cached
       stale read can be served, or -1 if only the leader can serve the response.
     - ``gzipped`` means that the body is already compressed.
-    - ``stream`` replaces the body. It is called with a ``StreamSink`` after the headers
-      are sent, possibly once for each of several clients.
+    - ``stream`` is a function that writes the body in place of ``body``. It is called
+      with a ``StreamSink`` after the headers are sent. If clients share the response,
+      it is called once for each client.
     """
 
     __slots__ = (
@@ -243,7 +245,9 @@ def decode_path(raw: bytes) -> str:
 
 
 def clean_path(path: str) -> str:
-    """Return the path without ``//``, ``/./`` and ``/../``."""
+    """Return the URL path with repeated slashes and ``.`` and ``..`` segments
+    resolved.
+    """
     segments: list[str] = []
     parts = path.split("/")
     for part in parts:
@@ -272,12 +276,16 @@ def redirect(path: str, raw_query: bytes, method: str) -> Response:
 
 
 class Route:
-    """The handlers of one path pattern, by HTTP method, and its body size limit.
+    """The handlers of one URL path pattern, by HTTP method, and the route's options.
 
-    - ``body_option`` is the configuration key to mention if a body is too large.
-    - ``spooled`` writes the body to a file, ``Request.upload``.
-    - ``other`` handles all other methods, replacing the default 405 and ``OPTIONS``.
-    - ``find_token`` returns an ACL token that is not in the usual places, or ``""``.
+    - ``body_option`` is the configuration key that the error message mentions if a body
+      exceeds the route's size limit.
+    - ``spooled`` makes the server write the body to a temporary file,
+      ``Request.upload``.
+    - ``other`` handles the HTTP methods that have no handler. It replaces the default
+      405 and ``OPTIONS`` responses.
+    - ``find_token`` returns an ACL token from a route-specific source, such as a
+      cookie, or ``""``.
     - ``permissions`` has the declared ACL permission of each HTTP method.
     """
 
@@ -392,7 +400,10 @@ class Routes:
 
 
 def _group_key(path: str) -> str:
-    """Return the path segment that groups prefix routes: ``kv`` for ``/v1/kv/a``."""
+    """Return the path segment under which prefix routes are indexed for lookup.
+
+    For example, it is ``kv`` for ``/v1/kv/a``.
+    """
     if not path.startswith("/v1/"):
         return path[: path.find("/", 1) + 1]
     end = path.find("/", 4)
@@ -416,9 +427,10 @@ class AppContext(Protocol):
 class Request:
     """A parsed HTTP request, as passed to handlers.
 
-    ``headers`` has lower-case names. ``body_length`` is the size that the client sent;
-    ``body`` is empty if that exceeds the route's limit. ``remote`` is the peer address,
-    or empty on a Unix socket. ``chunked`` means that the body had no declared length.
+    ``headers`` has lower-case names. ``body_length`` is the size of the body that the
+    client sent. If that size exceeds the route's limit, ``body`` is empty. ``remote``
+    is the client's address, or empty on a Unix socket. ``chunked`` means that the body
+    had no declared length.
     """
 
     __slots__ = (
@@ -472,12 +484,17 @@ class Request:
         """
         self.route: Route | None = None
         self.remaining_wait_s = 0.0
-        """Seconds left of a blocking query's ``wait`` after it has waited on an
-        identical request. 0 means that the whole ``wait`` is left.
+        """The seconds that remain of this blocking query's ``wait`` timeout.
+
+        It is set if the request has already spent time waiting for an identical
+        request's response. 0 means that the whole timeout remains.
         """
         self.coalesce_s = 0.0
-        """How long identical requests can be coalesced with this blocking query, in
-        seconds. It is 0 for other requests, and after the state has been read.
+        """The seconds for which identical requests can share this blocking query's
+        response.
+
+        It is 0 if the request is not such a query, or if the query has already read the
+        state store.
         """
         self.early_response: Response | None = None
         """The response if no handler needs to run, such as a 404 or a 301."""

@@ -1,4 +1,6 @@
-"""Template filters that format times, sizes and counts, and health state ordering."""
+"""Template filters that format times, sizes and counts, and helpers that rank health
+states.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ _STEPS = ((120, 1, "s"), (7200, 60, "min"), (172800, 3600, "h"), (1209600, 86400
 
 
 def worst(states: Iterable[str]) -> str:
-    """Return the worst health state, or ``unknown`` if there are none."""
+    """Return the worst of the health ``states``, or ``unknown`` if there are none."""
     return min(states, key=rank, default="unknown")
 
 

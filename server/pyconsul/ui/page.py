@@ -101,7 +101,11 @@ class Page:
 
 @dataclass(slots=True)
 class PageRequest:
-    """A request for a UI page: the user's token, the URL and the reads made so far."""
+    """A request for a UI page, with the user's ACL token and the URL.
+
+    It also records the RPC reads that the page makes, so that they can be watched for
+    changes.
+    """
 
     caller: Caller
     options: HttpOptions
@@ -163,9 +167,10 @@ class PageRequest:
         /,
         **fields: Any,
     ) -> T:
-        """Read optional data, returning ``default`` on an error or timeout.
+        """Call a read RPC for optional data; return ``default`` on error or timeout.
 
-        The timeout is short because some calls take seconds to fail without a leader.
+        The timeout is short because some calls take seconds to fail when there is no
+        leader.
         """
         try:
             async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):

@@ -1,8 +1,9 @@
-"""A cache of rendered pages, shared by identical requests and refreshed on change.
+"""A cache of rendered UI pages, shared by identical requests and refreshed on change.
 
-A cached page watches the data that it read. While a browser is long-polling, the page
-is rendered again at most once per ``MIN_RENDER_INTERVAL_S``, and the poll returns if
-the content differs. A page is dropped when its token changes or expires.
+The cache watches the data from which each page was rendered. While a browser is
+long-polling a page, changes cause it to be rendered again, at most once per
+``MIN_RENDER_INTERVAL_S``. The long poll returns if the new content differs. A page is
+dropped when the ACL token that requested it changes or expires.
 """
 
 from __future__ import annotations
@@ -59,7 +60,10 @@ class PageSource:
 
 
 class PageCache(Cache["CachedPage"]):
-    """Cached pages, keyed by everything in a request that affects the content."""
+    """The cache of rendered UI pages.
+
+    A page's key consists of all parts of the request that affect its content.
+    """
 
     async def show(self, key: Hashable, source: PageSource) -> PageContent:
         """Return the current content of a page, rendering it if necessary."""
@@ -108,10 +112,11 @@ class PageCache(Cache["CachedPage"]):
 
 
 class CachedPage(CacheEntry):
-    """One rendered page, shared by identical requests and rendered again on change.
+    """One rendered UI page, shared by identical requests and rendered again on change.
 
-    A change to the page's data only marks it as stale. A change to its ACL token
-    removes it from the cache.
+    When the page's data changes, the page stays in the cache but is marked as stale.
+    When the ACL token that requested the page changes, the page is removed from the
+    cache.
     """
 
     def __init__(self, key: Hashable, source: PageSource) -> None:
@@ -280,7 +285,9 @@ class CachedPage(CacheEntry):
             call.cancel()
 
     def _schedule_eviction(self) -> None:
-        """Schedule the page's eviction if no request is pending."""
+        """Schedule the page's removal from the cache, unless a request is waiting for
+        it.
+        """
         if not self._waiters and not self._requests:
             self._idle_since = self._loop.time()
             self._loop.call_later(LINGER_S, self._close)

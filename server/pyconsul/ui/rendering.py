@@ -146,7 +146,11 @@ class Library:
 
 
 _BLANKS = re.compile(r"(<(textarea|pre)\b.*?</\2>)|\n\s*\n", re.DOTALL)
-"""Matches blank lines to remove, and the ``textarea`` and ``pre`` elements to keep."""
+"""Matches the blank lines to remove from rendered HTML.
+
+It also matches whole ``textarea`` and ``pre`` elements, so that their blank lines are
+kept.
+"""
 
 
 def _keep_text(found: re.Match[str]) -> str:

@@ -108,10 +108,11 @@ class Site:
         return _to_response(request, made, visit)
 
     def _resolve(self, request: Request) -> tuple[Page | None, PageRequest | Redirect]:
-        """Route a request and return ``(page, page request)``.
+        """Find the UI page for an HTTP request, and return it with a ``PageRequest``.
 
         The page is ``None`` if no page matches. For the root of the UI or of a
-        datacenter, the second item is instead a redirect to the overview page.
+        datacenter, a redirect to the overview page is returned in place of the
+        ``PageRequest``.
         """
         options, path = request.app.options, request.argument
         datacenter, _, rest = path.partition("/")
@@ -144,8 +145,9 @@ class Site:
         version: Version | None = None,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
     ) -> tuple[PageRequest, PageContent]:
-        """Run a page's view and render the result, or an error page if the view
-        fails.
+        """Run a page's view and render the result; return ``(visit, content)``.
+
+        If the view raises ``ConsulError``, the content is an error page.
         """
         visit.replies = []
         visit.version = version

@@ -99,9 +99,10 @@ def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
 
 
 def _collapsed(fields: tuple[Field, ...], given: dict[str, object]) -> object:
-    """Unwrap the single-element lists in which HCL 1 puts every object.
+    """Return a parsed config entry with its single-element lists of objects unwrapped.
 
-    Fields whose declared type is a list stay lists.
+    The HCL 1 parser wraps every object in such a list. A field stays a list if
+    ``fields`` declares it as a list.
     """
     by_name = {field.name.lower(): field for field in fields}
     result: dict[str, object] = {}

@@ -139,7 +139,9 @@ class _Capture:
         line(f"           Capture: '{', '.join(self._targets)}'")
 
     def static(self) -> None:
-        """Capture the host, agent and cluster information once."""
+        """Capture the information that is needed only once: host, agent and cluster
+        details.
+        """
         for target, (path, failing) in _STATIC.items():
             if target in self._targets:
                 response = self._client.get(path, failing=failing)

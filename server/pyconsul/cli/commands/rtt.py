@@ -115,7 +115,10 @@ def _servers(client: AgentClient) -> dict[str, Segments]:
 
 
 def _by_name(records: Iterable[Record], suffix: str) -> dict[str, Segments]:
-    """Index coordinates by lowercase node name and then by segment."""
+    """Return network coordinates as ``{node name: {segment: coordinate}}``.
+
+    Each node name has ``suffix`` appended and is converted to lower case.
+    """
     from pyconsul.types.coordinates import Coord, Coordinate
 
     found: dict[str, Segments] = {}

@@ -96,7 +96,10 @@ def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int
 
 
 def _rows(nodes: Sequence[Record]) -> list[Row]:
-    """Convert the nodes' service instances to the rows that the UI models use."""
+    """Convert the nodes' service instances to rows for the web UI's health models.
+
+    The command reuses those models to build the topology.
+    """
     from pyconsul.types.messages import Row
     from pyconsul.types.records import CheckServiceNode, Node, NodeService
 

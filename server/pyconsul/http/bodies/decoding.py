@@ -32,7 +32,11 @@ from pyconsul_client.limits import Limit
 T = TypeVar("T")
 
 Kind = Callable[[Any, str], Any]
-"""A validator, called as ``kind(value, "Struct.Field")``; raises ``DecodeError``."""
+"""A validator: a function that checks and converts one JSON value.
+
+It is called as ``kind(value, "Struct.Field")``, where the second argument names the
+field in errors. It raises ``DecodeError`` if the value is invalid.
+"""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _BELOW_MICROSECONDS = re.compile(r"\.\d{6}(\d{1,3})")
@@ -161,7 +165,10 @@ def TIME(value: Any, where: str) -> int:
 
 
 def LOCK_DELAY(value: Any, where: str) -> int:
-    """Convert a session's lock delay to nanoseconds; a number below 1000 is seconds."""
+    """Convert a session's lock delay to nanoseconds.
+
+    A number below 1000 is interpreted as seconds.
+    """
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         number = _to_nanoseconds(value, where)
         return number * 1_000_000_000 if number < 1000 else number
@@ -184,7 +191,10 @@ _PLAIN: Mapping[Kind, str] = {
 
 
 class Named:
-    """A validator that wraps another and reports a different Go type name in errors."""
+    """A validator that delegates to another validator but changes its error messages.
+
+    The messages show ``go_type`` as the name of the expected Go type.
+    """
 
     def __init__(self, kind: Kind, go_type: str) -> None:
         self.go_type = go_type
@@ -258,7 +268,10 @@ class MapOf:
 
 
 def map_of(kind: Kind, zero: Any = "") -> Kind:
-    """Return a validator for a map of ``kind``; null values become ``zero``."""
+    """Return a validator for a JSON object whose values are validated by ``kind``.
+
+    Null values are replaced by ``zero``.
+    """
     return MapOf(kind, zero)
 
 
@@ -342,7 +355,7 @@ def _integer(text: str) -> float:
 
 
 def _replace_surrogates(value: Any) -> Any:
-    """Replace the lone surrogates in all strings of a JSON value."""
+    """Replace unpaired UTF-16 surrogate code points in all strings of a JSON value."""
     if isinstance(value, str):
         units = value.encode("utf-16-le", "surrogatepass")
         return units.decode("utf-16-le", "replace")
@@ -392,7 +405,10 @@ def parse_json(body: bytes) -> Any:
 
 
 def _check_size(value: Any) -> None:
-    """Reject a value that would overflow the stack or take too long to validate."""
+    """Raise ``DecodeError`` if a JSON value is nested too deeply or has too many items.
+
+    Such a value would overflow the stack or take too long to validate.
+    """
     level: list[Any] = [value]
     depth = items = 0
     while containers := [one for one in level if type(one) in (dict, list)]:
@@ -469,7 +485,10 @@ def decode_as(
 
 
 def build(fields: Any, record: type[T], prefix: str = "Request decode failed: ") -> T:
-    """Convert validated fields to a ``record``, or raise ``BadRequestError``."""
+    """Convert a dict of validated fields to an instance of the type ``record``.
+
+    Raise ``BadRequestError`` if the conversion fails.
+    """
     try:
         return msgspec.convert(fields, record)
     except msgspec.ValidationError as error:

@@ -1,9 +1,9 @@
-"""JSON encoding of records for API responses.
+"""JSON encoding of state store records for HTTP API responses.
 
 The ``*_view`` functions return dicts in Consul's field order, for responses that
-combine several records. The ``*_json`` functions return one encoded record, which its
-``Row`` caches: ``row.json(check_json)``. ``json_response`` encodes any value, and
-``join_rows`` joins encoded rows.
+combine several records. The ``*_json`` functions encode one record. A state store
+``Row`` caches that encoding when it is requested as in ``row.json(check_json)``.
+``json_response`` encodes any value, and ``join_rows`` joins encoded rows into an array.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ def encode(value: Any) -> bytes:
 
 
 def _sanitize_strings(value: Any) -> Any:
-    """Replace invalid UTF-8, which KV keys can contain, in all strings of a value."""
+    """Replace invalid UTF-8 in all strings of a value before JSON encoding.
+
+    KV keys can contain invalid UTF-8.
+    """
     if isinstance(value, str):
         return replace_invalid_utf8(value)
     if isinstance(value, list):
@@ -127,7 +130,10 @@ def indented(data: bytes) -> bytes:
 
 
 def wants_pretty(request: Request) -> bool:
-    """Return whether to indent the response: with ``?pretty``, or in dev mode."""
+    """Return whether to indent the JSON response.
+
+    It is indented if the request has ``?pretty`` or the agent runs in dev mode.
+    """
     return request.app.options.pretty or "pretty" in request.query
 
 
@@ -148,7 +154,7 @@ def json_response(
 
 
 def join_rows(rows: Iterable[Row], encoder: Callable[[Any], bytes]) -> bytes:
-    """Return a JSON array of rows, reusing each row's cached encoding."""
+    """Return state store rows as a JSON array, reusing each row's cached encoding."""
     return b"[" + b",".join([row.json(encoder) for row in rows]) + b"]"
 
 
@@ -196,8 +202,9 @@ def node_json(node: Node) -> bytes:
 
 
 def sorted_map(value: Mapping[str, V] | None) -> dict[str, V] | None:
-    """Return a copy of a map sorted by key, as Go encodes it. ``None`` stays
-    ``None``.
+    """Return a copy of a map, sorted by key as in Go's JSON output.
+
+    Return ``None`` if ``value`` is ``None``.
     """
     if value is None:
         return None
@@ -213,14 +220,17 @@ def addresses_view(value: Mapping[str, ServiceAddress]) -> dict[str, Any]:
 
 
 def weights_view(weights: Weights | None) -> dict[str, int]:
-    """Return the API representation of DNS weights, which default to 1."""
+    """Return the API representation of a service's DNS weights, which default to 1."""
     if weights is None:
         return {"Passing": 1, "Warning": 1}
     return {"Passing": weights.passing, "Warning": weights.warning}
 
 
 def proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy configuration's API representation, which is never null."""
+    """Return the API representation of a service's proxy configuration.
+
+    The result is an object even if the service has no proxy configuration.
+    """
     given: Mapping[str, Any] = proxy or {}
     view: dict[str, Any] = {}
     for name in _PROXY_ORDER:
@@ -355,7 +365,10 @@ def check_json(check: HealthCheck) -> bytes:
 
 
 def instance_json(instance: ServiceInstance) -> bytes:
-    """Encode an instance as the flat ``ServiceNode`` object of ``catalog/service``."""
+    """Encode a service instance as JSON for ``/v1/catalog/service``.
+
+    The result is a flat ``ServiceNode`` object with both node and service fields.
+    """
     node, service = instance.node, instance.service
     view: dict[str, Any] = {
         "ID": node.id,
@@ -396,7 +409,9 @@ def healthy_view(instance: CheckServiceNode) -> dict[str, Any]:
 
 
 def healthy_json(instance: CheckServiceNode) -> bytes:
-    """Encode a ``health/service`` row as JSON."""
+    """Encode a service instance with its node and checks, for
+    ``/v1/health/service``.
+    """
     return encode(healthy_view(instance))
 
 

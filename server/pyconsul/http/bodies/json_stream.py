@@ -1,9 +1,10 @@
 """Incremental encoding of large JSON responses, shared by identical requests.
 
 Items are encoded in small batches so that the event loop is not blocked. A response of
-up to ``MAX_SINGLE_BODY`` bytes is one shared body. A larger response is streamed in
-chunks that are encoded as the client reads. A slow client holds only one chunk, and
-clients that read at the same pace share chunks.
+up to ``MAX_SINGLE_BODY`` bytes is encoded once, as one body that all the requests
+share. A larger response is streamed in chunks that are encoded as the client reads.
+Only one chunk is buffered for a slow client, and clients that read at the same pace
+share chunks.
 """
 
 from __future__ import annotations
@@ -81,8 +82,10 @@ class JsonStream(Generic[T]):
         """
 
     def respond(self, request: Request, headers: bytes = b"") -> HandlerResult:
-        """Return the HTTP response, or a future of it if encoding has to yield
-        first.
+        """Return an HTTP response whose body is this JSON document.
+
+        Return a future of the response if encoding takes more than one event loop
+        iteration.
         """
         style = wants_pretty(request), accepts_gzip(request)
         if style not in self._whole:
@@ -112,7 +115,9 @@ class JsonStream(Generic[T]):
         return response
 
     def _make(self, style: _Style) -> SlicedWork[None]:
-        """Encode the whole body, or record that it is too large and must be
+        """Encode the whole JSON document in batches, and cache it in ``_whole``.
+
+        If it exceeds ``MAX_SINGLE_BODY``, cache ``None``, which means that it must be
         streamed.
         """
         parts: list[bytes] = []
@@ -153,7 +158,10 @@ class JsonStream(Generic[T]):
             await sink.drain()
 
     def _plain_pieces(self) -> Iterator[bytes]:
-        """Yield the response's chunks, and ``b""`` wherever encoding can be paused."""
+        """Yield the JSON document in chunks, without indentation or compression.
+
+        An empty chunk marks a point at which the caller can yield to the event loop.
+        """
         yield self._opening
         at, count = 0, len(self._items)
         while at < count:
@@ -213,7 +221,10 @@ _TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[][{},:]|[^][{},:"]+')
 
 
 def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Indent JSON chunk by chunk. No chunk may end inside a string."""
+    """Yield the chunks of a JSON document with indentation added.
+
+    No input chunk may end inside a JSON string.
+    """
     line, opened = b"\n", False
     for piece in pieces:
         parts: list[bytes] = []

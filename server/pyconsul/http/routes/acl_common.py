@@ -19,7 +19,9 @@ READ_ONLY_FIELDS = {
     "CreateIndex": UINT,
     "ModifyIndex": UINT,
 }
-"""Read-only fields, which are accepted and ignored in request bodies."""
+"""The read-only fields of ACL records, which are accepted but ignored in request
+bodies.
+"""
 
 
 def show_list(view: Callable[[Any], Any]) -> View:
@@ -49,14 +51,20 @@ def delete_one(request: Request, method: str, args: Any) -> HandlerResult:
 
 
 def path_id(request: Request, what: str) -> str:
-    """Return the record ID in the path, or raise ``BadRequestError`` if it is empty."""
+    """Return the ACL record ID in the URL; raise ``BadRequestError`` if absent.
+
+    ``what`` names the record type in the error message.
+    """
     if not request.argument:
         raise BadRequestError(f"Bad request: Missing {what} ID")
     return request.argument
 
 
 def body_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
-    """Decode a record's fields from the request body, dropping read-only fields."""
+    """Decode the request body into a dict of an ACL record's writable fields.
+
+    ``what`` names the record type in error messages.
+    """
     prefix = f"Bad request: {what} decoding failed: "
     given = decode(request.body, shape, prefix)
     return {key: value for key, value in given.items() if key not in READ_ONLY_FIELDS}

@@ -199,7 +199,10 @@ def entry_json(entry: ConfigEntry) -> bytes:
 
 
 def struct_view(fields: tuple[Field, ...], stored: Plain) -> Plain:
-    """Convert a stored struct to its API representation, as ``fields`` describes."""
+    """Convert a stored config entry or nested object to its API representation.
+
+    ``fields`` describes the object's fields, in output order.
+    """
     result: Plain = {}
     for field in fields:
         value = _value(field, stored.get(field.name))
@@ -229,7 +232,10 @@ def _value(field: Field, value: Any) -> Any:
 
 
 def _number(value: Any) -> Any:
-    """Convert whole floats to integers and sort maps, to match Go's JSON output."""
+    """Return a JSON value with whole floats as integers and maps sorted by key.
+
+    The result is then encoded in the same way as in Go.
+    """
     if isinstance(value, float):
         return int(value) if value.is_integer() and abs(value) < 1e21 else value
     if isinstance(value, dict):
@@ -363,7 +369,10 @@ def _read_one(
 
 
 def _merge_blocks(value: Any) -> Any:
-    """Merge a list of maps into one map, because HCL encodes single blocks as lists."""
+    """Merge a list of maps into one map; return any other value unchanged.
+
+    This is needed because HCL parses a single block as a list that contains one map.
+    """
     items = cast("list[Any]", value if isinstance(value, list) else [])
     if not items or not all(isinstance(item, dict) for item in items):
         return cast(Any, value)
@@ -371,7 +380,10 @@ def _merge_blocks(value: Any) -> Any:
 
 
 def _limit_depth(value: Any, depth: int) -> None:
-    """Reject values that are too deeply nested or too large for msgpack."""
+    """Raise ``DecodeError`` for excessive nesting or an oversized integer.
+
+    An integer must fit in 64 bits, so that it can be stored as msgpack.
+    """
     if depth > _MAX_DEPTH:
         raise DecodeError("exceeded max depth")
     if isinstance(value, dict):

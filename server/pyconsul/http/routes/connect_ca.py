@@ -110,7 +110,9 @@ def _as_chain(request: Request, reply: Reply, headers: bytes) -> Response:
 def _read_roots(
     request: Request, reader: Callable[..., HandlerResult], view: View
 ) -> HandlerResult:
-    """Read the CA roots, waiting briefly if a new cluster has none yet."""
+    """Read the CA root certificates, waiting briefly if a new cluster has not created
+    any yet.
+    """
     args = DCSpecificRequest(**read_options(request))
 
     def wait_if_empty(request: Request, reply: Reply, headers: bytes) -> HandlerResult:

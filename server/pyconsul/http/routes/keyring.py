@@ -82,8 +82,10 @@ def keyring(request: Request) -> HandlerResult:
 
 
 def _is_remote_unreachable(response: KeyringResponse, own: str) -> bool:
-    """Return whether a pool's only failure is that another datacenter is
-    unreachable.
+    """Return whether a gossip pool's keyring response failed only because a remote
+    datacenter is unreachable.
+
+    ``own`` is the name of the local datacenter.
     """
     if response.wan:
         return bool(response.keys) and not response.messages
@@ -118,9 +120,10 @@ def _relay_factor(text: str) -> int:
 
 
 def problems(responses: list[KeyringResponse]) -> list[str]:
-    """Return the error messages of a keyring operation.
+    """Return the error messages in the responses to a keyring operation.
 
-    Each gossip pool's own error is followed by the errors of its members.
+    For each gossip pool, the error of the pool as a whole comes first, followed by the
+    errors of its individual members.
     """
     found: list[str] = []
     for response in responses:

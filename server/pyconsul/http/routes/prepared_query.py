@@ -197,9 +197,10 @@ def _not_found(request: Request, headers: bytes) -> Response:
 
 
 def _action(request: Request) -> str:
-    """Return the final path segment if it is ``execute`` or ``explain``, else ``""``.
+    """Return the action in a prepared query URL: ``execute``, ``explain`` or ``""``.
 
-    The path ``/v1/query/execute`` also counts: it executes the query named ``execute``.
+    The action is the last path segment. The path ``/v1/query/execute`` executes the
+    query that is named ``execute``.
     """
     last = request.path.rpartition("/")[2]
     return last if last in _ACTIONS else ""

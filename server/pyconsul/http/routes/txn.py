@@ -42,10 +42,9 @@ _Uint = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Kv(msgspec.Struct, rename="pascal", forbid_unknown_fields=True, gc=False):
-    """A KV transaction operation, for the fast path that decodes with msgspec.
+    """A KV operation in a transaction request, decoded directly by msgspec for speed.
 
-    The fast path accepts field names only in their exact API spelling, such as
-    ``Verb``.
+    This decoder accepts field names only in their exact API spelling, such as ``Verb``.
     """
 
     verb: str = ""

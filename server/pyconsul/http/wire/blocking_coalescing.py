@@ -1,13 +1,13 @@
 """Coalescing of identical blocking queries, which share one response (sans-IO).
 
-While one request is blocking, byte-identical requests subscribe to it without being
-parsed. Each subscriber keeps its own timeout. When that expires, or when the active
-request's client disconnects, a subscriber runs its own request for the rest of its
-``wait``.
+Only one of the queries runs; it is called the active request. Byte-identical requests
+subscribe to its response without being parsed. Each subscriber keeps its own timeout.
+When that timeout expires, or when the active request's client disconnects, a subscriber
+runs its own request for the rest of its ``wait``.
 
-Only requests that arrived before the state was read share the response
-(``Request.coalesce_s`` is 0 afterwards), so no request misses a write that was
-acknowledged before it arrived.
+A request can subscribe only until the active request reads the state store, at which
+point ``Request.coalesce_s`` becomes 0. No request therefore misses a write that was
+acknowledged before the request arrived.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 
 JITTER_FRACTION = 17
-"""Up to ``wait``/17 of jitter is added so that identical requests do not expire
-together. The server adds a little more, and the total stays below the documented 1/16.
+"""The divisor of ``wait`` that gives the maximum jitter added to a subscriber's
+timeout.
+
+The jitter keeps identical requests from expiring together. The server adds a little
+more jitter, and the total stays below the documented ``wait``/16.
 """
 
 _BATCH = 16  # responses sent between checks of the time slice
@@ -34,7 +37,9 @@ class Subscriber(Protocol):
     """The coalesced read that the connection is waiting for, or ``None``."""
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Send the shared response of the byte-identical ``request``."""
+        """Send this client ``answer``, the response to the byte-identical
+        ``request``.
+        """
         ...
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
@@ -84,11 +89,15 @@ class CoalescedBlockingRead:
 
     @property
     def is_vacant(self) -> bool:
-        """Whether no request is currently running on behalf of the subscribers."""
+        """Whether no request is currently running to produce the subscribers' shared
+        response.
+        """
         return self._request is None
 
     def take(self, request: Request) -> None:
-        """Make ``request`` the active request, whose response the subscribers share."""
+        """Make ``request`` the running blocking query whose response the subscribers
+        will share.
+        """
         self._request = request
         self._wait_s = self._wait_s or request.coalesce_s
         self._deadline = self._loop.time() + (
@@ -112,16 +121,20 @@ class CoalescedBlockingRead:
         return True
 
     def leave(self, subscriber: Subscriber) -> float:
-        """Unsubscribe a request and return its remaining wait in seconds."""
+        """Stop a request from waiting for the shared response.
+
+        Return the seconds that remain of its blocking query timeout.
+        """
         subscriber.subscribed_to = None
         due = self.subscribers.pop(subscriber, 0.0)
         return max(due - self._loop.time(), 0.001)
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Send the active query's response to all subscribers.
+        """Send the running blocking query's response to all subscribed requests.
 
-        If the query only timed out, the subscribers keep waiting, and the oldest
-        subscriber becomes the active request.
+        If the query ended because it timed out, nothing is sent. The subscribers then
+        keep waiting, and the oldest subscriber runs its own query on behalf of the
+        others.
         """
         if self._loop.time() >= self._deadline:
             self.lost()
@@ -131,9 +144,10 @@ class CoalescedBlockingRead:
             run_sliced(self._broadcast(request, answer))
 
     def lost(self) -> None:
-        """Make the oldest subscriber the active request.
+        """Let the oldest subscribed request run the blocking query for the others.
 
-        This is called when the active request times out or its client disconnects.
+        This is called when the query that was running times out or its client
+        disconnects.
         """
         self._request = None
         if self.subscribers:
@@ -143,7 +157,9 @@ class CoalescedBlockingRead:
             self.release()
 
     def release(self) -> None:
-        """Stop coalescing and let every subscriber run its own request."""
+        """Stop sharing this blocking query, and run each subscribed request
+        separately.
+        """
         self._close()
         if self.subscribers:
             run_sliced(self._release_subscribers())
@@ -177,10 +193,10 @@ class CoalescedBlockingRead:
         run_sliced(self._expire_subscribers())
 
     def _expire_subscribers(self) -> SlicedWork[None]:
-        """Run the request of each subscriber whose ``wait`` has elapsed.
+        """Run each subscribed request whose ``wait`` timeout has elapsed.
 
-        Each request blocks for only a short random time, so that they do not all end
-        together.
+        Each of these requests blocks for only a short random time, so that they do not
+        all finish together.
         """
         now = self._loop.time()
         while self.subscribers:

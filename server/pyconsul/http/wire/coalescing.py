@@ -1,9 +1,9 @@
-"""Coalescing of identical reads that wait for another server (sans-IO).
+"""Coalescing of identical reads that wait for another server's reply (sans-IO).
 
-Byte-identical requests that arrive while a read is in progress are not parsed. They
-wait for the *next* round, in which the first of them runs on behalf of all. That round
-starts after they all arrived, so no request misses a write that was acknowledged before
-it arrived.
+Byte-identical requests that arrive while a read is in progress are queued without being
+parsed. When the read finishes, the first queued request runs, and all queued requests
+share its response. That second read starts after they all arrived, so no request misses
+a write that was acknowledged before the request arrived.
 """
 
 from __future__ import annotations
@@ -46,19 +46,20 @@ class CoalescedRead:
         return True
 
     def leave(self, subscriber: Subscriber) -> float:
-        """Unsubscribe a request and return its remaining wait, which is always 0
-        here.
+        """Stop a request from waiting for the shared response.
+
+        Return its remaining blocking query timeout, which is always 0 because this read
+        does not block.
         """
         subscriber.subscribed_to = None
         return 0.0
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Send the response to the subscribers that waited for this execution of the
-        read.
+        """Send the response to the requests that waited for this execution of the read.
 
-        The read is first started again for the subscribers that arrived later.
-        ``answer`` is the encoded response, or a ``Response`` that each subscriber
-        streams.
+        Before sending, start the read again for the requests that arrived during this
+        execution. ``answer`` is either the encoded response or a streaming
+        ``Response``.
         """
         self._flights.remove(self)
         subscribers = [
@@ -73,7 +74,7 @@ class CoalescedRead:
             subscriber.on_response(request, answer)
 
     def lost(self) -> None:
-        """Restart the read for all subscribers after the active client has
+        """Restart the read for all waiting requests, because the client that ran it has
         disconnected.
         """
         self._flights.remove(self)
@@ -166,9 +167,9 @@ class RequestCoalescer:
                 flight.release()
 
     def begin(self, key: bytes, request: Request, now: float) -> CoalescedRead | None:
-        """Register a non-blocking read so that identical requests can be coalesced.
+        """Register a non-blocking read so that identical requests can share it.
 
-        Return the coalesced read, or ``None`` if the request cannot be shared.
+        Return the ``CoalescedRead``, or ``None`` if the request cannot be shared.
         """
         if key in self._by_key or not request.path.startswith(_PATHS):
             return None
@@ -187,7 +188,10 @@ class RequestCoalescer:
             self._non_blocking.pop(flight.key, None)
 
     def release_slow(self, now: float) -> None:
-        """Stop coalescing the reads that have run for ``SLOW_S`` or longer."""
+        """Stop coalescing the reads that have run for at least ``SLOW_S`` seconds.
+
+        The identical requests that are queued behind such a read then run separately.
+        """
         for flight in list(self._non_blocking.values()):
             if now - flight.began >= SLOW_S:
                 flight.release()

@@ -1,8 +1,8 @@
 """An HTTP/1.x server connection, as an ``asyncio.Protocol`` on top of httptools.
 
-A blocking request is a future and needs no task. A connection handles one request at a
-time, so pipelined responses keep their order. A client disconnect cancels the pending
-future.
+A request that has to wait, such as a blocking query, is represented by a future instead
+of an asyncio task. A connection handles one request at a time, so pipelined responses
+keep their order. A client disconnect cancels the pending future.
 """
 
 from __future__ import annotations
@@ -57,8 +57,9 @@ _HOST_CHARS = (
 )
 """The bytes allowed in a ``Host`` header (observed in Consul 1.8)."""
 _JOINED_HEADERS = frozenset((b"host", b"transfer-encoding"))
-"""Headers whose repeated values are joined with commas, so that validation can detect
-and reject the repetition.
+"""The request headers whose repeated values are joined with commas.
+
+Joining lets validation detect and reject a request that repeats one of these headers.
 """
 _NO_HEADERS: dict[bytes, bytes] = {}
 _TOO_MANY = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n"
@@ -72,7 +73,9 @@ class RequestMetrics(Protocol):
         ...
 
     def tally(self, request: Request) -> RequestCounter:
-        """Return the counter for this kind of request, for recording cache hits."""
+        """Return the metrics counter in which cache hits for requests like ``request``
+        are recorded.
+        """
         ...
 
 
@@ -107,7 +110,9 @@ class ServerContext(Protocol):
         ...
 
     def leave(self, connection: Client, remote: str) -> None:
-        """Unregister a connection that was admitted."""
+        """Unregister a closed connection, so that it no longer counts toward the
+        client's limit.
+        """
         ...
 
     def start_http2(self, transport: asyncio.Transport, data: bytes) -> None:
@@ -135,7 +140,9 @@ class ServerContext(Protocol):
         ...
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return the metrics counter for this kind of request, if any."""
+        """Return the metrics counter for requests like ``request``, or ``None`` if
+        there is none.
+        """
         ...
 
 
@@ -220,7 +227,10 @@ class Connection(asyncio.Protocol):
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection, or send a 429 if the client has too many."""
+        """Register the new connection with the server.
+
+        If the client has reached its connection limit, respond with status 429 instead.
+        """
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
@@ -323,8 +333,9 @@ class Connection(asyncio.Protocol):
             self._write(b"", answer)
 
     def _handle_without_parser(self, data: bytes) -> bool:
-        """Handle a request whose headers are cached, and return whether it was
-        handled.
+        """Handle a raw request without the HTTP parser; return whether that worked.
+
+        This is possible if the same header block has been parsed and cached before.
         """
         found = self._server.header_cache.find(data)
         if found is None:
@@ -383,7 +394,11 @@ class Connection(asyncio.Protocol):
         self._pump()
 
     def _start_http2(self, data: bytes) -> bool:
-        """Switch to HTTP/2 unless this is a TLS connection, which must use ALPN."""
+        """Switch a plain-text connection to HTTP/2; return whether it was switched.
+
+        A TLS connection is never switched here, because it must negotiate HTTP/2 with
+        ALPN.
+        """
         if self._paused or self._transport.get_extra_info("ssl_object") is not None:
             return False
         self.connection_lost(None)
@@ -391,10 +406,11 @@ class Connection(asyncio.Protocol):
         return True
 
     def _parse(self, data: bytes) -> None:
-        """Parse data, ignoring protocol upgrade requests and staying on HTTP/1.1.
+        """Feed received bytes to the HTTP/1.1 parser, ignoring any ``Upgrade`` request.
 
-        Java's client requests an HTTP/2 upgrade on each new connection, and the parser
-        then stops before the body. A new parser continues after the headers.
+        Java's HTTP client requests an upgrade to HTTP/2 on each new connection, which
+        makes the parser stop before the body. A new parser then continues after the
+        headers.
         """
         while True:
             try:
@@ -463,7 +479,9 @@ class Connection(asyncio.Protocol):
         self._headers[name] = value
 
     def on_headers_complete(self) -> None:
-        """Route the request and validate its framing and ``Expect`` headers."""
+        """Route the request, and validate its ``Host``, ``Transfer-Encoding`` and
+        ``Expect`` headers.
+        """
         if self._replaying_head:
             self._replaying_head = False
             return
@@ -516,8 +534,9 @@ class Connection(asyncio.Protocol):
         return None
 
     def _reject(self, request: Request, answer: Response) -> None:
-        """Queue an error response for a partly read request, and close after sending
-        it.
+        """Queue an error response for a partly read request.
+
+        The connection is closed after the response is sent.
         """
         request.route, request.early_response = None, answer
         self._backlog.append((request, False, False, None))
@@ -565,7 +584,7 @@ class Connection(asyncio.Protocol):
         admission.add_done_callback(decided)
 
     def on_message_complete(self) -> None:
-        """Queue the completed request."""
+        """Queue the fully received request for handling."""
         request = self._request
         if request and request.method != "CONNECT" and self.parser.should_upgrade():
             return  # the body of an upgrade request is still to come
@@ -652,7 +671,11 @@ class Connection(asyncio.Protocol):
     # --- responses
 
     def _pump(self) -> None:
-        """Handle queued requests in order until one has to wait."""
+        """Dispatch queued requests in order until a response is not ready yet.
+
+        Also pause or resume reading from the socket, depending on the queue length and
+        on pending ACL checks.
+        """
         backlog = self._backlog
         while backlog and self._pending_response is None and self._stream is None:
             if self._paused or self._close_after:
@@ -718,7 +741,11 @@ class Connection(asyncio.Protocol):
         key: bytes | None,
         flight: CoalescedRead | CoalescedBlockingRead | None = None,
     ) -> None:
-        """Write a response, offer it to the cache and share it with any subscribers."""
+        """Write a response to the client, and cache it if it is cacheable.
+
+        If ``flight`` is given, the identical requests that wait on it also get the
+        response.
+        """
         transport = self._transport
         if transport.is_closing():
             if flight is not None:
@@ -818,7 +845,10 @@ def render_response(
 
 
 def outcome(done: asyncio.Future[Response]) -> Response:
-    """Return the response of a completed handler, converting errors to responses."""
+    """Return the response from a handler's completed future ``done``.
+
+    If the future failed, return an error response.
+    """
     if done.cancelled():
         return Response(503)
     error = done.exception()

@@ -1,8 +1,9 @@
 """HTTP/2 server connections, negotiated with ALPN or started with prior knowledge.
 
-A client that watches hundreds of services would otherwise need as many connections and
-hit the connection limit. The protocol is in ``pyconsul_client.http2``. Requests take
-the same path as in ``connection.py``: the response cache, coalescing, then the handler.
+With HTTP/1.1, a client that watches hundreds of services needs one connection per
+service and hits the connection limit. HTTP/2 avoids that. ``pyconsul_client.http2``
+implements the protocol. As with HTTP/1.1, a request is served from the response cache,
+coalesced with an identical request, or passed to its handler.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ class Http2Connection(asyncio.Protocol):
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection, or send GOAWAY if the client has too many."""
+        """Register the new connection with the server.
+
+        If the client has reached its connection limit, send GOAWAY instead.
+        """
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
@@ -140,7 +144,9 @@ class Http2Connection(asyncio.Protocol):
     # --- input and output
 
     def _process(self) -> bool:
-        """Handle a few frames, and return whether more might be buffered."""
+        """Process a limited number of buffered HTTP/2 frames; return whether more might
+        remain.
+        """
         try:
             return self.core.process(self._server.loop.time(), _FRAMES_PER_STEP)
         except RemoteProtocolError:
@@ -196,7 +202,11 @@ class Http2Connection(asyncio.Protocol):
     # --- the core's callbacks
 
     def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
-        """Serve a request from the cache, coalesce it, or start to handle it."""
+        """Handle the headers of a new request.
+
+        The request is served from the response cache, coalesced with an identical
+        request, or prepared for its handler.
+        """
         method = headers.pop(b":method")
         target = headers.pop(b":path", b"/")  # CONNECT has none.
         headers.pop(b":scheme", None)
@@ -226,7 +236,10 @@ class Http2Connection(asyncio.Protocol):
             self.core.send_headers(stream_id, _CONTINUE, is_last=False)
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
-        """Buffer or spool a part of a body, unless the request was already handled."""
+        """Store a chunk of a request body in memory or in a temporary file.
+
+        The chunk is discarded if the request has already been handled.
+        """
         exchange = self._exchanges.get(stream_id)
         if exchange is None or exchange.body is None:
             return
@@ -258,7 +271,7 @@ class Http2Connection(asyncio.Protocol):
             self.dispatch(exchange, None)
 
     def on_trailers(self, stream_id: int, headers: Headers) -> None:
-        """End a request and ignore its trailers."""
+        """Treat the request body as complete, and ignore the trailers."""
         self.on_data(stream_id, b"", True)
 
     def on_reset(self, stream_id: int, code: int) -> None:
@@ -340,7 +353,10 @@ class Http2Connection(asyncio.Protocol):
     def respond(
         self, exchange: Exchange, response: Response, key: bytes | None
     ) -> None:
-        """Send a response, offer it to the cache and share it with any subscribers."""
+        """Send a response to the client, and cache it if it is cacheable.
+
+        Identical requests that wait on this request also get the response.
+        """
         server, request = self._server, exchange.request
         head, body = render_response(server, request, response, key, exchange.began)
         head = server.status_prefix(response.status) + head
@@ -362,8 +378,10 @@ class Http2Connection(asyncio.Protocol):
         response.stream(exchange.stream)
 
     def respond_shared(self, exchange: Exchange, data: bytes) -> None:
-        """Send the response of an identical request, converting it from HTTP/1.1
-        bytes.
+        """Send a response that was produced for an identical request.
+
+        ``data`` is that response as HTTP/1.1 bytes, which are converted to HTTP/2
+        frames.
         """
         if self._server.measure is not None:
             self._server.measure(exchange.request, exchange.began)
@@ -441,7 +459,9 @@ class Exchange:
         self.request = request
         self.began = time.perf_counter()
         self.body: bytearray | None = None
-        """The body so far, or ``None`` if any further data is discarded."""
+        """The request body received so far, or ``None`` if further body data is
+        discarded.
+        """
         self.pending: asyncio.Future[Response] | None = None
         self.flight: CoalescedRead | CoalescedBlockingRead | None = None
         """The coalesced read through which identical requests share this response."""
@@ -449,7 +469,9 @@ class Exchange:
         self.stream: Stream | None = None
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Send the response of an identical request."""
+        """Send ``answer``, the response to the identical ``request``, on this
+        stream.
+        """
         if isinstance(answer, Response):
             self._connection.respond(self, answer, None)
         else:

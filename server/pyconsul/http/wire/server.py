@@ -184,7 +184,9 @@ class HttpServer:
         return True
 
     def leave(self, connection: Client, remote: str) -> None:
-        """Unregister a connection that was admitted."""
+        """Unregister a closed connection, so that it no longer counts toward the
+        client's limit.
+        """
         self._connections.discard(connection)
         if remote:
             count = self._clients[remote] - 1
@@ -227,7 +229,9 @@ class HttpServer:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return the metrics counter for this kind of request, if any."""
+        """Return the metrics counter for requests like ``request``, or ``None`` if
+        there is none.
+        """
         return None if self.measure is None else self.measure.tally(request)
 
     def recheck_leadership(self) -> None:
@@ -235,7 +239,8 @@ class HttpServer:
         self._role_until = 0.0
 
     def cached_head(self, answer: CachedResponse) -> bytes | None:
-        """Return a cached response's status line and headers, and its body if small.
+        """Return a cached response's status line and headers, followed by the body if
+        it is small.
 
         Return ``None`` if the response cannot be served now, because this server lacks
         the leader lease or its data is too stale.

@@ -21,7 +21,10 @@ class SlowClient(Protocol):
 
 
 class WriteBacklog:
-    """Tracks the unsent response bytes of slow clients, longest stalled first."""
+    """Tracks how many response bytes are buffered for each slow client.
+
+    The clients are ordered by how long they have been stalled, longest first.
+    """
 
     def __init__(self, limit: int = UNREAD) -> None:
         self._limit = limit

@@ -1,7 +1,8 @@
 """A lightweight server-side TLS layer between a TCP transport and a protocol.
 
-asyncio's own TLS costs twice as much as handling a small request. Here a small response
-is one record and one write, and no read is attempted without pending data.
+asyncio's own TLS layer takes twice as much CPU time as handling a small request. This
+layer sends a small response as one TLS record in one write, and it tries to decrypt
+only when data is pending.
 """
 
 from __future__ import annotations
@@ -100,8 +101,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _read(self, size: int = RECORD) -> None:
-        """Pass decrypted data to the inner protocol, ``size`` bytes at a time, until
-        paused.
+        """Pass decrypted data to the inner protocol until reading is paused.
+
+        Each step reads up to ``size`` bytes.
         """
         tls, received, inner = self._tls, self._received, self._protocol
         assert inner is not None

@@ -16,7 +16,9 @@ def spool(request: Request, data: bytes) -> None:
 
 
 def close_upload(request: Request) -> None:
-    """Discard a spooled body that no handler has taken."""
+    """Close a request's temporary body file, unless a handler has taken ownership of
+    it.
+    """
     if request.upload is not None:
         dispose(request.upload)
         request.upload = None

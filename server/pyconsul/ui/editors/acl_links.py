@@ -76,7 +76,11 @@ def selected_names(form: Form, name: str) -> list[str]:
 
 
 def format_service_identities(some: Iterable[ACLServiceIdentity] | None) -> str:
-    """Format service identities for an input field: ``web api@dc1+dc2``."""
+    """Format service identities as the text of an input field.
+
+    For example, ``web api@dc1+dc2`` means ``web`` in all datacenters, and ``api`` in
+    ``dc1`` and ``dc2``.
+    """
     return " ".join(
         one.service_name + (f"@{'+'.join(one.datacenters)}" if one.datacenters else "")
         for one in some or ()
@@ -98,7 +102,7 @@ def parse_service_identities(text: str) -> list[ACLServiceIdentity]:
 
 
 def format_node_identities(some: Iterable[ACLNodeIdentity] | None) -> str:
-    """Format node identities for an input field: ``app-1@dc1``."""
+    """Format node identities as the text of an input field, such as ``app-1@dc1``."""
     return " ".join(f"{one.node_name}@{one.datacenter}" for one in some or ())
 
 

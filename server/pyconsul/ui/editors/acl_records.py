@@ -21,7 +21,10 @@ from pyconsul.ui.page import Outcome, PageRequest, Redirect, TemplateResponse
 
 
 def token_label(token: ACLToken | ACLTokenListStub) -> str:
-    """Return a token's display name: its description or its accessor ID prefix."""
+    """Return a token's display name.
+
+    This is its description or, if it has none, the start of its accessor ID.
+    """
     return token.description or f"Token {token.accessor_id[:8]}"
 
 
@@ -47,7 +50,8 @@ async def read_record(
 ) -> Any:
     """Read the ACL record whose ID or name is in the URL.
 
-    Return ``None`` if the URL has none, as on the page that creates a record.
+    Return ``None`` if the URL contains no ID or name, as on the page that creates a
+    record.
     """
     if not visit.names:
         return None
@@ -59,7 +63,11 @@ async def read_record(
 
 
 def record_fingerprint(one: ACLPolicy | ACLRole | ACLToken | None) -> str:
-    """Return a record's fingerprint, to detect edits made while a form is open."""
+    """Return a hash that identifies the current version of an ACL record.
+
+    A form uses it to detect that another client changed the record while the form was
+    open.
+    """
     return fingerprint_of(one.hash, one.modify_index) if one else ""
 
 

@@ -37,7 +37,10 @@ class WriteResult:
 
 
 async def attempt(write: Awaitable[Any]) -> WriteResult:
-    """Await a write and return any error as a message to show with the form."""
+    """Await a write and return a ``WriteResult``.
+
+    If the write fails, the result holds the error message to show with the form.
+    """
     try:
         return WriteResult(await write)
     except DeniedError as error:
@@ -69,5 +72,8 @@ def split_names(text: str) -> list[str]:
 
 
 def suggestions(names: Iterable[str], most: int = 500) -> list[str]:
-    """Return sorted names for autocompletion, truncated to keep browsers fast."""
+    """Return the first ``most`` names in sorted order, as autocompletion suggestions.
+
+    The list is limited because long lists make browsers slow.
+    """
     return sorted(names)[:most]

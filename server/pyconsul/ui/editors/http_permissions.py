@@ -83,8 +83,9 @@ def read_rows(form: Form) -> list[PermissionRow]:
 
 
 def permissions(rows: Iterable[PermissionRow]) -> list[IntentionPermission]:
-    """Convert the non-empty rows to permissions; raise ``BadRequestError`` if
-    invalid.
+    """Convert form rows to an intention's HTTP permissions, skipping empty rows.
+
+    Raise ``BadRequestError`` if a row is invalid.
     """
     return [_permission(row) for row in rows if not row.is_empty]
 

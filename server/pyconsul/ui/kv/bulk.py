@@ -40,8 +40,9 @@ _MAX_LISTED = 200
 
 
 async def affected_entries(visit: PageRequest, name: str) -> list[DirEntry]:
-    """Return a key's entry or all entries under a prefix, or raise
-    ``NotFoundError``.
+    """Return the KV entries that an operation on a key or prefix affects.
+
+    Raise ``NotFoundError`` if there are none.
     """
     if name.endswith("/") or not name:
         found = await entries_under(visit, name)
@@ -182,7 +183,7 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
 
 
 async def apply_stored_edits(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Apply the KV edits that the form selects from the undo store.
+    """Apply a stored set of KV edits, whose ID is given in the submitted form.
 
     The edits either undo an earlier operation or carry out an import that the user has
     confirmed.

@@ -1,7 +1,8 @@
-"""KV writes with check-and-set, in transactions, with rollback.
+"""Apply the UI's KV edits in check-and-set transactions, and roll them back on failure.
 
-Edits that exceed one transaction are split into several. If one fails, the earlier ones
-are rolled back. If the rollback also fails, the error reports how many edits remain.
+Edits that do not fit in one transaction are split into several transactions. If a
+transaction fails, the earlier transactions are rolled back. If the rollback also fails,
+the error reports how many edits remain applied.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class Edit:
 
 
 class StaleError(ConsulError):
-    """Another client changed the keys after they were read; nothing was written."""
+    """A KV write failed because another client changed the keys after the read.
+
+    Nothing was written.
+    """
 
     def __init__(self, keys: Sequence[str]) -> None:
         names = ", ".join(keys[:3]) + (" and others" if len(keys) > 3 else "")
@@ -89,10 +93,11 @@ def split_into_transactions(
 
 
 async def apply_edits(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
-    """Apply all edits or none, and return the edits that undo them.
+    """Apply KV edits, all or none, and return the edits that would undo them.
 
-    Raise ``StaleError`` if another client changed a key first. If the rollback also
-    fails, raise a ``ConsulError`` that reports how many edits remain applied.
+    Raise ``StaleError`` if another client has changed one of the keys since it was
+    read. If rolling back a partly applied set of edits fails, raise a ``ConsulError``
+    that reports how many edits remain applied.
     """
     back: list[Edit] = []
     for batch in split_into_transactions(edits, visit.options.txn_max_req_len):

@@ -1,4 +1,4 @@
-"""A tree view of sorted KV keys, and a time-limited search of names and values."""
+"""A tree view of sorted KV keys, and a time-limited search of key names and values."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ MAX_SIBLINGS = 12
 
 
 class Entry(NamedTuple):
-    """A key, or a prefix (ending in a slash) that contains ``key_count`` keys."""
+    """A direct child of a KV prefix: either a key or a nested prefix.
+
+    A nested prefix ends in a slash and contains ``key_count`` keys.
+    """
 
     key: str
     key_count: int = 0
@@ -51,7 +54,9 @@ class KeyIndex:
         self.keys = keys
 
     def span(self, folder: str) -> tuple[int, int]:
-        """Return the start and end index of the keys under a prefix."""
+        """Return the start and end positions, in the sorted key list, of the keys under
+        ``folder``.
+        """
         start = bisect_left(self.keys, to_byte_key(folder), key=to_byte_key)
         return start, self._end(folder, start)
 
@@ -139,10 +144,11 @@ class SearchResult:
 
 
 def search(entries: Sequence[DirEntry], text: str, below: int) -> SearchResult:
-    """Return the entries whose key or value contains ``text``, ignoring case.
+    """Search KV entries for ``text`` in their keys and values, ignoring case.
 
-    Keys are searched first, skipping their first ``below`` characters. The search stops
-    after ``MAX_RESULTS`` matches or ``SEARCH_S`` seconds of CPU time.
+    Key names are searched before values, and the first ``below`` characters of each
+    name are skipped. The search stops after ``MAX_RESULTS`` matches or ``SEARCH_S``
+    seconds of CPU time. Return the matches as a ``SearchResult``.
     """
     until = thread_time() + SEARCH_S
     wanted = text.casefold()

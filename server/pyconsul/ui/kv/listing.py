@@ -45,8 +45,9 @@ class Row:
 
     @property
     def text(self) -> str | None:
-        """A preview of the value, around the search match if any; ``None`` if
-        binary.
+        """A short preview of the key's value, or ``None`` if the value is binary.
+
+        For a search result, the preview shows the text around the match.
         """
         return (
             preview_match(self.entry.value, self.wanted)

@@ -31,9 +31,10 @@ async def in_thread(job: Callable[[], T]) -> T:
 
 
 async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyIndex:
-    """Return an index of all key names that the user's token can list.
+    """Return a sorted index of all KV key names that the user's token can list.
 
-    If ACLs deny listing the root, return only the keys under ``folder``.
+    If ACLs deny listing the whole KV store, the index has only the keys under the
+    prefix ``folder``.
     """
     try:
         keys: Sequence[str] = await visit.read(
@@ -137,7 +138,11 @@ async def key_ages(visit: PageRequest) -> KeyAges:
 async def layout_context(
     visit: PageRequest, name: str, known: KeyIndex | None = None
 ) -> dict[str, Any]:
-    """Return the template context for the sidebar tree, breadcrumbs and undo notice."""
+    """Return the template variables that all Key/Value pages share.
+
+    They describe the sidebar tree, the breadcrumbs and the notice that offers to undo
+    the last operation.
+    """
     folder = name[: name.rstrip("/").rfind("/") + 1] if name[-1:] != "/" else name
     if known is None:
         try:

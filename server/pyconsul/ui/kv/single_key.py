@@ -86,7 +86,10 @@ def _kind(key: str, text: str | None, value: bytes) -> str:
 
 @dataclass(slots=True)
 class Draft:
-    """An unsaved edit of a key, with the value and index that it is based on."""
+    """An unsaved edit of a KV key.
+
+    It records the value and the ``ModifyIndex`` that the key had when editing began.
+    """
 
     key: str
     entry: DirEntry | None
@@ -146,7 +149,11 @@ async def _form(
 
 
 async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
-    """Handle a key's edit form: save, merge, format, review or upload."""
+    """Handle a submission of a key's edit form.
+
+    Depending on the button, this saves the value, merges it with a concurrent edit,
+    formats it as JSON, shows a diff, or replaces it with an uploaded file.
+    """
     if "file" in form.files:
         return await _replace(visit, key, form)
     try:
@@ -214,7 +221,10 @@ async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
 async def write(
     visit: PageRequest, key: str, entry: DirEntry | None, value: bytes
 ) -> str:
-    """Write a value with check-and-set and return the ID of its undo entry."""
+    """Write a key's value with check-and-set, and store how to undo the write.
+
+    Return the ID of the new entry in the undo store.
+    """
     limit = visit.options.kv_max_value_size
     if len(value) > limit:
         raise ConsulError(

@@ -35,9 +35,10 @@ _JSON = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]{},:]|[^\s\[\]{},:"]+')
 
 
 def newline(value: str) -> str | None:
-    r"""Return the newline style of ``value``, or ``None`` if a form would alter it.
+    """Return the line ending (LF or CRLF) that the text ``value`` uses.
 
-    Browsers submit every newline as ``\r\n``, so mixed newlines cannot be restored.
+    Return ``None`` if an HTML form cannot preserve the text, because it has mixed line
+    endings, a lone CR or a NUL. Browsers submit every line ending as CRLF.
     """
     if "\0" in value or "\r" in value.replace("\r\n", ""):
         return None
@@ -48,7 +49,10 @@ def newline(value: str) -> str | None:
 
 
 def text_of(value: bytes) -> str | None:
-    """Decode a value, or return ``None`` if an HTML form cannot preserve it."""
+    """Decode a KV value as text for editing.
+
+    Return ``None`` if an HTML form cannot preserve the value exactly.
+    """
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -57,7 +61,9 @@ def text_of(value: bytes) -> str | None:
 
 
 def restore_newlines(text: str, base: str) -> str:
-    """Convert the newlines of submitted text to the style used in ``base``."""
+    """Convert the line endings of the submitted ``text`` to those of the original value
+    ``base``.
+    """
     return text.replace("\r\n", newline(base) or "\n")
 
 
@@ -147,9 +153,11 @@ def _diff_region(
 
 
 def _unique_anchors(left: Sequence[str], right: Sequence[str]) -> list[tuple[int, int]]:
-    """Return index pairs of lines that are unique in both texts and in the same order.
+    """Return pairs of line numbers at which two texts can be aligned for a diff.
 
-    This is the longest increasing subsequence of patience diff, in O(n log n).
+    Each pair refers to a line that occurs exactly once in each text. The pairs are in
+    increasing order in both texts. This is the longest increasing subsequence step of
+    patience diff, and takes O(n log n) time.
     """
     ours, theirs = Counter(left), Counter(right)
     at = {line: j for j, line in enumerate(right) if theirs[line] == ours[line] == 1}
@@ -263,7 +271,11 @@ def diff(old: str, new: str) -> Diff:
 
 
 def _note_missing_newline(line: Line, old: int, new: int, text: str) -> Line:
-    """Annotate a changed last line that has no trailing newline."""
+    """Append "(no newline at end)" to a changed diff line that ends its text without a
+    newline.
+
+    Any other line is returned unchanged.
+    """
     last = line.new == new if text and not text.endswith("\n") else line.old == old
     if line.kind not in "+-" or not last:
         return line

@@ -33,10 +33,10 @@ class CheckAges:
         return max(map(self._since, checks), default=0)
 
     def lasts(self, checks: Iterable[HealthCheck], state: str) -> int:
-        """Return the earliest time at which a check that is now in ``state`` entered
-        it.
+        """Return the time at which the ``checks`` now in ``state`` entered that state.
 
-        The time is in Unix nanoseconds, or 0 if it is unknown.
+        If they changed at different times, return the earliest time. It is in Unix
+        nanoseconds, or 0 if it is unknown.
         """
         return min(
             (self._since(one) for one in checks if one.status == state), default=0

@@ -18,8 +18,8 @@ from pyconsul.ui.models.health import SERF, Service
 class Cause:
     """One cause of failure, shown as a row of the overview page.
 
-    It is either a failing node check, or all of a service's failing checks that have
-    the same status.
+    A cause is either one failing node check, or a group of failing checks that belong
+    to the same service and have the same status.
     """
 
     state: str

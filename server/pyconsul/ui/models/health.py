@@ -55,7 +55,7 @@ class Instance:
 
 
 class Service:
-    """A service with its instances."""
+    """A service and its instances, as the UI displays them."""
 
     __slots__ = ("instances", "kind", "name", "state", "states")
 

@@ -129,7 +129,10 @@ def services_svg(
 def _partition_connected(
     spots: Mapping[str, ServiceStatus], calls: Mapping[str, Sequence[str]]
 ) -> tuple[list[str], list[str]]:
-    """Partition the services into those with callers or upstreams, and the rest."""
+    """Split the service names into two sorted lists: connected and isolated services.
+
+    A service is connected if it has an upstream or is the upstream of another service.
+    """
     near = {*calls, *(name for some in calls.values() for name in some)}
     return sorted(near), sorted(spots.keys() - near)
 

@@ -1,7 +1,8 @@
-"""The network map: node coordinates projected onto their two principal axes.
+"""The UI's network map, which draws the nodes' network coordinates in two dimensions.
 
-Network coordinates have eight dimensions, so distances on the map only approximate the
-round-trip times. The tables next to the map show the numbers.
+Network coordinates have eight dimensions and are projected onto their two principal
+components. Distances on the map therefore only approximate the round-trip times. The
+tables next to the map show the round-trip times as numbers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pyconsul.types.coordinates import Coord, Coordinate, estimate_rtt
 
 WIDTH, HEIGHT = 592, 420
 MAX_DOTS = 400
-"""Maximum number of nodes drawn. Nodes that are not passing take priority."""
+"""Maximum number of nodes drawn on the map. Unhealthy nodes are selected first."""
 
 _MARGIN = 44
 _GROUPS = ("zone", "az", "availability-zone", "availability_zone", "rack", "region")
@@ -148,10 +149,10 @@ def _build_map(
 def _grouped(
     coordinates: Mapping[str, Coord], metas: Mapping[str, Mapping[str, str] | None]
 ) -> dict[str, list[str]]:
-    """Group node names by location metadata, such as ``zone`` or ``rack``.
+    """Group node names by a node metadata key that gives a location, such as ``zone``.
 
-    Use the first key in ``_GROUPS`` that gives 2 to 12 groups. If no key does, return
-    all nodes as one group.
+    The first key in ``_GROUPS`` that produces 2 to 12 groups is used. If there is no
+    such key, all nodes form one group.
     """
     for key in _GROUPS:
         groups: dict[str, list[str]] = {}
@@ -196,7 +197,11 @@ def _project(
 def _principal_component(
     rows: list[list[float]], without: Sequence[float]
 ) -> list[float]:
-    """Return the principal component orthogonal to ``without``, by power iteration."""
+    """Return the first principal component of ``rows`` that is orthogonal to
+    ``without``.
+
+    It is computed by power iteration.
+    """
     size = len(rows[0])
     columns = list(zip(*rows, strict=True))
     spread = [[sum(map(mul, one, other)) for other in columns] for one in columns]

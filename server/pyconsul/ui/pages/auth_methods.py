@@ -96,7 +96,7 @@ async def _rules(visit: PageRequest, name: str) -> Sequence[ACLBindingRule]:
 
 
 def _fingerprint(one: ACLAuthMethod | None) -> str:
-    """Return the auth method's fingerprint, to detect concurrent edits."""
+    """Return a hash of an auth method's current version, to detect concurrent edits."""
     return fingerprint_of(one.modify_index) if one else ""
 
 
@@ -108,7 +108,9 @@ def _config_text(one: ACLAuthMethod) -> str:
 
 
 def _short_duration(nanoseconds: int) -> str:
-    """Format a duration without trailing zero units, such as ``8h``."""
+    """Format a duration without trailing zero units, for example ``8h`` instead of
+    ``8h0m0s``.
+    """
     text = format_duration(nanoseconds) if nanoseconds else ""
     for end in ("m0s", "h0m"):
         text = text[:-2] if text.endswith(end) else text

@@ -58,7 +58,11 @@ async def _services(visit: PageRequest) -> list[str]:
 
 
 def _action(one: Intention) -> str:
-    """Return ``allow``, ``deny``, or ``some`` if the intention has HTTP permissions."""
+    """Return an intention's action for display: ``allow``, ``deny`` or ``some``.
+
+    ``some`` means that the intention has HTTP permissions, which decide for each
+    request.
+    """
     return "some" if one.permissions else one.action
 
 
@@ -112,7 +116,7 @@ def _find(rules: Sequence[Intention], names: tuple[str, ...]) -> Intention | Non
 
 
 def _fingerprint(one: Intention | None) -> str:
-    """Return the intention's fingerprint, to detect concurrent edits."""
+    """Return a hash of an intention's current version, to detect concurrent edits."""
     if one is None:
         return ""
     return fingerprint_of(one.action, one.permissions, one.description)

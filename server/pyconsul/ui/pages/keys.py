@@ -1,4 +1,6 @@
-"""URL dispatch for the Key/Value pages."""
+"""Route the URLs and form submissions of the UI's Key/Value section to their
+handlers.
+"""
 
 from __future__ import annotations
 

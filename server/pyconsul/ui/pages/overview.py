@@ -63,10 +63,11 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 def collapse_changes(changes: Sequence[Change]) -> list[tuple[Change, int]]:
-    """Collapse bursts of similar changes into ``(change, number of others)`` pairs.
+    """Collapse bursts of similar changes in the list of recent changes.
 
-    Key, service and node changes are collapsed, so a bulk write takes one line. Check
-    changes are always listed individually.
+    Return pairs of one change and the number of similar changes that it stands for in
+    addition. Key, service and node changes are collapsed, so a bulk write takes one
+    line. Check changes are always listed individually.
     """
     found: list[tuple[Change, int]] = []
     for change in changes:

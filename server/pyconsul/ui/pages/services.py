@@ -39,8 +39,9 @@ from pyconsul.ui.urls import segment
 
 RULE = 'service_prefix "" { policy = "read" }'
 TABS = ("instances", "topology", "intentions", "tags")
-"""The tabs of the service page in Consul's UI that are sections of one page in this
-UI.
+"""The names of the tabs on a service's page in Consul's UI.
+
+This UI shows them as sections of a single page.
 """
 
 
@@ -115,7 +116,11 @@ async def one_service(visit: PageRequest) -> Outcome:
     def make() -> Mapping[str, Any]:
         found = services(rows)
         service = found.get(name)
-        if service is None:  # a sidecar, which is normally attached to its instance
+        # Return the first intention in ``rules`` whose source is ``source`` or the
+        # wildcard.
+        #
+        # Return ``None`` if there is no such intention.
+        if service is None:
             own = [row.record for row in rows if row.record.service.service == name]
             service = Service(name, [Instance(one) for one in own])
         at = coordinates_by_node(coordinates)

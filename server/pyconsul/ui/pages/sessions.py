@@ -30,7 +30,9 @@ RULE = 'session_prefix "" { policy = "read" }'
 
 @dataclass(frozen=True, slots=True)
 class SessionLocks:
-    """A session and its locked keys that the user can read."""
+    """A session, with the keys that it has locked and that the user's token can
+    read.
+    """
 
     session: Session
     keys: Sequence[str]
@@ -42,9 +44,9 @@ class SessionLocks:
 
 
 async def _locks(visit: PageRequest) -> Sequence[Row]:
-    """Return all KV entries, from which the page finds the keys that sessions lock.
+    """Return all KV entries, so that the sessions page can find the locked keys.
 
-    The page watches them for changes only on a server agent, where the data is local.
+    The entries are watched for changes only on a server agent, where the data is local.
     """
     nothing: Sequence[Row] = ()
     return await visit.read_or(

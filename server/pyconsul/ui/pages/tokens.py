@@ -59,14 +59,17 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul.ui.tables import table
 
 OWN = "self"
-"""URL segment for the user's own token, which needs no ACL permission to view."""
+"""The URL segment that selects the user's own token. Viewing it needs no ACL
+permission.
+"""
 _FIRST = ("key", "service", "node", "session", INTENTION)
 RESOURCES = (
     *_FIRST,
     *(one for one in (*NAMED_RESOURCES, *UNNAMED_RESOURCES) if one not in _FIRST),
 )
-"""The ACL resource types in the token page's form for testing a permission, most common
-first.
+"""The ACL resource types that the token page offers for testing a permission.
+
+The most commonly used types come first.
 """
 
 

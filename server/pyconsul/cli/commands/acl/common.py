@@ -49,7 +49,11 @@ class RecordType:
         self.key = key
 
     def find(self, client: AgentClient, given: str) -> str:
-        """Expand an ID prefix to the full ID of the only record that matches it."""
+        """Return the full ID of the ACL record whose ID starts with ``given``.
+
+        Raise ``CommandError`` unless exactly one record matches. A full-length ID is
+        returned without a lookup.
+        """
         if len(given) == ID_LENGTH:
             return given
         failing = f"Error determining {self.noun} ID"
@@ -136,7 +140,11 @@ def argument(given: str, failing: str) -> str:
 
 
 def links(client: AgentClient, flags: Flags, kind: RecordType) -> list[Record]:
-    """Build the policy or role links given by the ``-*-name`` and ``-*-id`` flags."""
+    """Return the references to policies or roles that the command-line flags specify.
+
+    ``kind`` selects the flags: ``-policy-name`` and ``-policy-id``, or ``-role-name``
+    and ``-role-id``.
+    """
     names: list[Record] = [{"Name": one} for one in flags.many(f"{kind.noun}-name")]
     ids: list[Record] = [
         {"ID": kind.find(client, one)} for one in flags.many(f"{kind.noun}-id")
@@ -177,9 +185,10 @@ def nodes(flags: Flags) -> list[Record]:
 
 
 def merge_links(current: object, more: list[Record]) -> list[Record]:
-    """Return the ``current`` policy links, role links or identities plus ``more``.
+    """Return the list ``current`` with the items of ``more`` added.
 
-    An item of ``more`` replaces an existing item that refers to the same target.
+    The items are policy references, role references or identities. An item of ``more``
+    replaces an existing item that refers to the same policy, role, service or node.
     """
     known = cast("list[Record] | None", current) or []
     return [
@@ -223,7 +232,7 @@ def meta(record: Record, width: int, indent: str = "") -> None:
 
 
 def references(record: Record, indent: str = "") -> None:
-    """Print the policies, roles and identities of a record, if it has any."""
+    """Print the policies, roles and identities that are attached to a token or role."""
     _section(record, "Policies", "Policies", _link, indent)
     _section(record, "Roles", "Roles", _link, indent)
     _section(record, "Service Identities", "ServiceIdentities", _service, indent)

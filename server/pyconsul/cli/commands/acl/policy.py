@@ -74,7 +74,10 @@ def _rules(client: AgentClient, flags: Flags) -> str:
 
 
 def _warn_of_unknown(text: str) -> None:
-    """Warn about unknown rule names, which agents would silently ignore."""
+    """Print a warning for each unknown rule name in the ACL rules ``text``.
+
+    Agents would silently ignore such rules.
+    """
     from pyconsul.acl.rules import unknown_keys
     from pyconsul_client.formats.hcl import HclError
 

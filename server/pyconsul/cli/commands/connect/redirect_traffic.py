@@ -158,7 +158,7 @@ def _check(redirection: Redirection) -> None:
 
 
 def _apply(rules: list[list[str]], namespace: str) -> None:
-    """Install the iptables rules, and roll all of them back if one fails.
+    """Install the iptables rules, removing them again if any rule fails.
 
     A partial set of rules would block traffic.
     """

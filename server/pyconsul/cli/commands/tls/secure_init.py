@@ -118,7 +118,10 @@ def _create_cluster(
 def _update_cluster(
     directory: str, addresses: list[str], days: int, *, renew: bool
 ) -> None:
-    """Add servers to an existing cluster, or renew all of its certificates."""
+    """Update the files that ``secure-init`` previously generated in ``directory``.
+
+    This adds servers to the cluster or, with ``renew``, renews all of its certificates.
+    """
     from .certificates import load_ca
     from .secure_init_files import (
         CA,

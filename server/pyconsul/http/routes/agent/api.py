@@ -1,5 +1,6 @@
-"""The interface between the agent's HTTP handlers and the agent, with helpers.
+"""The interface through which the ``/v1/agent`` HTTP handlers call the local agent.
 
+This module also has helpers for ACL checks and blocking queries in those handlers.
 ``agent/api/agent.py`` implements ``AgentApi``. Methods that change local state return a
 future that completes after one attempt to sync with the servers. Failures raise
 ``ConsulError``.
@@ -35,7 +36,10 @@ from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 Done = asyncio.Future[None]
 Unsubscribe = Callable[[], None]
 Authorize = Callable[[], None]
-"""A request's ACL check, which the agent repeats just before a change takes effect."""
+"""A function that checks a request's ACL permissions.
+
+The agent calls it again just before the requested change takes effect.
+"""
 
 
 class AgentApi(Protocol):
@@ -103,14 +107,16 @@ class AgentApi(Protocol):
         ...
 
     def on_local_change(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Subscribe to changes of the local services and checks."""
+        """Call ``callback`` whenever a local service or check changes.
+
+        Return a function that cancels the subscription.
+        """
         ...
 
     def record_writes(self, authz: Authorizer) -> RecordWrites:
-        """Return an object that checks whether ``authz`` can write local services and
-        checks.
+        """Return an object that checks write permissions for local services and checks.
 
-        Create one for each request.
+        The object uses the authorizer ``authz``. Create a new object for each request.
         """
         ...
 
@@ -150,8 +156,8 @@ class AgentApi(Protocol):
     ) -> Done | None:
         """Set a TTL check's status and output.
 
-        Return a future of the sync with the servers, or ``None`` if there is nothing to
-        wait for.
+        Return a future that completes after the change has been synced to the servers,
+        or ``None`` if there is no sync to wait for.
         """
         ...
 
@@ -267,7 +273,10 @@ class AgentApi(Protocol):
         ...
 
     def on_event(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Subscribe to received user events."""
+        """Call ``callback`` whenever this agent receives a user event.
+
+        Return a function that cancels the subscription.
+        """
         ...
 
 
@@ -321,8 +330,9 @@ def require(allowed: bool, missing: str = "") -> None:
 def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
     """Raise ``PermissionDeniedError`` for a write unless ``allowed`` is true.
 
-    As in Consul, the message shows the permission that ``authz`` denied last. If
-    ``name`` is given, it is shown in place of the denied service or node name.
+    As in Consul, the error message shows the permission that the authorizer ``authz``
+    most recently denied. If ``name`` is given, the message shows it in place of the
+    denied service or node name.
     """
     if not allowed:
         denied = authz.last_denied
@@ -344,10 +354,11 @@ def wait_for(
     ready: Callable[[], bool],
     seconds: float,
 ) -> asyncio.Future[None]:
-    """Return a future that completes when a change makes ``ready()`` true.
+    """Return a future that completes once ``ready()`` is true or ``seconds`` pass.
 
-    It also completes after ``seconds``. Cancelling it, as a client disconnect does,
-    removes the subscription.
+    ``subscribe`` registers a change callback, and ``ready`` is evaluated on each
+    change. Cancelling the future removes the subscription. This happens when the client
+    disconnects.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()

@@ -1,8 +1,9 @@
-"""A service's ``ContentHash``, which must equal Consul's because clients store it.
+"""Compute a service's ``ContentHash``, which must equal the value that Consul computes.
 
-It is FNV-1 over the Go struct ``AgentService``, combined as in the public Go library
-hashstructure: struct and map members are unordered, and list items are ordered. The
-algorithm was determined by reproducing a recorded value.
+Clients store the hash. It is an FNV-1 hash of the Go struct ``AgentService``. The
+hashes of the parts are combined as in the public Go library hashstructure: the order of
+list items matters, but the order of struct fields and map entries does not. The
+algorithm was determined by reproducing a hash recorded from Consul.
 """
 
 from __future__ import annotations

@@ -12,7 +12,10 @@ T = TypeVar("T")
 
 
 def filtered(request: Request, found: Mapping[str, T], noun: str) -> Mapping[str, T]:
-    """Return the services or checks that match the request's ``?filter`` expression."""
+    """Return the entries of ``found`` that match the request's ``?filter`` expression.
+
+    ``noun`` is ``services`` or ``checks``, and gives the type of the entries.
+    """
     expression = request.query.get("filter")
     if not expression:
         return found

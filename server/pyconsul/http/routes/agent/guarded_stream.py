@@ -1,4 +1,4 @@
-"""Streaming responses that end when their ACL token loses its permission."""
+"""Streaming responses that end when the request's ACL token is no longer authorized."""
 
 from __future__ import annotations
 

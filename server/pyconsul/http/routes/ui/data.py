@@ -136,9 +136,10 @@ def summarise(
     """Summarize ``CheckServiceNode`` rows as ``ServiceSummary`` objects, sorted by
     name.
 
-    A node check counts once per service, regardless of the number of instances. A
-    sidecar's checks also count for its service, which is unreachable without it.
-    ``gateways`` links gateways to the services behind them.
+    A node check is counted once per service, regardless of the number of instances. A
+    sidecar's checks are also counted for the service that it proxies, because that
+    service is unreachable without the sidecar. ``gateways`` links gateways to the
+    services behind them.
     """
     found: dict[str, dict[str, Any]] = {}
     counted: set[tuple[str, str]] = set()
@@ -199,7 +200,7 @@ def _summary(instance: CheckServiceNode) -> dict[str, Any]:
 
 
 def no_instances(name: str, datacenter: str) -> dict[str, Any]:
-    """Return the summary of a service without instances."""
+    """Return the ``ServiceSummary`` object for a service that has no instances."""
     return {
         "Name": name,
         "Datacenter": datacenter,
