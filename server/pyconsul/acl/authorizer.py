@@ -348,9 +348,7 @@ class Authorizer:
         return self._check(INTENTION, _READ, service)
 
     def intention_read_either(self, source: str, destination: str) -> bool:
-        """Return whether the token has ``intention:read`` for either of two
-        services.
-        """
+        """Return whether the token has ``intention:read`` for either service."""
         denied_before = self.read_denied
         allowed = self.intention_read(source) or self.intention_read(destination)
         self.read_denied = denied_before or not allowed

@@ -304,9 +304,7 @@ class CachingAclResolver:
         return self._authorizer(lookup)
 
     def _store(self, token: str, lookup: _Lookup) -> None:
-        """Cache a token's lookup result, and fire its watch cell if the result
-        changed.
-        """
+        """Cache a token's lookup result, and fire its watch cell on a change."""
         old, now = self._cache.get(token), self._clock()
         if old is None and len(self._cache) >= self._evict_at:
             self._evict()

@@ -113,9 +113,7 @@ class CachedQuery(CacheEntry):
     def __init__(self, key: object, bucket: TokenBucket | None) -> None:
         super().__init__(key)
         self.bucket = bucket
-        """The token bucket that limits how often this entry is fetched from a
-        server.
-        """
+        """The token bucket that limits how often this entry is fetched."""
         self.reply: Reply | None = None
         self.fetched_at = self.used_at = 0.0
         self.version = Version()

@@ -39,9 +39,7 @@ class PendingWrites:
         self._state = state
         self._claims: dict[RecordKey, Counter[str]] = {}
         self.internal_key_write: Future[object] | None = None
-        """The future of the latest Raft proposal that writes a key under
-        ``.pyconsul/``.
-        """
+        """The future of the latest Raft proposal that writes a ``.pyconsul/`` key."""
 
     def __len__(self) -> int:
         return len(self._claims)

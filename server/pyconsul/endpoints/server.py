@@ -567,9 +567,7 @@ class Server:
             raise
 
     def on_restored(self) -> None:
-        """Answer all blocking queries and restart the leader routines after a
-        restore.
-        """
+        """Answer blocking queries and restart the leader routines after a restore."""
         self.blocking.release_all()
         if self.log.is_leader:
             self._start_routines()
@@ -660,7 +658,5 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return ``False``, because no other server can replace an unreachable
-        leader.
-        """
+        """Return ``False``, because only the leader can handle a forwarded call."""
         return False

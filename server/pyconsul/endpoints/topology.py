@@ -167,8 +167,7 @@ class _TopologyBuilder:
         return found
 
     def _exposed(self) -> tuple[dict[str, str], str]:
-        """Return the services that an ingress gateway exposes, and the gateway's
-        protocol.
+        """Return an ingress gateway's exposed services and the gateway's protocol.
 
         The protocol is the first listener protocol other than ``tcp``, or ``tcp`` if
         there is no other.

@@ -515,8 +515,7 @@ class StateStore:
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
     ) -> None:
-        """Raise ``CommandError`` if writing ``entry`` would make a config entry
-        invalid.
+        """Raise ``CommandError`` if writing ``entry`` would break any config entry.
 
         If ``gone`` is true, this method checks the deletion of ``entry`` instead.
         """

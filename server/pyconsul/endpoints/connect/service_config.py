@@ -139,9 +139,7 @@ class _Upstreams:
 
     @property
     def names(self) -> set[str]:
-        """The names of the upstreams that the proxy requested or that have
-        overrides.
-        """
+        """The names of the upstreams that were requested or have overrides."""
         return {*self._requested(), *self._overrides}
 
     def resolved(self, transparent: bool) -> dict[str, Plain]:

@@ -127,9 +127,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return None if row is None else row.record
 
     def case_conflicts(self) -> Iterator[CaseConflict]:
-        """Yield the pairs of same-kind config entries whose names differ only by
-        case.
-        """
+        """Yield pairs of entries of the same kind whose names differ only by case."""
         names: dict[str, set[str]] = {}
         for kind, name in self.rows:
             names.setdefault(kind, set()).add(name)
@@ -198,9 +196,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         super().insert(record, last_index)
 
     def _check_gateway_name(self, entry: ConfigEntry) -> None:
-        """Reject a gateway config entry if another kind of gateway has the same
-        name.
-        """
+        """Reject a gateway entry if another kind of gateway has the same name."""
         if entry.kind not in _GATEWAY_KINDS:
             return
         name = self.rules.fold(entry.name)
