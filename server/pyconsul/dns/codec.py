@@ -1,8 +1,8 @@
 """Strict parsing of DNS queries and size-limited encoding of responses (RFC 1035).
 
-Only the record types of the Consul domain are encoded; other responses are relayed as
-bytes. If a response is too large, answer records are dropped from the end, and the TC
-bit is set if truncation is enabled.
+This module encodes only the record types that occur in the Consul domain. Responses
+from recursors are relayed without decoding. If a response is too large, answer records
+are dropped from the end, and the TC bit is set if truncation is enabled.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ANSWERS_MAX = 4096
 SRV_ANSWERS_MAX = 1024
 
 _HOST = re.compile(r"[A-Za-z0-9._-]+")
-"""A host name as resolvers accept it, without a URL scheme or port."""
+"""Matches a plain host name, without a URL scheme or port."""
 _HEADER = struct.Struct("!HHHHHH")
 _RR_TAIL = struct.Struct("!HHIH")
 _SRV = struct.Struct("!HHH")
@@ -47,7 +47,11 @@ _QUESTION_POINTER = b"\xc0\x0c"
 
 
 class FormatError(Exception):
-    """A query is malformed; ``reply`` is the error response to send, if not empty."""
+    """A DNS query is malformed.
+
+    ``reply`` is the encoded error response to send. If it is empty, no response is
+    sent.
+    """
 
     def __init__(self, reply: bytes = b"") -> None:
         super().__init__("malformed DNS message")
@@ -118,10 +122,11 @@ Data = bytes | str | SrvData | SoaData
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """One resource record; ``name`` is ``None`` for the question's own name.
+    """One DNS resource record.
 
-    ``data`` is raw bytes (A, AAAA, TXT and records relayed from a recursor), a
-    name, or one of the structures above.
+    ``name`` is ``None`` if the record has the same name as the question. ``data`` is a
+    domain name, an ``SrvData``, a ``SoaData``, or raw bytes. Raw bytes are used for A,
+    AAAA and TXT records, and for records relayed from a recursor.
     """
 
     name: str | None
@@ -163,8 +168,9 @@ class Packing:
 def parse_query(data: bytes) -> Query:
     """Parse a DNS message and return its first question.
 
-    Raises ``FormatError``. The error carries no reply if the message is not a query,
-    and a FORMERR, NOTIMP or BADVERS reply if the query is malformed or unsupported.
+    Raises ``FormatError`` if the message cannot be handled. For a malformed or
+    unsupported query, the error carries a FORMERR, NOTIMP or BADVERS response. For a
+    message that is not a query, it carries no response.
     """
     if len(data) < 12:
         raise FormatError
@@ -243,9 +249,11 @@ def error_reply(query: Query, rcode: int, *, recursion: bool) -> bytes:
 def pack(
     query: Query, answer: Answer, packing: Packing, random: Random | None, *, tcp: bool
 ) -> bytes:
-    """Encode a response with shuffled answers, truncated to the transport's limit.
+    """Encode a DNS response, shuffling its answer records and dropping those that do
+    not fit.
 
-    The cost depends on the number of records that fit, not on the total number.
+    The size limit depends on the transport and on the query's EDNS size. The running
+    time depends only on the number of records that fit.
     """
     edns = query.edns
     plain_udp = not tcp and (edns is None or edns.udp_size <= PLAIN_UDP_BYTES_MAX)

@@ -25,7 +25,10 @@ class _Exchange(asyncio.DatagramProtocol):
 
 
 def _matches(reply: bytes, request: bytes) -> bool:
-    """Return whether a reply has the request's ID and question, to reject forgeries."""
+    """Return whether a DNS reply has the same ID and question as the request.
+
+    This check rejects forged replies.
+    """
     section = slice(_HEADER_BYTES, request.index(0, _HEADER_BYTES) + 5)
     return (
         reply[:2] == request[:2] and reply[section].lower() == request[section].lower()
@@ -33,10 +36,11 @@ def _matches(reply: bytes, request: bytes) -> bool:
 
 
 async def exchange(question: bytes, host: str, port: int, *, tcp: bool) -> bytes:
-    """Send a query to a DNS server and return the response with the original ID.
+    """Send an encoded query to a DNS server and return the encoded response.
 
-    A fresh random ID is used on the wire. Raises ``OSError`` or ``EOFError``. The
-    caller must apply a timeout.
+    The query is sent with a new random ID, and the original ID is restored in the
+    response. Raises ``OSError`` or ``EOFError`` if the exchange fails. The caller must
+    apply a timeout.
     """
     request = secrets.token_bytes(2) + question[2:]
     if tcp:

@@ -10,10 +10,10 @@ _KEYWORDS = frozenset(("service", "connect", "ingress", "node", "query", "addr")
 
 @dataclass(slots=True, frozen=True)
 class Lookup:
-    """A parsed query name.
+    """The parts of a DNS query name under the Consul domain.
 
-    ``kind`` is a keyword such as ``service``, or ``none`` for a malformed name.
-    ``datacenter`` is empty for the local datacenter.
+    ``kind`` is the lookup type, such as ``service`` or ``node``, or ``none`` for a
+    malformed name. ``datacenter`` is empty for the local datacenter.
     """
 
     kind: str
@@ -40,7 +40,7 @@ def strip_domain(name: str, domain: str) -> str | None:
 def parse_name(prefix: str, *, is_srv: bool) -> Lookup:
     """Parse a query name, without its Consul domain suffix, into a ``Lookup``.
 
-    The labels must be in lower case. They are read from right to left.
+    ``prefix`` must be in lower case. Its labels are read from right to left.
     """
     labels = prefix.split(".") if prefix else []
     for at in range(len(labels) - 1, -1, -1):

@@ -9,7 +9,10 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class DnsOptions:
-    """DNS settings; times are in seconds, domains lower-case without a final dot."""
+    """The settings of the agent's DNS interface.
+
+    Times are in seconds. Domains are in lower case and have no final dot.
+    """
 
     datacenter: str
     node_name: str
@@ -52,8 +55,10 @@ class DnsOptions:
     token: str = ""
 
     def ttl_for_service(self, service: str) -> int:
-        """Return a service's TTL, by exact name or else by the longest matching
-        prefix.
+        """Return the DNS TTL for a service, in seconds.
+
+        An entry in ``service_ttl`` for the exact service name is preferred. Otherwise
+        the longest matching ``prefix*`` entry applies. The default is 0.
         """
         exact = self.service_ttl.get(service)
         if exact is not None:

@@ -25,7 +25,7 @@ def node_name(node: Node, options: DnsOptions) -> str:
 
 
 def replace_ttl(record: Record, ttl: int) -> Record:
-    """Return ``record`` with another TTL (seconds)."""
+    """Return a copy of ``record`` with its TTL set to ``ttl`` seconds."""
     return Record(record.name, record.type, ttl, record.data)
 
 
@@ -45,7 +45,7 @@ def weight(instance: CheckServiceNode) -> int:
 
 
 def meta_records(owner: str | None, node: Node, ttl: int) -> list[Record]:
-    """Return the node's meta as TXT records (RFC 1464)."""
+    """Return a node's metadata as TXT records, one per key (RFC 1464)."""
     return [
         Record(owner, codec.TXT, ttl, codec.encode_text(_attribute(key, value)))
         for key, value in (node.meta or {}).items()

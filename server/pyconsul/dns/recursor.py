@@ -1,4 +1,4 @@
-"""Forwarding of queries for other domains to the configured recursors."""
+"""Forwarding of queries outside the Consul domain to the configured recursors."""
 
 from __future__ import annotations
 

@@ -61,7 +61,10 @@ from pyconsul.types.tagged_addresses import lan_node, wan_node
 NAME_SERVERS_MAX = 3
 CNAME_DEPTH_MAX = 3
 CACHED_METHODS = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
-"""The RPC methods that ``use_cache`` applies to; they cover nearly all lookups."""
+"""The RPC methods whose results are cached if ``dns_config.use_cache`` is set.
+
+Nearly all DNS lookups use one of these methods.
+"""
 
 _HEX_PAIRS = re.compile("(?:[0-9a-f]{2})+")
 
@@ -100,9 +103,10 @@ class Resolver:
         return next(inside, None)
 
     async def resolve(self, query: Query, client: str = "") -> Resolved | None:
-        """Resolve ``query``; return ``None`` if it must be forwarded to a recursor.
+        """Resolve a DNS query; return ``None`` if it must be forwarded to a recursor.
 
-        ``client`` is the source address, which an EDNS client subnet overrides.
+        ``client`` is the IP address of the query's sender. If the query has an EDNS
+        client subnet option, that address is used instead.
         """
         name = query.name
         if query.qtype == codec.AXFR:
@@ -295,7 +299,11 @@ class Resolver:
     async def _follow_cname(
         self, target: str, depth: int, resolved: Resolved
     ) -> list[Record]:
-        """Follow a CNAME target and return its records with explicit owner names."""
+        """Resolve the target of a CNAME record and return the target's records.
+
+        Each returned record has its name set explicitly, because it differs from the
+        name in the question.
+        """
         name = target.rstrip(".").lower()
         prefix = self.zone_of(name)
         if prefix is not None:
@@ -514,10 +522,12 @@ class Resolver:
         return ""
 
     async def _resolve_arpa(self, name: str, qtype: int) -> Resolved | None:
-        """Resolve a reverse query of any type to a PTR record.
+        """Resolve a query for a ``.arpa`` name to a PTR record, whatever the query
+        type.
 
-        Return ``None`` if the query must be forwarded to the recursors. These responses
-        are not cached, because finding a service address scans the catalog.
+        Return ``None`` if the query must be forwarded to the recursors. PTR responses
+        are not cached, because finding the service that has an address requires a scan
+        of the catalog.
         """
         address = parse_reverse(name)
         resolved = Resolved(Answer(), None)
@@ -538,7 +548,10 @@ class Resolver:
 
 
 def _move_zone(answer: Answer, domain: str, queried: str) -> None:
-    """Rewrite SOA, NS and glue records from ``domain`` to the queried domain."""
+    """Replace ``domain`` with ``queried`` in a response's SOA, NS and glue records.
+
+    This is needed if the query used the alternative domain (``alt_domain``).
+    """
     moved: set[str | None] = set()
 
     def name(old: str) -> str:

@@ -19,10 +19,11 @@ CHAIN_RECORDS_MAX = 5
 
 @dataclass(slots=True, eq=False)
 class Resolved:
-    """A DNS response with the watch cells of the data that it depends on.
+    """A DNS response and the information needed to cache it.
 
-    ``cells`` is ``None`` if the response must not be cached, for example because it
-    came from a recursor, an error or a scan of the whole catalog.
+    ``cells`` holds the state store's watch cells, which signal when the data behind the
+    response changes. It is ``None`` if the response must not be cached, for example
+    because it came from a recursor, an error or a scan of the whole catalog.
     """
 
     answer: Answer
@@ -35,9 +36,10 @@ class Resolved:
     """Whether the response contains an SOA record, whose serial is the current time."""
 
     async def await_sliced(self, work: SlicedWork[T]) -> T:
-        """Run a computation in time slices and return its result.
+        """Run the long computation ``work`` and return its result.
 
-        If the response's data changes during the computation, the response becomes
+        The computation pauses regularly to let the event loop run. If the catalog data
+        behind this DNS response changes in the meantime, the response is marked as
         uncacheable.
         """
         result = run_sliced(work)
@@ -48,8 +50,8 @@ class Resolved:
     async def await_watching(self, wait: Awaitable[T]) -> T:
         """Await ``wait`` and return its result.
 
-        If the response's data changes during the wait, the response becomes
-        uncacheable.
+        If the catalog data behind this DNS response changes in the meantime, the
+        response is marked as uncacheable.
         """
         cells = self.cells or []
         for cell in cells:

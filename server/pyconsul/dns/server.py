@@ -1,9 +1,9 @@
 """The UDP and TCP DNS listeners and their response cache.
 
-A cache entry is keyed by the query's bytes after the ID, and holds several encoded
-responses with different record orders. ``calls/cache.py`` describes its invalidation.
-One order is reshuffled every ``HITS_PER_SHUFFLE`` hits to keep the order random. A
-cache hit costs one lookup and one ``sendto``.
+A cache entry is keyed by the query's bytes after the ID. It holds several encodings of
+the response, each with the records in a different order. One of these encodings is
+reshuffled every ``HITS_PER_SHUFFLE`` hits to keep the order random. An entry is dropped
+when the data behind it changes. A cache hit costs one lookup and one ``sendto``.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ TCP_IDLE_S = 20.0
 
 
 class _CacheEntry(CacheEntry):
-    """A cached response, encoded in several record orders."""
+    """A cached DNS response, encoded several times with its records in different
+    orders.
+    """
 
     __slots__ = ("expires", "has_orders", "orders", "query", "resolved")
 
@@ -98,7 +100,10 @@ class DnsResponseCache(Cache[_CacheEntry]):
         return data[:2] + orders[hits % count]
 
     def put(self, data: bytes, query: Query, resolved: Resolved, now: float) -> None:
-        """Cache a response, if it is cacheable, until one of its watch cells fires."""
+        """Cache the response to the UDP query ``data``, if the response is cacheable.
+
+        The entry is dropped when the catalog data behind the response changes.
+        """
         if resolved.cells is None:
             return
         if query.edns is not None and (query.edns.other_options or query.edns.subnet):
@@ -183,7 +188,9 @@ class DnsServer:
 
     @property
     def pending(self) -> int:
-        """The number of active query and TCP connection tasks."""
+        """The number of running tasks that resolve a query or serve a TCP
+        connection.
+        """
         return len(self._tasks)
 
     @property

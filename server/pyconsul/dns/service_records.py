@@ -1,6 +1,7 @@
 """Conversion of service instances to DNS records.
 
-A service can have thousands of instances, so these functions are time-sliced.
+A service can have thousands of instances, so these functions are generators that pause
+regularly to let the event loop run.
 """
 
 from __future__ import annotations
@@ -79,7 +80,11 @@ def ip_versions(qtype: int) -> tuple[int, ...]:
 def translate_addresses(
     instances: list[CheckServiceNode], versions: tuple[int, ...], *, is_far: bool
 ) -> SlicedWork[list[CheckServiceNode]]:
-    """Return the instances with their addresses translated for the LAN or the WAN."""
+    """Return the service instances with their tagged LAN or WAN addresses applied.
+
+    WAN addresses are used if ``is_far`` is true. ``versions`` lists the acceptable IP
+    versions in order of preference.
+    """
     seen = wan_checked if is_far else lan_checked
     found: list[CheckServiceNode] = []
     for instance in instances:
@@ -95,10 +100,10 @@ def service_records(
     answers: list[Record],
     options: DnsOptions,
 ) -> SlicedWork[list[tuple[str, list[Record]]]]:
-    """Append an SRV record to ``answers`` for each distinct instance.
+    """Append an SRV record to ``answers`` for each distinct service instance.
 
-    Return one pair per record: the host name that still needs resolving (or ``""``) and
-    the additional records.
+    Return a (host name, additional records) pair for each SRV record. The host name is
+    the SRV target if the caller still has to resolve it, and ``""`` otherwise.
     """
     o = options
     seen: set[tuple[str, str, int]] = set()
@@ -140,12 +145,13 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Return ``seen``, with its service address set to the translated node address.
+    """Return a service instance whose SRV record leads to its translated node address.
 
-    ``seen`` is ``instance`` after LAN or WAN address translation. It is changed only if
-    the service has no address and translation changed the node's address. Without this
-    change, the SRV target would be the node name, which resolves to the untranslated
-    address.
+    ``seen`` is ``instance`` after LAN or WAN address translation. If the service has no
+    address and translation changed the node's address, the result is ``seen`` with the
+    node's address as its service address. Otherwise ``seen`` is returned unchanged.
+    Without this step, the SRV target would be the node name, which resolves to the
+    untranslated address.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

@@ -27,7 +27,11 @@ _CONTROL_BYTES = 128
 
 
 def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
-    """Return the receive and send functions for a socket bound to ``host``."""
+    """Return the functions that receive queries and send replies on a UDP socket.
+
+    ``host`` is the socket's bind address. For a wildcard address on Linux, the
+    functions send each reply from the address that received the query.
+    """
     if host not in ("0.0.0.0", "::") or sys.platform != "linux":
         return udp.recvfrom, udp.sendto
     if host == "::":
@@ -52,7 +56,11 @@ def client(where: ReplyAddress) -> str:
 
 
 def _reply_pktinfo(level: int, kind: int, data: bytes) -> tuple[int, int, bytes]:
-    """Convert received packet info to the packet info that sets the reply's source."""
+    """Return the ancillary data that makes a reply use the query's destination address.
+
+    The arguments are the ``IP_PKTINFO`` or ``IPV6_PKTINFO`` data that was received with
+    the query.
+    """
     if level == socket.IPPROTO_IP:
         _, local, _ = _V4.unpack(data[: _V4.size])
         return level, kind, _V4.pack(0, local, bytes(4))

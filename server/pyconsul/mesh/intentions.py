@@ -54,10 +54,12 @@ Decision = deciding.Decision[Intention]
 def authorize(
     intentions: Iterable[Intention], uri: str, default: DefaultPolicy
 ) -> Decision:
-    """Authorize a connection from the service that a certificate URI identifies.
+    """Decide whether intentions allow a connection from the service in a certificate
+    URI.
 
-    The trust domain and datacenter are ignored, because chain verification covers them.
-    Raises ``NotAServiceError``.
+    The URI's trust domain and datacenter are ignored, because the caller has already
+    verified the certificate chain. Raises ``NotAServiceError`` if the URI does not
+    identify a service.
     """
     return decide(intentions, caller(uri).service, default)
 
@@ -67,18 +69,25 @@ def authorize(
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """The HTTP requests that match the L7 permission ``like`` and none in
-    ``unless``.
+    """A set of HTTP requests, described by the L7 permissions of an intention.
+
+    A request is in the set if it matches the permission ``like`` and matches no
+    permission in ``unless``.
     """
 
     like: IntentionHTTPPermission
     unless: tuple[IntentionHTTPPermission, ...] = ()
-    """The L7 permissions that take precedence over ``like``, in reverse list order."""
+    """The L7 permissions that take precedence over ``like``, lowest precedence
+    first.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RuleException:
-    """A source whose intention action is the opposite of the default action."""
+    """A source service that an intention treats differently from the default.
+
+    For example, if the default is to deny, it is a source that an intention allows.
+    """
 
     source: str
     """A service name, or ``*`` for all services."""
@@ -91,11 +100,11 @@ class RuleException:
 def exceptions(
     intentions: Iterable[Intention], *, default_allows: bool, http: bool
 ) -> list[RuleException]:
-    """Return the sources whose intention action differs from the default action.
+    """Return the source services that intentions treat differently from the default.
 
-    The list is in precedence order. These sources must be denied if ``default_allows``
-    is true, and allowed otherwise. ``http`` says whether the proxy sees HTTP requests;
-    if not, L7 permissions count as a denial.
+    If ``default_allows`` is true, these sources must be denied. Otherwise they must be
+    allowed. The list is in precedence order. ``http`` says whether the proxy sees HTTP
+    requests. If it does not, an intention with L7 permissions counts as a denial.
     """
     found: list[RuleException] = []
     above: dict[str, Intention] = {}
@@ -118,11 +127,18 @@ def exceptions(
 def _is_overruled(
     one: Intention, wildcard: Intention | None, *, default_allows: bool
 ) -> bool:
-    """Return whether a higher-precedence wildcard intention overrides ``one``.
+    """Return whether a higher-precedence wildcard intention overrides the intention
+    ``one``.
 
-    The wildcard overrides ``one`` in all cases but the following: the default allows,
-    ``one`` denies, and the wildcard denies or has L7 permissions. The denial then stays
-    in effect, because Consul's proxies also deny that source.
+    If there is such a wildcard, the result is true except when all of these conditions
+    hold:
+
+    - The default is to allow.
+    - ``one`` denies.
+    - The wildcard denies or has L7 permissions.
+
+    The denial in ``one`` then stays in effect, because Consul's proxies also deny that
+    source.
     """
     if wildcard is None:
         return False

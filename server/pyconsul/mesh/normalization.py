@@ -49,9 +49,9 @@ def check_normalization(mesh: Plain) -> None:
 def connection_manager_fields(mesh: Plain | None) -> Plain:
     """Return the request normalization fields for an inbound HTTP connection manager.
 
-    The result is empty if the ``mesh`` entry has no normalization settings. A runtime
-    flag in Envoy's bootstrap configuration then makes it resolve ``.`` and ``..``
-    segments.
+    The result is empty if the ``mesh`` config entry has no normalization settings. In
+    that case, Envoy still resolves ``.`` and ``..`` path segments, because of a runtime
+    flag in its bootstrap configuration.
     """
     settings = _settings(mesh)
     if not settings:

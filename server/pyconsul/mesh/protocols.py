@@ -1,8 +1,8 @@
 """A fast way to find the protocols of many discovery chains without compiling them.
 
-Results per service are memoized and shared by all chains that reach that service. Only
-chains that are certainly valid get a result. For any other chain, the caller must use
-``compile_chain``.
+The result for each service is memoized and shared by all chains that reach that
+service. A protocol is returned only for a chain that is certainly valid. For any other
+chain, the caller must use ``compile_chain``.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from pyconsul.mesh.entries import HTTP_FAMILY, Entries, Fields, Find
 
 _UNSURE = ""
 _SPLITS_MAX = 1000
-"""The maximum number of splits, including nested ones, that this fast path handles.
+"""The most splits that a discovery chain can have for ``Protocols`` to handle it.
 
-Larger discovery chains must be compiled.
+Nested splits count. A larger chain must be compiled to find its protocol.
 """
 _DEPTH_MAX = 20
-"""The maximum nesting of redirects or splitters that this fast path handles.
+"""The deepest nesting of redirects or splitters that ``Protocols`` handles.
 
-Deeper discovery chains must be compiled.
+A deeper discovery chain must be compiled to find its protocol.
 """
 _Target = tuple[str, str]
 """A service and one of its subsets."""
@@ -119,7 +119,11 @@ class Protocols:
         return found
 
     def _target_protocol(self, service: str, subset: str) -> str:
-        """Return the common protocol of a resolver's target and its failover target."""
+        """Return the protocol of a service subset, after following resolver redirects.
+
+        Return ``""`` if the failover target has a different protocol, or if the
+        protocol cannot be determined without compiling the discovery chain.
+        """
         key = (service, subset)
         if key in self._target_protocols:
             return self._target_protocols[key]
@@ -134,9 +138,12 @@ class Protocols:
         return found
 
     def _follow(self, key: _Target, depth: int = 0) -> tuple[str, _Target]:
-        """Follow resolver redirects; return their shared protocol and final target.
+        """Follow the resolver redirects that start at the (service, subset) pair
+        ``key``.
 
-        The protocol is ``""`` if it cannot be determined without compiling the chain.
+        Return the protocol that all services along the way share, and the final
+        (service, subset) pair. The protocol is ``""`` if it cannot be determined
+        without compiling the discovery chain.
         """
         if key in self._redirects:
             return self._redirects[key]

@@ -1,7 +1,7 @@
 """Merging of central configuration from config entries into a proxy registration.
 
-The central part comes from ``ConfigEntry.ResolveServiceConfig``. The proxy's own
-settings take precedence. ``Config`` maps are merged by top-level key only.
+The central configuration is the reply of ``ConfigEntry.ResolveServiceConfig``. The
+proxy's own settings take precedence. ``Config`` maps are merged by top-level key only.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Recognize the DNS names that identify servers, which the mesh CA must never sign.
 
-Servers trust the mesh CA when ``auto_encrypt`` is enabled, and any peer with the name
-``server.DATACENTER.DOMAIN`` can speak Raft or impersonate a server.
+Servers trust the mesh CA when ``auto_encrypt`` is enabled. A peer with a certificate
+for ``server.DATACENTER.DOMAIN`` could therefore send Raft messages or impersonate a
+server.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ _NAME_END = re.compile(r"[^!-~]|:")  # Some verifiers stop at a NUL, a space or 
 def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool:
     """Return whether a certificate's DNS name could match ``server.DATACENTER.DOMAIN``.
 
-    The name can contain wildcards. Under ``domain`` and ``consul``, any datacenter name
-    matches, because a datacenter can be added while the certificate is valid. The names
-    in ``datacenters`` match under any domain.
+    ``name`` can contain wildcards. If DOMAIN is the configured ``domain`` or
+    ``consul``, DATACENTER can be any name, because a datacenter can be added while the
+    certificate is valid. If DATACENTER is in ``datacenters``, DOMAIN can be any domain.
     """
     labels = _NAME_END.split(name.strip().lower())[0].rstrip(".").split(".")
     # Consul also uses NODE.server.DATACENTER.DOMAIN.

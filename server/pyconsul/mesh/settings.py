@@ -74,7 +74,10 @@ class Settings:
     root_ttl: int = 10 * YEAR
     key_type: str = "ec"
     key_bits: int = 256
-    """The size in bits of the CA's keys; requesters choose their own leaf keys."""
+    """The size of the CA's own keys, in bits.
+
+    It does not apply to leaf certificates, whose keys the requesters generate.
+    """
     private_key: str = ""
     root_cert: str = ""
     """An operator-supplied root certificate in PEM; if empty, one is generated."""
@@ -116,7 +119,10 @@ def unknown(config: Mapping[str, Any] | None) -> list[str]:
 
 
 def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the map with its keys lower-cased and without underscores."""
+    """Return a CA configuration with its keys in lower case and without underscores.
+
+    For example, both ``LeafCertTTL`` and ``leaf_cert_ttl`` become ``leafcertttl``.
+    """
     return {_plain(name): value for name, value in config.items()}
 
 
@@ -131,8 +137,11 @@ def redact_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
 def restore_secrets(
     config: Mapping[str, Any], known: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Restore the secrets that ``redact_secrets`` redacted, taking them from
-    ``known``."""
+    """Return a CA configuration with its redacted secrets restored.
+
+    Each ``<hidden>`` placeholder is replaced with the value of the same key in the
+    configuration ``known``.
+    """
     secrets = plain_names(known or {})
     return {
         name: secrets.get(_plain(name), "") if value == HIDDEN else value

@@ -65,8 +65,9 @@ class Plan:
 
 
 def of_registration(service: Mapping[str, Any]) -> Plan:
-    """Build a ``Plan`` from a ``/v1/agent/service/ID`` response; raises
-    ``PlanError``.
+    """Build the proxy's configuration from a ``/v1/agent/service/ID`` response.
+
+    Raises ``PlanError`` if the service is not a sidecar proxy or a setting is invalid.
     """
     if service.get("Kind") != "connect-proxy":
         raise PlanError(f"service {service.get('ID')} is not a sidecar proxy")

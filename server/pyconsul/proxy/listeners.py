@@ -50,8 +50,9 @@ class Port:
         self._sock.close()
 
     async def serve(self, sock: socket.socket) -> None:
-        """Serve a connection; if this raises an exception, the caller closes the
-        socket.
+        """Serve one accepted connection; subclasses implement this.
+
+        If the method raises an exception, the caller closes the socket.
         """
         raise NotImplementedError
 
@@ -108,10 +109,10 @@ class PublicPort(Port):
         authorizer.on_change.append(self._reauthorize)
 
     def close(self) -> None:
-        """Stop accepting connections.
+        """Stop accepting new connections.
 
-        Open connections continue, and are still closed if an intention change denies
-        them.
+        Existing connections stay open. They are still closed later if a changed
+        intention denies them.
         """
         super().close()
         self._retire()

@@ -42,8 +42,9 @@ def run(flags: Flags, plan: Plan | str, level: str) -> None:
 
 
 def _raise_file_limit() -> None:
-    """Raise the open file limit to its maximum; each connection needs two
-    descriptors.
+    """Raise the process's open file limit to the hard limit.
+
+    Each proxied connection needs two file descriptors.
     """
     try:
         import resource

@@ -88,7 +88,10 @@ class Proxy:
         )
 
     async def _apply_with_retry(self, plan: Plan) -> None:
-        """Apply a proxy configuration, retrying until it succeeds or is replaced."""
+        """Apply a proxy configuration, retrying after failures.
+
+        Retrying stops once all listeners are open or a newer configuration arrives.
+        """
         _log.debug("got new config")
         is_first = self._plan is None
         while self._plans.empty():

@@ -1,8 +1,8 @@
 """Relaying of one connection between a plaintext socket and a TLS socket.
 
-asyncio's transports deliver each TLS record separately. This module decrypts all
-received data together and sends it in one call, which gives several times the
-throughput on one core.
+asyncio's transports deliver each TLS record separately. This module instead decrypts
+all received data together and sends it in one call. On one core, its throughput is
+several times that of asyncio's transports.
 """
 
 from __future__ import annotations
@@ -159,7 +159,11 @@ class Tunnel:
             self._end_of_secured()
 
     def _send_plain(self, data: memoryview | bytes) -> None:
-        """Send to the plaintext side; pause reading from TLS until all data is sent."""
+        """Send decrypted data to the plaintext socket.
+
+        If the socket cannot take all of the data, reading from the TLS socket pauses
+        until the rest is sent.
+        """
         if self._to_plain:
             self._to_plain += data
             return
@@ -250,8 +254,9 @@ class Tunnel:
             self._loop.add_reader(self._plain, self._from_plain)
 
     def _end_of_plain(self) -> None:
-        """Send a TLS close_notify after plaintext EOF; the peer can continue
-        sending.
+        """Send a TLS close_notify after the plaintext socket has reached EOF.
+
+        The TLS peer can continue to send data.
         """
         self._is_plain_done = True
         self._loop.remove_reader(self._plain)

@@ -1,8 +1,8 @@
 """Real agents and clusters for tests, in this process or in a child process.
 
-Use ``with run_agent() as agent`` or ``with run_cluster() as cluster``, or the pytest
-fixtures in ``pyconsul.testing.plugin``. ``prepare()`` makes the first child process
-start sooner. Guide: ``docs/how-to/use/testing.md``.
+Use ``with run_agent() as agent`` or ``with run_cluster() as cluster``, or use the
+pytest fixtures in ``pyconsul.testing.plugin``. Call ``prepare()`` early to make the
+first child process start sooner. See ``docs/how-to/use/testing.md`` for a guide.
 """
 
 from pyconsul.testing.children import prepare

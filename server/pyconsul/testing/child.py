@@ -1,6 +1,6 @@
-"""The main loop of a child process that runs agents on commands from a socket.
+"""The main loop of a child process that runs test agents.
 
-``pyconsul.testing.forkserver`` calls ``run`` right after forking.
+The test process sends commands, such as starting or killing an agent, over a socket.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from pyconsul.testing.hosts import LoopAgents
 from pyconsul.testing.settings import Spec
 
 MAX_LINE = 64 * 1024 * 1024
-"""The maximum size of a command in bytes; it can contain arbitrary test settings."""
+"""The maximum size in bytes of a command from the test process.
+
+The limit is high because a command can contain arbitrary agent settings.
+"""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -43,7 +46,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(orders: socket.socket) -> None:
-    """Execute commands until the socket closes, then stop all agents."""
+    """Execute the commands that the test process sends on the socket ``orders``.
+
+    When the socket closes, stop all agents and return.
+    """
     tune_interpreter()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_main(orders))

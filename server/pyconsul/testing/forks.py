@@ -1,4 +1,8 @@
-"""The fork server's client, which starts the server and requests child processes."""
+"""The client of the fork server, a helper process that forks children to run test
+agents.
+
+This module starts the fork server and requests child processes from it.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +44,10 @@ class Forked:
         return self._numbers[0]
 
     def wait(self, seconds: float | None = None) -> int | None:
-        """Wait for the child to exit and return its status, negative for a signal.
+        """Wait up to ``seconds`` for the child to exit, and return its exit status.
 
-        Return ``None`` on timeout or if the fork server has exited.
+        The status is negative if a signal killed the child. Return ``None`` on timeout
+        or if the fork server has exited.
         """
         self._read(2, seconds)
         return self._numbers[1] if len(self._numbers) == 2 else None
@@ -62,9 +67,10 @@ class Forked:
         os.close(self._status_fd)
 
     def _read(self, count: int, seconds: float | None) -> None:
-        """Read the child's PID and exit status from the status pipe.
+        """Read the child's PID and then its exit status from the status pipe.
 
-        Reading stops once ``count`` of these numbers are known, at EOF, or on timeout.
+        With a ``count`` of 1, reading stops after the PID. With 2, it stops after the
+        exit status. It also stops at EOF or on timeout.
         """
         while len(self._numbers) < count:
             if not select.select([self._status_fd], [], [], seconds)[0]:
@@ -76,10 +82,11 @@ class Forked:
 
 
 class Forks:
-    """Manages this process's fork server, which is started on first use.
+    """Manages the fork server, a helper process that forks children to run test agents.
 
-    A process forked from this one gets its own server. ``program`` holds the Python
-    arguments that run the server; a socket descriptor is appended to them.
+    The fork server is started on first use. If the test process itself forks, the new
+    process gets its own fork server. ``program`` holds the Python interpreter arguments
+    that run the server. The number of a socket descriptor is appended to them.
     """
 
     def __init__(

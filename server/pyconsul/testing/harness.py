@@ -39,7 +39,8 @@ _LOG_SHOWN = 3000
 class Agent:
     """A handle to a running test agent that has its own ports.
 
-    ``ports`` has ``http``, ``dns``, ``serf_lan``, ``serf_wan`` and ``server``.
+    The ``ports`` attribute maps the names ``http``, ``dns``, ``serf_lan``, ``serf_wan``
+    and ``server`` to port numbers.
     """
 
     def __init__(
@@ -161,9 +162,9 @@ class Agent:
         self._host.kill(self.name)
 
     def start(self) -> None:
-        """Restart the agent after ``kill`` and wait until it is ready.
+        """Restart the agent after ``kill``, and wait until it is ready.
 
-        An agent from ``run_cluster`` keeps its data.
+        An agent that ``run_cluster`` created keeps its data across the restart.
         """
         self.launch()
         self.ready()
@@ -239,9 +240,10 @@ def run_agent(
 ) -> Generator[Agent]:
     """Run a ``-dev`` agent in a thread, or in a child process if ``process`` is true.
 
-    ``flags`` are ``pyconsul agent`` flags, and ``settings`` are configuration file
-    keys. A ``token`` enables ACLs with a default deny policy and becomes the management
-    token. Raises ``ConfigError`` or ``RuntimeError`` if the agent does not start.
+    ``flags`` are ``pyconsul agent`` flags, and ``settings`` maps configuration file
+    keys to values. If ``token`` is set, ACLs are enabled with a default deny policy,
+    and ``token`` is the management token. Raises ``ConfigError`` or ``RuntimeError`` if
+    the agent does not start.
     """
     with _host(process) as (host, directory):
         given = (

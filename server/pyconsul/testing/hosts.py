@@ -1,8 +1,8 @@
 """Run test agents on an event loop in a thread or in a child process.
 
-A ``Host`` runs all its agents on one loop, because agents are mostly idle. A context
-variable attributes each log record to its agent. The ``Host`` that uses a child process
-is in ``children.py``.
+A ``Host`` runs all its agents on one event loop, because agents are mostly idle. A
+context variable identifies the agent that wrote each log record, so that each agent has
+its own log.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class _RunningAgent:
 
 
 class LoopAgents:
-    """The agents of one event loop; all methods must be called on that loop."""
+    """Starts and stops the test agents that run on one event loop.
+
+    All methods must be called on that loop.
+    """
 
     def __init__(self) -> None:
         self._running: dict[str, _RunningAgent] = {}

@@ -1,9 +1,9 @@
 """Pytest fixtures, enabled with ``pytest_plugins = ["pyconsul.testing.plugin"]``.
 
-``consul_agent`` and ``consul_cluster`` are created for each test. So are
-``consul_child_agent`` and ``consul_child_cluster``, which run in a child process.
-``consul_session_agent`` is shared by all tests, so the tests must use distinct names
-for their keys and services.
+``consul_agent`` and ``consul_cluster`` are created for each test and run in a thread.
+``consul_child_agent`` and ``consul_child_cluster`` are also created for each test, but
+run in a child process. ``consul_session_agent`` is shared by all tests, so the tests
+must use distinct names for their keys and services.
 """
 
 from __future__ import annotations
@@ -31,34 +31,36 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.fixture
 def consul_agent() -> Iterator[Agent]:
-    """An agent for one test, in a thread."""
+    """Provide a new agent for each test, running in a thread."""
     with run_agent() as agent:
         yield agent
 
 
 @pytest.fixture
 def consul_child_agent() -> Iterator[Agent]:
-    """An agent for one test, in a child process."""
+    """Provide a new agent for each test, running in a child process."""
     with run_agent(process=True) as agent:
         yield agent
 
 
 @pytest.fixture(scope="session")
 def consul_session_agent() -> Iterator[Agent]:
-    """An agent for all tests, in a thread."""
+    """Provide one agent that all tests share, running in a thread."""
     with run_agent() as agent:
         yield agent
 
 
 @pytest.fixture
 def consul_cluster() -> Iterator[Cluster]:
-    """Three servers for one test, in a thread."""
+    """Provide a new three-server cluster for each test, running in a thread."""
     with run_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
 def consul_child_cluster() -> Iterator[Cluster]:
-    """Three servers for one test, in one child process."""
+    """Provide a new three-server cluster for each test, running in one child
+    process.
+    """
     with run_cluster(process=True) as cluster:
         yield cluster

@@ -53,9 +53,9 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports on ``HOST`` that are free for both TCP and UDP.
+    """Return ``count`` loopback ports that are free for both TCP and UDP.
 
-    The ports stay bound until all are found, so they are distinct.
+    Each port stays bound until all are found, so the ports are distinct.
     """
     found: list[int] = []
     with contextlib.ExitStack() as held:

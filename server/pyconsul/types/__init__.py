@@ -1,1 +1,4 @@
-"""The lowest layer: records, request and reply messages, durations and errors."""
+"""The data types that all other server packages share.
+
+They include stored records, RPC requests and replies, durations and errors.
+"""

@@ -329,7 +329,10 @@ class ACLBindingRuleDeleteRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class ACLLoginParams(Record, frozen=True, kw_only=True):
-    """A login's auth method and credential; ``meta`` is recorded in the new token."""
+    """The auth method and bearer token of an ACL login.
+
+    ``meta`` is metadata to record in the ACL token that the login creates.
+    """
 
     auth_method: str = ""
     bearer_token: str = ""
@@ -388,7 +391,11 @@ class ACLAuthorizationResponse(Record, frozen=True, kw_only=True):
 
 
 class ACLExplainRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``ACL.Explain``, a pyconsul extension."""
+    """Request for ``ACL.Explain``, which explains why a token has or lacks a
+    permission.
+
+    This RPC method is a pyconsul extension.
+    """
 
     question: ACLAuthorizationRequest = ACLAuthorizationRequest()
 
@@ -404,7 +411,10 @@ class ACLExplanation(Record, frozen=True, kw_only=True):
     needs: str = ""
     """A rule that would grant the permission."""
     replaces: bool = False
-    """Whether ``needs`` must replace the deciding rule instead of being added."""
+    """Whether the suggested rule in ``needs`` must replace the rule in ``rule``.
+
+    If this is false, it is enough to add the suggested rule.
+    """
 
 
 class RemoteACLAuthorizationRequest(QueryOptions, frozen=True, kw_only=True):

@@ -9,7 +9,10 @@ from pyconsul.types.records import Record
 
 
 class Area(Record, frozen=True, kw_only=True):
-    """A network area as one datacenter stores it; the peer stores its own copy."""
+    """A network area as one datacenter stores it.
+
+    The peer datacenter stores its own record for the same area.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     peer_datacenter: str = ""

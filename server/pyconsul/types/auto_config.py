@@ -12,8 +12,10 @@ from pyconsul.types.records import Record
 
 
 class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
-    """A new agent's configuration request; with no ``csr``, no certificate is
-    issued.
+    """A new agent's request for its configuration (``auto_config``).
+
+    If ``csr`` holds a certificate signing request, the reply also includes a
+    certificate.
     """
 
     node: str = ""

@@ -1,10 +1,11 @@
 """Config entry records and the field definitions of each kind.
 
-All code that handles config entries reads the ``KINDS`` table:
+The ``KINDS`` table lists the fields of each kind, and determines three formats:
 
 - The wire format has all fields, sorted by name.
 - Request bodies can use any spelling of the field names.
-- JSON responses list the fields in table order. ``omit`` acts like Go's ``omitempty``.
+- JSON responses list the fields in table order. A field marked ``omit`` is left out if
+  it is empty, as with Go's ``omitempty``.
 """
 
 from __future__ import annotations
@@ -25,13 +26,16 @@ Basic = Literal["str", "bool", "time", "any"] | Numbers
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """The definition of a config entry field: its wire name, type and form.
+    """The definition of one field of a config entry.
 
-    ``of`` is a basic type or the fields of a nested struct. Responses show a
-    ``duration`` as a string and ``nanoseconds`` as a number. A ``time`` is in Go's
-    marshalled format. ``form`` is ``value``, ``pointer`` (nullable), ``list`` or
-    ``map`` (with string keys). An ``optional`` field is newer than Consul 1.10 and is
-    stored only if it is set, so that other entries keep their wire format.
+    - ``name`` is the field's wire name.
+    - ``of`` is a basic type, or the fields of a nested struct. Responses show a
+      ``duration`` as a string and ``nanoseconds`` as a number. A ``time`` is in Go's
+      marshalled format.
+    - ``form`` is ``value``, ``pointer`` (nullable), ``list`` or ``map`` (with string
+      keys).
+    - ``optional`` marks a field that is newer than Consul 1.10. Such a field is stored
+      only if it is set, so that entries without it keep their wire format.
     """
 
     name: str
@@ -71,10 +75,12 @@ def entry_key(kind: str, name: str) -> tuple[str, str]:
 
 
 def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
-    """Return a struct with all missing fields set to zero, sorted as on the wire.
+    """Return a copy of the dict ``given`` with each missing field set to its zero
+    value.
 
-    Unknown fields are kept, because a newer server may have written them. Values of the
-    wrong type are treated as missing, so readers can rely on the types.
+    The keys are sorted, as on the wire. Unknown fields are kept, because a newer server
+    might have written them. A value of the wrong type is treated as missing, so readers
+    can rely on the types.
     """
     result = dict(given)
     for field in fields:
@@ -84,7 +90,11 @@ def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
 
 
 def unknown_fields(fields: tuple[Field, ...], stored: Plain) -> Iterator[str]:
-    """Yield the names of the non-zero fields that only a newer Consul understands."""
+    """Yield the names of the fields that are set in ``stored`` but not defined in
+    ``fields``.
+
+    Such fields come from config entries that a newer Consul version wrote.
+    """
     known = {field.name: field for field in fields}
     for name, value in stored.items():
         field = known.get(name)

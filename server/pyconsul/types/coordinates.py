@@ -90,11 +90,12 @@ def estimate_rtt(one: Coord, other: Coord) -> float:
 def distance(
     one: Mapping[str, Coordinate], other: Mapping[str, Coordinate], preferred: str = ""
 ) -> float:
-    """Return the estimated RTT in seconds between two nodes' per-segment coordinates.
+    """Return the estimated RTT between two nodes, in seconds.
 
-    Coordinates of different segments are not comparable, so the result is infinite
-    without a common segment. Among common segments, ``preferred`` is used first, then
-    the default segment, then the first by name.
+    ``one`` and ``other`` hold each node's coordinates by network segment. Coordinates
+    of different segments are not comparable, so the result is infinite if the nodes
+    have no segment in common. Among the common segments, ``preferred`` is chosen first,
+    then the default segment, then the first in alphabetical order.
     """
     segment = min(
         one.keys() & other.keys(),

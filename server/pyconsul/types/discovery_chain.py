@@ -14,7 +14,10 @@ from pyconsul.types.records import Record
 
 
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``DiscoveryChain.Get``; zero-valued overrides are ignored."""
+    """Request for ``DiscoveryChain.Get``.
+
+    An ``override_*`` field that is empty or zero is ignored.
+    """
 
     name: str = ""
     evaluate_in_datacenter: str = ""
@@ -154,7 +157,10 @@ class DiscoveryFailover(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryResolver(Record, frozen=True, kw_only=True):
-    """A resolver in a chain; ``default`` means that no config entry defines it."""
+    """A resolver in a discovery chain.
+
+    ``default`` is true if no ``service-resolver`` config entry defines it.
+    """
 
     default: bool = False
     connect_timeout: int = 0
@@ -163,7 +169,10 @@ class DiscoveryResolver(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryGraphNode(Record, frozen=True, kw_only=True):
-    """A node of the chain; ``type`` is ``router``, ``splitter`` or ``resolver``."""
+    """A node in the graph of a discovery chain.
+
+    ``type`` is ``router``, ``splitter`` or ``resolver``.
+    """
 
     type: str = ""
     name: str = ""

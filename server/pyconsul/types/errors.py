@@ -1,8 +1,8 @@
-"""All errors that a caller can receive, with the texts that clients match on.
+"""The errors that API callers can receive, with the messages that clients match on.
 
-The errors are independent of HTTP, DNS and exit codes. Each interface maps them in one
-table (``http/errors.py``, ``cli/errors.py``), by the nearest base class. ``str(error)``
-is the text that a client sees.
+``str(error)`` is the message that a client sees. The errors have no HTTP status, DNS
+response code or exit status of their own. The HTTP API and the CLI each choose one from
+the error's nearest base class that they know.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ class ConsulError(Exception):
     """The base class of expected errors; by default HTTP reports it as status 500."""
 
     relays = 0
-    """The number of agents that relayed the error; each adds a ``RELAY_PREFIX``
-    prefix."""
+    """The number of agents that relayed this error to the caller.
+
+    Each of them adds ``RELAY_PREFIX`` to the message.
+    """
 
 
 class BadRequestError(ConsulError):
@@ -118,13 +120,17 @@ class NoPathToDatacenterError(ConsulError):
 
 
 class CommandError(ConsulError):
-    """The state machine rejected a Raft command, identically on every server."""
+    """The state machine rejected a Raft command.
+
+    Every server rejects the command with the same error.
+    """
 
 
 class UnknownCommandError(ConsulError):
-    """The Raft log contains a command that this version does not support.
+    """The Raft log contains a command that this pyconsul version does not support.
 
-    The message identifies the command. Skipping the command would lose its data.
+    The message identifies the command. The command is not skipped, because its data
+    would be lost.
     """
 
 

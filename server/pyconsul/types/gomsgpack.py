@@ -1,12 +1,12 @@
 """Encode and decode records in the msgpack dialect of Consul's Go servers.
 
-Consul uses the old msgpack specification: strings and bytes are both "raw" (no ``bin``,
-no ``str8``), structs are maps with sorted keys, and nil represents nil slices, maps and
-pointers. Strings need not be UTF-8. Invalid bytes are preserved with
-``surrogateescape``, so any raw value survives a round trip.
+Consul uses the old msgpack specification, in which strings and bytes both have the
+"raw" type and there is no ``bin`` or ``str8``. Structs are maps with sorted keys, and
+nil represents nil slices, maps and pointers. Strings need not be UTF-8. Invalid bytes
+are preserved with ``surrogateescape``, so any raw value survives a round trip.
 
-A struct's wire names and defaults come from its record class. ``_EXTRA`` adds the
-fields that Go writes and the records omit.
+A struct's wire names and defaults come from its record class. Fields that Go writes but
+the record class lacks are listed in ``_EXTRA``.
 """
 
 from __future__ import annotations
@@ -104,9 +104,10 @@ def pack(value: Any, *, single_floats: bool = False) -> bytes:
 
 
 def reusable_packer() -> Callable[[Any], bytes]:
-    """Return a ``pack`` function that reuses one packer and is twice as fast.
+    """Return a function that encodes like ``pack`` but is twice as fast.
 
-    It is not thread-safe and is meant for small values.
+    The function reuses one msgpack packer, so it is not thread-safe. It is meant for
+    small values.
     """
     packer = msgpack.Packer(use_bin_type=False, unicode_errors="surrogateescape")
     return cast(Callable[[Any], bytes], packer.pack)
@@ -169,7 +170,9 @@ def replace_invalid_utf8(text: str) -> str:
 
 
 def encode(value: msgspec.Struct) -> bytes:
-    """Encode a record or request as Go would."""
+    """Encode a record or request as msgpack, in the format that Consul's servers
+    use.
+    """
     return pack(to_plain(value))
 
 
@@ -249,7 +252,10 @@ def _getter(
 
 
 def _writer_for(hint: Any) -> _Convert | None:
-    """Return the wire converter for a field type, or ``None`` if it needs none."""
+    """Return the function that converts values of the type ``hint`` for the wire.
+
+    Return ``None`` if such values can be encoded unchanged.
+    """
     if get_origin(hint) in (Union, types.UnionType):
         hint = next(a for a in get_args(hint) if a is not type(None))
     if hint in _SCALARS:
@@ -338,7 +344,8 @@ def _make_reader(kind: type) -> _Convert:
 def _with_node_checks(plain: Any) -> Any:
     """Merge a session's legacy ``Checks`` field into its ``NodeChecks``.
 
-    Consul 1.7 agents were observed to send both fields and mean their union.
+    Consul 1.7 agents were observed to send both fields. The session then depends on the
+    checks in both lists.
     """
     if not isinstance(plain, dict):
         return plain

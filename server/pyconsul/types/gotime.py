@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import NewType
 
 Time = NewType("Time", int)
-"""Nanoseconds since 1970, 0 for Go's zero time."""
+"""A time in nanoseconds since the Unix epoch; 0 represents Go's zero time (year 1)."""
 
 _LAYOUT = struct.Struct(">BqiH")
 _YEAR_1 = 62_135_596_800

@@ -36,12 +36,13 @@ class ServiceDump:
 
 
 class Change(Record, frozen=True, kw_only=True):
-    """One entry of the change history; ``at`` is a Unix time in nanoseconds.
+    """One event in a server's history of recent cluster changes.
 
-    ``kind`` is ``check``, ``service``, ``node``, ``key``, ``lock`` or ``leader``.
-    ``state`` is a check's new status or, for other kinds, the event: ``registered``,
-    ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or ``elected``.
-    ``after`` is the duration of the previous state, or 0 if unknown.
+    ``at`` is the event's Unix time in nanoseconds. ``kind`` is ``check``, ``service``,
+    ``node``, ``key``, ``lock`` or ``leader``. For a check, ``state`` is the new status.
+    For the other kinds, it is ``registered``, ``removed``, ``written``, ``deleted``,
+    ``taken``, ``released`` or ``elected``. ``after`` is how long the previous state
+    lasted, or 0 if that is unknown.
     """
 
     at: int = 0
@@ -77,7 +78,10 @@ class RaftServer(Record, frozen=True, kw_only=True):
 
 
 class RaftConfiguration(Record, frozen=True, kw_only=True):
-    """The Raft peer set; Consul leaves ``index`` unset."""
+    """The servers in the Raft configuration.
+
+    Consul does not set the ``index`` field.
+    """
 
     servers: list[RaftServer] = msgspec.field(default_factory=list[RaftServer])
     index: int = 0

@@ -1,7 +1,8 @@
 """RPC records for the service mesh: certificates, federation and central config.
 
-Wire names and fields follow ``rpc-schema.json``. A reply's ``QueryMeta`` fields are in
-``Reply`` instead. Times are in nanoseconds (``gotime.py``).
+Wire names and fields follow ``rpc-schema.json``. The reply records omit Consul's
+``QueryMeta`` fields, such as the index, because the generic ``Reply`` class carries
+them. Times are in nanoseconds since the Unix epoch.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class CAConfiguration(Record, frozen=True, kw_only=True):
 
 
 class CAProviderState(Record, frozen=True, kw_only=True):
-    """The built-in CA provider's signing state; the API never returns its key."""
+    """The private key and certificates with which the built-in CA provider signs.
+
+    The API never returns the private key.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     private_key: str = ""
@@ -84,9 +88,10 @@ class CASignRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class IssuedCert(Record, frozen=True, kw_only=True):
-    """A leaf certificate for a service or an agent, followed by its intermediates.
+    """A leaf certificate for a service or an agent.
 
-    ``ConnectCA.Sign`` returns it without the private key, which only the requester has.
+    ``cert_pem`` holds the leaf certificate, followed by its intermediate certificates.
+    ``ConnectCA.Sign`` leaves the private key empty, because only the requester has it.
     """
 
     serial_number: str = ""
@@ -243,9 +248,12 @@ class OpaqueUpstreamConfig(Record, frozen=True, kw_only=True):
 
 
 class ServiceConfig(Record, frozen=True, kw_only=True):
-    """Reply of ``ConfigEntry.ResolveServiceConfig`` (``ServiceConfigResponse``).
+    """A proxy's central configuration: the reply of
+    ``ConfigEntry.ResolveServiceConfig``.
 
-    Upstreams are keyed by name or by ID, matching the form used in the request.
+    Its wire name is ``ServiceConfigResponse``. If the request listed the upstreams by
+    name, their settings are in ``upstream_configs``. If it listed them by ID, they are
+    in ``upstream_id_configs``.
     """
 
     proxy_config: dict[str, Any] | None = None

@@ -1,8 +1,9 @@
-"""The argument and reply types of ``call(method, args)``.
+"""The request and reply types of the core RPC methods, such as KV and catalog calls.
 
 Requests use the wire names of ``rpc-schema.json``. Query options and write options are
-flattened into each request, like embedded Go structs. A read's ``Reply`` has the data
-that blocking queries need; its ``index`` becomes ``X-Consul-Index``.
+flattened into each request, like embedded Go structs. The ``Reply`` to a read carries
+the metadata that blocking queries need, such as the index that becomes
+``X-Consul-Index``.
 """
 
 from __future__ import annotations
@@ -91,10 +92,10 @@ class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
 class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for reads about one service, such as ``Health.ServiceNodes``.
 
-    In ``Catalog.ServiceNodes``, ``service_address`` selects instances by their service
-    address instead. In ``Health.ServiceNodes``, ``ingress`` selects the gateways that
-    expose the service. ``passing_only`` implements HTTP's ``?passing`` and is not sent
-    on the wire.
+    In ``Catalog.ServiceNodes``, ``service_address`` selects instances by address
+    instead of by service name. In ``Health.ServiceNodes``, ``ingress`` selects the
+    gateways that expose the service. ``passing_only`` implements the HTTP parameter
+    ``?passing`` and is not sent on the wire.
     """
 
     service_name: str = ""
@@ -238,11 +239,11 @@ class TxnResponse(Record, frozen=True, kw_only=True):
 
 
 class Row(msgspec.Struct, eq=False, gc=False):
-    """A stored record that caches its JSON and wire encodings on first use.
+    """A stored record, together with its cached JSON and wire encodings.
 
-    The HTTP layer passes its encoder to ``row.json(encode)``, so the state store does
-    not depend on JSON views. There can be a million rows, so the garbage collector does
-    not track them.
+    Each encoding is computed on first use. The HTTP layer passes its encoder to
+    ``row.json(encode)``, so the state store does not depend on the HTTP layer. There
+    can be a million rows, so the garbage collector does not track them.
     """
 
     record: Any
@@ -270,11 +271,14 @@ class Row(msgspec.Struct, eq=False, gc=False):
 class Cell(Protocol):
     """A watch cell, which notifies subscribers when the data behind a read changes.
 
-    See ``state/memdb/watch.py``.
+    Blocking queries and response caches subscribe to the cells of the data that they
+    read.
     """
 
     def subscribe(self, waiter: Any) -> None:
-        """Call ``waiter.fire()`` once at the next change."""
+        """Subscribe ``waiter``, so that ``waiter.fire()`` is called once at the next
+        change.
+        """
         ...
 
     def unsubscribe(self, waiter: Any) -> None:
@@ -285,9 +289,9 @@ class Cell(Protocol):
 class Reply:
     """The result of an RPC call, with its query metadata.
 
-    ``value`` depends on the method (see ``docs/design/calls.md``). For reads, ``cells``
-    are the watch cells of the data read. If ``cacheable`` is true, the reply can be
-    cached until one of the cells fires.
+    The type of ``value`` depends on the method (see ``docs/design/calls.md``). For a
+    read, ``cells`` holds watch cells, which signal when the data that was read changes.
+    If ``cacheable`` is true, the reply can be cached until such a change.
     """
 
     __slots__ = (
@@ -341,8 +345,8 @@ class Caller(Protocol):
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
         """Call an RPC method and return its reply or a future of the reply.
 
-        A read that need not wait returns immediately, without a task. Writes, blocked
-        reads and forwarded calls return a future. Failures raise ``ConsulError`` or set
-        it on the future.
+        A read that need not wait returns its reply immediately. Writes, blocking
+        queries that must wait, and forwarded calls return a future. On failure,
+        ``ConsulError`` is either raised directly or set on the future.
         """
         ...

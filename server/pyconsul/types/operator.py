@@ -40,10 +40,11 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyringResponse(Record, frozen=True, kw_only=True):
-    """The result of a keyring operation in one gossip pool.
+    """The result of a gossip keyring operation in one gossip pool.
 
-    ``messages`` is keyed by member. ``keys`` and ``primary_keys`` map each key to the
-    number of members that have it.
+    ``messages`` holds the members' messages by member name. ``keys`` maps each key to
+    the number of members that have it installed. ``primary_keys`` maps each key to the
+    number of members that use it as their primary key.
     """
 
     wan: bool = msgspec.field(name="WAN", default=False)
@@ -60,17 +61,21 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """Reply of ``Status.LogRules``: versions of the rules for applying the Raft log."""
 
     initial: int = 0
-    """The version of the log rules at the start of this server's Raft log.
+    """The version of the rules by which this server applies its first Raft log entries.
 
     It is 0 if the server does not know the version yet.
     """
     current: int = 0
     supported: int = 0
-    """The newest version of the log rules that the server supports."""
+    """The newest supported version of the rules for applying Raft log entries."""
 
 
 class RaftStats(Record, frozen=True, kw_only=True):
-    """Reply of ``Status.RaftStats``; ``last_contact`` is a duration string or ``0``."""
+    """Reply of ``Status.RaftStats``: a server's Raft log position and last leader
+    contact.
+
+    ``last_contact`` is a duration string, or ``"0"``.
+    """
 
     last_contact: str = ""
     last_term: int = 0
@@ -238,7 +243,11 @@ class AutopilotState(Record, frozen=True, kw_only=True):
 def autopilot_state(
     health: AutopilotHealth, instances: Iterable[ServiceInstance]
 ) -> AutopilotState:
-    """Combine autopilot's health report with the ``consul`` service's instances."""
+    """Return the autopilot state, which adds each server's metadata to its health.
+
+    ``instances`` are the catalog's instances of the ``consul`` service. They supply the
+    node metadata and the read replica flag.
+    """
     by_id = {one.node.id: one for one in instances}
 
     def joined(server: ServerHealth) -> ServerState:

@@ -1,9 +1,10 @@
 """Normalize the ``Proxy`` and ``Connect`` blocks of service registrations.
 
-A block is a dict with wire field names. Go writes every field (``complete_block``), but
-the stored form has only the fields that are set. ``reduce_block`` drops zero values at
-every depth and sorts free-form maps, so equal blocks compare equal whatever their
-source. It also validates the types of untrusted input.
+A block is a dict with wire field names. On the wire, a block has every field, as Go
+writes it. The stored form has only the fields that are set. ``complete_block`` produces
+the wire form. ``reduce_block`` produces the stored form: it drops zero values at every
+depth and sorts free-form maps, so that equivalent blocks compare equal. It also
+validates the types of untrusted input.
 """
 
 from __future__ import annotations
@@ -146,10 +147,10 @@ def _list(value: Any, where: str) -> list[Any]:
 
 
 def validate_free_form(value: Any, where: str, depth: int = 0) -> Any:
-    """Validate a free-form value and return it with sorted maps.
+    """Validate a value without a schema, such as a proxy's ``Config`` map.
 
-    Raises ``BlockError`` unless it has only JSON types: strings, numbers, booleans,
-    lists and maps with string keys.
+    Return the value with the keys of all its maps sorted. Raises ``BlockError`` unless
+    it has only JSON types: strings, numbers, booleans, lists and maps with string keys.
     """
     kind: type = value.__class__
     if value is None or kind in (str, int, float, bool):

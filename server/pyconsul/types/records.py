@@ -1,11 +1,11 @@
 """The records in the state store and in replies, with Consul's wire names.
 
-Field order matches the JSON and msgpack structs. Records are immutable and are updated
-with ``msgspec.structs.replace``, so a copy of a table is a point-in-time view.
-Durations are integer nanoseconds, as in Go.
+Field order matches Consul's JSON and msgpack structs. Records are immutable and are
+updated with ``msgspec.structs.replace``, so a shallow copy of a table is a
+point-in-time view. Durations are integer nanoseconds, as in Go.
 
-JSON omits the fields that Go's ``omitempty`` omits. The ``http`` package builds the
-JSON views that differ from the records (``ServiceNode``, agent responses).
+JSON omits the fields that Go's ``omitempty`` omits. Where an HTTP response differs from
+the record, as ``ServiceNode`` does, the ``http`` package converts it.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class NodeServices(Record, frozen=True, kw_only=True):
 
 
 class TxnResult(Record, frozen=True, kw_only=True):
-    """One result of a transaction; exactly one member is set."""
+    """The result of one transaction operation; exactly one field is set."""
 
     kv: DirEntry | None = msgspec.field(name="KV", default=None)
     node: Node | None = None

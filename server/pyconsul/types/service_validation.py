@@ -38,9 +38,10 @@ def proxy_problems(
 ) -> list[str]:
     """Return Consul's validation errors for a proxy or gateway service.
 
-    ``proxy`` is the proxy block with wire field names. ``native`` and ``has_sidecar``
-    come from the connect block. ``repeats`` allows the same upstream on several ports,
-    which Consul accepts for sidecars but not for other proxies.
+    ``proxy`` is the service's ``Proxy`` block with wire field names. ``native`` and
+    ``has_sidecar`` say whether its ``Connect`` block sets ``Native`` and
+    ``SidecarService``. If ``repeats`` is true, the same upstream can be listed on
+    several ports. Consul accepts this for sidecars but not for other proxies.
     """
     given = proxy or {}
     if kind == "connect-proxy":

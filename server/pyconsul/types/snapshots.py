@@ -1,7 +1,7 @@
 """The interface for saving and restoring snapshot archives.
 
-Archives are streamed, so they cannot use ``Caller.call``. The HTTP and RPC servers use
-``SnapshotService`` instead.
+Archives are streamed, so they cannot be sent as ordinary RPC requests or replies. The
+HTTP and RPC servers use ``SnapshotService`` instead.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Replace the addresses of nodes and services with their tagged addresses.
 
-With ``translate_wan_addrs``, a node or service in another datacenter is reported with
-its WAN address: ``wan_ipv6``, then ``wan_ipv4``, then ``wan``. DNS uses ``lan_ipv6``
-and ``lan_ipv4`` in the same way.
+If ``translate_wan_addrs`` is set, a node or service in another datacenter is reported
+with its WAN address. The tags are tried in the order ``wan_ipv6``, ``wan_ipv4``,
+``wan``. For LAN addresses, DNS responses likewise use the tags ``lan_ipv6`` and
+``lan_ipv4``.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def wan_service(
 ) -> NodeService:
     """Return the service with its address and port replaced by their tagged WAN values.
 
-    A value without a WAN counterpart is unchanged.
+    The address or port is unchanged if the service has no tagged WAN value for it.
     """
     return _service(service, _WAN, versions)
 

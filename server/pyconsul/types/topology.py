@@ -7,14 +7,14 @@ import msgspec
 from pyconsul.types.records import CheckServiceNode, Record
 
 REGISTERED = "proxy-registration"
-"""The reason for a topology link that a proxy registration or gateway entry
+"""Marks an upstream or downstream that a proxy registration or gateway entry
 declares.
 """
 SPECIFIC = "specific-intention"
 WILDCARD = "wildcard-intention"
 DEFAULT = "default-allow"
 ROUTED = "routing-config"
-"""The reason for a topology link that results from routing config entries."""
+"""Marks an upstream or downstream that results from routing config entries."""
 
 
 class IntentionDecisionSummary(Record, frozen=True, kw_only=True):
@@ -36,7 +36,8 @@ class ServiceTopology(Record, frozen=True, kw_only=True):
 
     ``upstreams`` and ``downstreams`` hold the instances and proxies of those services.
     The ``*_decisions`` fields map each service name to its intention decision. The
-    ``*_sources`` fields map each service name to the reason for the link.
+    ``*_sources`` fields map each service name to the reason why it is listed, such as
+    ``proxy-registration`` or ``specific-intention``.
     """
 
     upstreams: list[CheckServiceNode] | None = None

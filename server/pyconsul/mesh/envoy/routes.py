@@ -26,7 +26,9 @@ _HASHES = frozenset(("ring_hash", "maglev"))
 
 
 def needs_routes(chain: CompiledDiscoveryChain) -> bool:
-    """Return whether a chain needs an RDS resource instead of an inline route."""
+    """Return whether a discovery chain needs an RDS resource instead of an inline
+    route.
+    """
     nodes = (chain.nodes or {}).values()
     return len(nodes) > 1 or any(
         node.resolver is None or node.load_balancer is not None for node in nodes
@@ -51,8 +53,9 @@ def inline(name: str, host: str, action: Plain) -> Plain:
 
 
 def of_chain(chain: CompiledDiscoveryChain, name: str, domains: list[str]) -> Plain:
-    """Return a virtual host that routes requests for ``domains`` by a discovery
-    chain.
+    """Return an Envoy virtual host that routes requests as a discovery chain specifies.
+
+    The virtual host matches the requests for ``domains``.
     """
     nodes = chain.nodes or {}
     start = nodes[chain.start_node]

@@ -23,7 +23,10 @@ UINT32_MAX = (1 << 32) - 1
 
 
 class Upstream(NamedTuple):
-    """The settings of one upstream; equal upstreams share their xDS resources."""
+    """The settings of one upstream of a proxy.
+
+    Upstreams with equal settings share their xDS resources, even across proxies.
+    """
 
     name: str
     datacenter: str = ""
@@ -65,7 +68,7 @@ def number(config: Plain, name: str, most: int = UINT32_MAX) -> int:
 def optional_number(config: Plain, name: str, most: int = UINT32_MAX) -> int | None:
     """Return an integer setting, or ``None`` if it is missing, invalid or out of range.
 
-    Use this for settings in which 0 differs from unset.
+    Use this function if an explicit 0 must be distinguished from a missing value.
     """
     found = config.get(name)
     if isinstance(found, str) and found.isdecimal() and len(found) <= _DIGITS:
@@ -87,7 +90,10 @@ def table(value: Any) -> TypeGuard[Plain]:
 
 
 def milliseconds(config: Plain, name: str, otherwise: int = _TIMEOUT) -> int:
-    """Return a setting that is given in milliseconds, converted to nanoseconds."""
+    """Return a setting that is given in milliseconds, converted to nanoseconds.
+
+    If the setting is missing, invalid or 0, return ``otherwise``.
+    """
     return number(config, name) * MILLISECOND or otherwise
 
 
@@ -168,7 +174,11 @@ def seconds(duration: int) -> str:
 
 
 def parse_custom_json(given: str, name: str) -> Plain:
-    """Parse a user-supplied JSON resource (escape hatch); raises ``ValueError``."""
+    """Parse the JSON of an Envoy escape-hatch override, such as ``envoy_cluster_json``.
+
+    ``name`` is the setting's name, for error messages. Raises ``ValueError`` unless the
+    JSON is an object with a ``name`` field.
+    """
     try:
         found: Any = json.loads(given)
     except (ValueError, RecursionError) as error:

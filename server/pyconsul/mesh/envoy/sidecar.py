@@ -52,7 +52,7 @@ _NAME = re.compile(r"[^a-zA-Z0-9]+")
 
 
 def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return the configuration fragments of a sidecar proxy."""
+    """Return the functions (fragments) that build a sidecar proxy's xDS resources."""
     settings = proxy.service.proxy or {}
     name = settings.get("DestinationServiceName") or ""
     given = [upstream(one, settings) for one in settings.get("Upstreams") or ()]
@@ -219,7 +219,11 @@ def _exposed(proxy: Proxy) -> list[_Path]:
 
 
 def _uses_local_cluster(one: _Path, settings: Plain) -> bool:
-    """Return whether an exposed path can use the application's main cluster."""
+    """Return whether an exposed HTTP path can use the local application's Envoy
+    cluster.
+
+    If it cannot, the path needs a separate cluster.
+    """
     if one.local != settings.get("LocalServicePort"):
         return False
     app_protocol = protocol(nested(settings, "Config"))
@@ -251,7 +255,11 @@ def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
 
 
 def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return the xDS config fragments for an upstream with its own local listener."""
+    """Return the functions (fragments) that build an explicit upstream's xDS resources.
+
+    An explicit upstream has its own local listener. ``caller`` is the service that
+    connects to the upstream.
+    """
     if to.is_query:
         return [
             Fragment(clusters.of_query, (caller, to)),
@@ -262,8 +270,9 @@ def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
 
 
 def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return an upstream's cluster, endpoint and route fragments, without a
-    listener.
+    """Return the functions (fragments) that build an upstream's xDS resources.
+
+    They build its clusters, endpoints and routes, but no listener.
     """
     reach = to._replace(address="", port=0, socket="", listener_json="")
     return [
@@ -388,7 +397,11 @@ def _claim(
 
 
 def direct_cluster(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:
-    """Return the passthrough cluster for instances that have ``DialedDirectly`` set."""
+    """Return the passthrough cluster for an upstream's directly dialed instances.
+
+    These are the instances that have ``DialedDirectly`` set. The result is a list with
+    that one cluster, or an empty list if there is no such instance.
+    """
     if not any(_is_direct(one) for one in inputs.instances(to.name)):
         return []
     datacenter = inputs.settings.datacenter

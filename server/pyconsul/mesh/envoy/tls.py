@@ -47,8 +47,9 @@ def upstream_socket(
 
 
 def external_socket(service: GatewayService) -> Plain | None:
-    """Return the TLS transport socket for an external service, or ``None`` for no
-    TLS.
+    """Return a terminating gateway's TLS transport socket for an external service.
+
+    Return ``None`` if the service has no CA file, in which case TLS is not used.
     """
     if not service.ca_file:
         return None

@@ -9,11 +9,12 @@ Fields are little-endian and records are padded to 8 bytes. ``crc`` covers every
 after it. If ``type`` has the ``EXTENDED`` bit, the data starts with the entry's
 extensions (a u16 length and the bytes).
 
-``batch`` is the first index of the synced batch that contains the record. It
-distinguishes a torn write from corruption: a batch starts only after the previous batch
-is durable, so a bad record followed by a valid record of a *later* batch must have been
-intact once. If no valid record follows, only zeros indicate a torn write, because a
-sector that was not written keeps the zeros of the preallocation.
+Records are written and synced in batches. ``batch`` is the first log index of the
+record's batch, and it helps to tell a torn write from corruption. A batch starts only
+after the previous batch is durable. If a bad record is followed by a valid record of a
+*later* batch, it must have been intact once, so it is corrupt. If no valid record
+follows, the bad record counts as a torn write only if part of it is still zero, because
+a sector that was never written keeps its preallocated zeros.
 """
 
 from __future__ import annotations
@@ -142,10 +143,12 @@ def scan_after_damage(data: bytes, at: int) -> SegmentScan | None:
 def is_corruption(data: bytes, at: int, bad_index: int) -> bool:
     """Return whether the invalid record at ``at`` is corruption and not a torn write.
 
-    It is corruption if a valid record of a later batch follows, or if a valid record of
-    the same batch follows and every sector in between was written. A torn write leaves
-    at least one sector with the preallocated zeros. If no valid record follows, it is
-    corruption if the record was completely written.
+    A torn write leaves at least one sector with the preallocated zeros. The record is
+    therefore corrupt in each of these cases:
+
+    - A valid record of a later batch follows.
+    - A valid record of the same batch follows, and every sector in between was written.
+    - No valid record follows, and the invalid record was completely written.
     """
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
