@@ -1,8 +1,8 @@
-"""The Raft log's segment files, ``log/*.seg``; ``records.py`` defines their format.
+"""Reading and writing of the Raft log's segment files, ``log/*.seg``.
 
 Segments are preallocated with zeros, so torn writes are detectable and a sync writes no
-metadata. One thread writes while other threads read. A single lock guards the segment
-list; it is held for list updates and reads, never during a sync.
+file metadata. One thread writes while other threads read. A single lock guards the
+segment list. It is held during list updates and reads, but never during a sync.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ class _Segment:
 
 
 class LogSegments:
-    """The Raft log entries on disk; ``directory`` is the agent's ``raft`` directory."""
+    """Stores the Raft log entries in segment files.
+
+    ``directory`` is the agent's ``raft`` directory.
+    """
 
     def __init__(self, directory: Path, segment_bytes: int) -> None:
         self._directory = directory
@@ -354,7 +357,11 @@ class LogSegments:
         return None
 
     def _roll(self, first: int, needed: int) -> _Segment:
-        """Start a new segment, enlarged if needed so that a batch never spans two."""
+        """Start a new segment file whose first log index is ``first``.
+
+        The file is made large enough for ``needed`` bytes, so that a batch of entries
+        never spans two segments.
+        """
         spare = self._take_spare()
         size = max(self._segment_bytes, HEADER_BYTES + needed)
         if spare is not None and size > spare.size:

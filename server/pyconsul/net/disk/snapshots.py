@@ -46,9 +46,10 @@ class SnapshotWriter(Protocol):
         ...
 
     def commit(self) -> None:
-        """Make this the newest snapshot. Call ``sync`` first.
+        """Make the written snapshot the newest snapshot in the store.
 
-        If it fails for lack of space or file descriptors, it can be called again.
+        Call ``sync`` first. If the commit fails for lack of disk space or file
+        descriptors, it can be retried.
         """
         ...
 
@@ -60,7 +61,8 @@ class SnapshotWriter(Protocol):
 class Snapshots(Protocol):
     """The interface of a store for Raft snapshots.
 
-    All methods can block, except that ``newest`` does not block once the store is open.
+    The methods can block on disk I/O. The exception is ``newest``, which does not block
+    once the store is open.
     """
 
     def newest(self) -> SnapshotMeta | None:

@@ -1,7 +1,6 @@
-"""The storage interface for the Raft log, hard state and snapshots.
+"""The storage interface for the Raft log, the term and vote, and snapshots.
 
-``DiskStore`` (``writer.py``) stores them in files. ``MemoryStore`` serves ``-dev``
-mode.
+This module also has the in-memory implementation that ``-dev`` mode uses.
 """
 
 from __future__ import annotations
@@ -70,8 +69,9 @@ class LogStore(Protocol):
     def on_full(self, callback: DoneCallback) -> None:
         """Register a callback for when disk space or file descriptors run out.
 
-        It receives the error, or ``None`` once a write succeeds. It is called from
-        the writer thread, before the ``done`` callbacks of the delayed writes.
+        The callback receives the error, and later ``None`` once a write succeeds again.
+        It is called from the writer thread, before the ``done`` callbacks of the
+        delayed writes.
         """
         ...
 

@@ -41,9 +41,9 @@ _log = logging.getLogger(__name__)
 def _raise_priority() -> None:
     """Give the calling thread real-time priority, if the system permits it.
 
-    The writer runs for microseconds and then waits for the disk. At normal priority on
-    a busy machine, it would wait for a core ten times as long as a sync takes, delaying
-    every write. Threads that it starts have normal priority.
+    The log writer thread runs for microseconds and then waits for the disk. At normal
+    priority on a busy machine, its wait for a CPU would be ten times as long as a disk
+    sync, which would delay every write. Threads that it starts have normal priority.
     """
     if sys.platform == "linux":
         policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK

@@ -75,7 +75,10 @@ class PoolOptions:
         return WAN if self.wan else LAN
 
     def serf_settings(self) -> Settings:
-        """Return the Serf settings with the coordinate and rejoin options applied."""
+        """Return the pool's Serf settings.
+
+        They reflect the ``disable_coordinates`` and ``rejoin_after_leave`` options.
+        """
         return msgspec.structs.replace(
             self.serf,
             coordinates=self.serf.coordinates and not self.disable_coordinates,

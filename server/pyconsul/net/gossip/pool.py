@@ -1,7 +1,7 @@
 """Run one Serf gossip pool: its packets, streams, timers and files.
 
-The protocol itself is in ``serf.core``. This module feeds it the input from a
-``GossipTransport`` and the current time, and executes its outputs. All methods must be
+The Serf protocol is a state machine without I/O. This module feeds it network input and
+the current time, and executes its outputs, such as packets to send. All methods must be
 called from the event loop's thread.
 """
 
@@ -349,7 +349,9 @@ class GossipPool:
     # -- outputs and timers -----------------------------------------------
 
     def _process_outputs(self) -> None:
-        """Execute all pending outputs of the Serf core, then schedule its next tick."""
+        """Execute Serf's pending actions, such as sending packets, and set its next
+        timer.
+        """
         if self._processing or self._stopped:
             return
         self._processing = True

@@ -148,7 +148,9 @@ class RpcPortTransport:
         link.send(data)
 
     def forget(self, link: _Link) -> None:
-        """Remove a closed connection from the set of outbound connections."""
+        """Remove a closed connection from the transport's outbound packet
+        connections.
+        """
         if self._links.get(link.address) is link:
             del self._links[link.address]
 

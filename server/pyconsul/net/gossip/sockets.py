@@ -23,7 +23,7 @@ Receive = Callable[[bytes, Address], None]
 Serve = Callable[
     [asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]
 ]
-"""A handler that serves one inbound stream exchange."""
+"""A handler that serves one inbound gossip TCP connection, such as a push/pull."""
 
 
 class GossipTransport(Protocol):

@@ -18,11 +18,11 @@ _READ_BYTES = 64 << 10
 
 
 class StreamExchanges:
-    """Runs a pool's stream exchanges, with at most ``STREAMS_MAX`` inbound at a time.
+    """Runs a gossip pool's request-response exchanges over TCP, such as push/pull.
 
-    ``receive`` is called with each inbound message and returns the reply. ``done`` is
-    called after each outbound exchange with its ID, the reply (``None`` if none
-    arrived) and the error message.
+    At most ``STREAMS_MAX`` inbound exchanges run at a time. ``receive`` is called with
+    each inbound message and returns the reply. ``done`` is called after each outbound
+    exchange with its ID, the reply (``None`` if none arrived) and the error message.
     """
 
     def __init__(

@@ -40,12 +40,15 @@ drains.
 DROPPED_PRE_VOTES_MAX = 2
 """The number of consecutive dropped pre-votes that marks a peer as lacking pre-vote.
 
-A pre-vote is dropped if the peer closes the connection without responding. This applies
-only to a peer that has never responded to a pre-vote.
+A pre-vote request counts as dropped if the peer closes the connection without
+responding. A peer that has ever responded to a pre-vote is never marked.
 """
 
 Read = Callable[[], Awaitable[bytes]]
-"""Returns the next chunk of an incoming snapshot; raises if the stream is truncated."""
+"""A function that returns the next chunk of an incoming snapshot.
+
+It raises an exception if the stream ends early.
+"""
 
 
 class Receiver(Protocol):
@@ -95,7 +98,9 @@ class ConnectionOwner(Protocol):
         ...
 
     def stalled(self, address: str) -> None:
-        """Drop the append connection to a server whose heartbeats have timed out."""
+        """Close the AppendEntries connection to a server whose heartbeats have timed
+        out.
+        """
         ...
 
 
@@ -196,12 +201,14 @@ class OutboundConnection:
                 self.owner.deliver(wire.implicit_pre_vote_grant(dropped), self.address)
 
     def _unsupported_pre_vote(self) -> wire.RequestContext | None:
-        """Return the pending pre-vote if the peer seems not to support pre-votes.
+        """Return the pending pre-vote request if the peer seems not to support
+        pre-votes.
 
-        HashiCorp Raft before 1.7 closes the connection on an unknown request, and
-        waiting for its pre-vote would leave a mixed cluster without a leader. A peer
-        that is shutting down also closes the connection, but only once: it has either
-        responded before or will refuse the next connection.
+        Otherwise return ``None``. HashiCorp Raft before 1.7 closes the connection on an
+        unknown request, and waiting for such a peer's pre-vote would leave a mixed
+        cluster without a leader. A peer that is merely shutting down also closes the
+        connection. It is not mistaken for an old peer, because it has either responded
+        to a pre-vote before or refuses the next connection.
         """
         context = self._pending[0][1] if self._pending and not self._out else None
         if context is None or context.kind != wire.PRE_VOTE:

@@ -1,8 +1,7 @@
 """The public interface of a server's Raft: proposals, reads, membership, lifecycle.
 
-The event processing is in ``pump.py``, snapshots are in ``snapshots.py``, and startup
-is in ``startup.py``. A client that disconnects cancels only its own future. If the disk
-fails, pending proposals fail with the disk error, Raft stops and ``on_failure`` runs.
+A client that disconnects cancels only its own future. If the disk fails, pending
+proposals fail with the disk error, Raft stops, and the ``on_failure`` callbacks run.
 """
 
 from __future__ import annotations
@@ -42,10 +41,12 @@ from pyconsul.types.operator import RaftStats
 class RaftDriver(RaftPump):
     """Runs Raft on one server; ``docs/design/state.md`` describes the design.
 
-    With ``bootstrap``, a server with an empty log forms a single-voter cluster.
-    Otherwise it waits for a leader or for ``bootstrap()``. ``peers_file`` is the path
-    of ``raft/peers.json`` if outage recovery is enabled. The snapshot and trailing
-    limits count log entries or bytes; ``snapshot_interval`` is in seconds.
+    If the ``bootstrap`` argument is true, a server with an empty log forms a
+    single-voter cluster. Otherwise it waits for a leader or for a call to
+    ``bootstrap()``. ``peers_file`` is the path of ``raft/peers.json`` if outage
+    recovery is enabled. ``snapshot_threshold`` and ``trailing_logs`` count log entries.
+    ``snapshot_bytes`` and ``trailing_bytes`` are in bytes, and ``snapshot_interval`` is
+    in seconds.
     """
 
     def __init__(
@@ -164,7 +165,12 @@ class RaftDriver(RaftPump):
         return future
 
     def verify_leader(self) -> asyncio.Future[None]:
-        """Return a future that resolves once consistent reads can be served."""
+        """Return a future that resolves once this server has confirmed that it is the
+        leader.
+
+        Consistent reads wait for this future. It fails with ``NoLeaderError`` if this
+        server is not the leader.
+        """
         future: asyncio.Future[None] = self._loop.create_future()
         core = self.core
         if self._failed is not None:

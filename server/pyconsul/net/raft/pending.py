@@ -1,6 +1,6 @@
-"""The futures that wait for Raft: queued commands, proposed entries and reads.
+"""The futures of Raft proposals and consistent reads that have not completed yet.
 
-``RaftPump`` reports the outcome of each index, and this module resolves the futures. A
+This module resolves each future when the outcome of its log entry or read is known. A
 client that disconnects cancels only its own future.
 """
 
@@ -18,11 +18,16 @@ from pyconsul.state.chunks import ChunkInfo, encode_chunk_info
 from pyconsul.types.errors import ConsulError
 
 TIMED_BATCHES_MAX = 1024
-"""Number of in-flight batches whose commit time is measured; the oldest are dropped."""
+"""The maximum number of uncommitted proposal batches whose commit time is measured.
+
+Above this number, the oldest batches are not measured.
+"""
 
 CHUNK_BYTES = 512 << 10
-"""Larger commands are split into entries of this size, as in Consul, so that heartbeats
-and other entries do not wait behind a large command.
+"""The maximum size in bytes of the command data in one Raft log entry.
+
+As in Consul, a larger command is split into several entries, so that heartbeats and
+other entries do not wait behind it.
 """
 
 _Futures = list[asyncio.Future[Any]]

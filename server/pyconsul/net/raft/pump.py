@@ -1,8 +1,8 @@
-"""The Raft driver's event processing: connects the core to the disk, FSM and network.
+"""The event processing that connects the Raft algorithm to the disk, FSM and network.
 
-Proposals that arrive during a sync form the next batch. The store's writer thread
-reports completion through ``call_soon_threadsafe``. Nothing here blocks the event loop:
-entries are applied in slices of a few milliseconds.
+Proposals that arrive during a disk sync form the next batch. The store's writer thread
+reports completion through ``call_soon_threadsafe``. Nothing here blocks the event loop,
+because entries are applied for only a few milliseconds at a time.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class Transport(SnapshotSender, Protocol):
 
 
 class RaftPump:
-    """Executes the Raft core's output. ``RaftDriver`` adds the public interface."""
+    """Performs the disk writes, sends and FSM updates that the Raft algorithm requests.
+
+    The subclass ``RaftDriver`` adds the public interface.
+    """
 
     _loop: asyncio.AbstractEventLoop
 
@@ -201,7 +204,10 @@ class RaftPump:
         self.waiting.batch_proposed(first, batch)
 
     def _pump(self) -> None:
-        """Propose, persist, send and apply pending work for one time slice."""
+        """Propose, persist, send and apply pending Raft entries for a few milliseconds.
+
+        If work remains, another call is scheduled.
+        """
         self._pump_scheduled = False
         core = self.core
         if core is None or self._failed is not None:
@@ -242,7 +248,9 @@ class RaftPump:
         self._arm_timer(core)
 
     def _handle(self, ready: Ready) -> None:
-        """Execute the steps of a ``Ready`` in the required order."""
+        """Persist, send and apply one batch of Raft output, in the order that safety
+        requires.
+        """
         if ready.lost_after is not None:
             lost = ConsulError("leadership lost while committing log")
             self.waiting.fail_after(ready.lost_after, lost, NoLeaderError())
@@ -535,10 +543,11 @@ class RaftPump:
         await self._snapshots.receive(message, address, size, read)
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:
-        """Make the leader resend entries to a follower whose append connection broke.
+        """Make the leader resend entries to a follower whose AppendEntries connection
+        broke.
 
-        The leader probes the follower's log position immediately with ``retry``, and
-        otherwise after the next heartbeat response.
+        If ``retry`` is true, the leader probes the follower's log position immediately.
+        Otherwise it does so after the next heartbeat response.
         """
         if self.core is not None:
             self.core.appends_lost(server_id, retry=retry)

@@ -301,7 +301,7 @@ class RaftSnapshots:
         size: int,
         read: Callable[[], Awaitable[bytes]],
     ) -> None:
-        """Stream the leader's snapshot to a file, then pass the request to the core.
+        """Store a snapshot from the leader in a file, then pass the request to Raft.
 
         Raises ``ConsulError`` if the snapshot cannot be accepted now.
         """
@@ -336,9 +336,10 @@ class RaftSnapshots:
             self._receiving = False
 
     async def install(self, ready: Ready, snapshot: SnapshotRequest) -> bool:
-        """Replace the log and the state with the snapshot that ``receive`` stored.
+        """Replace the log and the FSM state with the snapshot that ``receive`` stored.
 
-        Return ``False`` if the snapshot cannot be written or read, which stops Raft.
+        Return whether this succeeded. If the snapshot cannot be written or read, Raft
+        is stopped.
         """
         writer, self._received = self._received, None
         assert writer is not None, "receive() must be called first"

@@ -101,7 +101,8 @@ async def open_store(
 def _reject_consul_log(directory: Path) -> None:
     """Raise ``StartError`` if the directory holds only a Raft log written by Consul.
 
-    Starting with an empty log next to it would look like total data loss.
+    pyconsul cannot read that log. If it started with an empty log instead, all data
+    would appear to be lost.
     """
     if (directory / "log").exists():
         return

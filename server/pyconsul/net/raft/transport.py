@@ -1,13 +1,12 @@
 """The Raft transport over TCP, for both outbound and inbound connections.
 
 Each peer gets three connections, dialed on demand: one for pipelined appends, one for
-heartbeats (so that they never wait behind entries) and one for votes. Each snapshot
-uses a separate connection.
+heartbeats and one for votes. Heartbeats therefore never wait behind log entries. Each
+snapshot uses a separate connection.
 
-Responses arrive in request order (``raft/wire.py``), so outbound connections queue
-their pending requests and inbound connections queue response slots, found by the
-request's ``tag``. Messages that cannot be sent are dropped: the core retries, and is
-notified of lost appends.
+The protocol has no request IDs, so responses must be sent in request order. Messages
+that cannot be sent are dropped. Raft retries them, and is notified when AppendEntries
+requests are lost.
 """
 
 from __future__ import annotations
@@ -214,7 +213,9 @@ class RaftTransport:
             pass  # A stopped server ignores responses.
 
     def stalled(self, address: str) -> None:
-        """Drop the append connection to a server whose heartbeats have timed out."""
+        """Close the AppendEntries connection to a server whose heartbeats have timed
+        out.
+        """
         if (link := self._links.get((address, "append"))) is not None:
             link.reset(retry=False)
 

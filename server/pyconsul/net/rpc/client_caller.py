@@ -43,11 +43,12 @@ requests get HTTP 429.
 
 
 class ClientCaller:
-    """Implements ``Caller`` by sending RPCs to servers; needs a running event loop.
+    """Sends a client agent's RPCs to the servers; requires a running event loop.
 
-    ``reads`` are the methods that are safe to retry. ``rate`` is in calls per second
-    (``limits.rpc_rate``, or ``inf`` for no limit) and ``burst`` is ``rpc_max_burst``.
-    ``nodes`` returns the size of the gossip pool, which sets the rebalancing interval.
+    ``reads`` lists the RPC methods that are safe to retry. ``rate`` is the limit in
+    calls per second (``limits.rpc_rate``), or ``inf`` for no limit. ``burst`` is
+    ``limits.rpc_max_burst``. ``nodes`` returns the size of the gossip pool, which
+    determines the rebalancing interval.
     """
 
     def __init__(
@@ -84,9 +85,10 @@ class ClientCaller:
         self.reconfigure(rate=rate, burst=burst)
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Send an RPC to a server, as specified by ``types.messages.Caller``.
+        """Send an RPC to a server and return its reply or a future of the reply.
 
-        Raises ``TooManyRequestsError`` and ``NoServersError`` synchronously.
+        Raises ``TooManyRequestsError`` if the rate limit is exceeded, and
+        ``NoServersError`` if no server is known.
         """
         if self._bucket is not None and not self._bucket.take():
             RATE.reached()

@@ -1,7 +1,8 @@
 """The protocols for inbound RPC connections, selected by a connection's first byte.
 
-They serve calls on yamux streams or on a plain connection, and provide the streams for
-Raft and snapshots. Each unregisters its connection from the server on close.
+The protocols serve RPCs on yamux streams or on a plain connection, and provide the byte
+streams for Raft and snapshots. When a connection closes, its protocol removes it from
+the server's connection count.
 """
 
 from __future__ import annotations

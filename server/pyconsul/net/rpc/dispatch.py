@@ -1,7 +1,8 @@
 """The server side of a net/rpc stream: read each request and write its response.
 
-The stream is either a yamux stream or a plain connection; ``Channel`` abstracts both.
-As in Go, the calls on one stream are served one at a time. No call creates a task.
+The stream is either a yamux stream or a plain connection. As in Go, the calls on one
+stream are served one at a time. Calls are served with callbacks, without an asyncio
+task per call.
 """
 
 from __future__ import annotations
@@ -164,7 +165,9 @@ class RpcDispatcher:
         self._counted = size
 
     def _serve(self, header: dict[str, Any], body: Any) -> bool:
-        """Run one call and return whether the next request can be read."""
+        """Execute one RPC request and return whether the stream can serve the next one
+        now.
+        """
         service = self._service
         name, seq = header.get("ServiceMethod", ""), header.get("Seq", 0)
         if name.__class__ is not str or seq.__class__ is not int:

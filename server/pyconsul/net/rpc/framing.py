@@ -91,10 +91,11 @@ MALFORMED: tuple[type[Exception], ...] = (
 
 
 class PairReader:
-    """Splits a stream into (header, body) pairs of at most ``limit`` bytes each.
+    """Splits an RPC stream into (header, body) pairs of at most ``limit`` bytes each.
 
-    A decoder uses 44 kB but takes only a microsecond to create. It therefore exists
-    only while a pair is incomplete, not while thousands of streams wait for responses.
+    A msgpack decoder uses 44 kB but takes only a microsecond to create. The reader
+    therefore keeps a decoder only while a pair is incomplete, so that thousands of
+    waiting streams use little memory.
     """
 
     __slots__ = ("_fed", "_header", "_limit", "_seen", "_unpacker")
@@ -155,7 +156,10 @@ class PairReader:
 
 
 class _Encoder:
-    """A shared msgpack packer, because creating one costs more than using it."""
+    """Holds one msgpack packer that all RPC streams share.
+
+    Creating a packer takes longer than encoding a typical message.
+    """
 
     __slots__ = ("pack",)
 

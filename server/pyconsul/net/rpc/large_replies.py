@@ -1,7 +1,7 @@
-"""Encode and decode replies with very many items in time slices.
+"""Encode and decode RPC replies that have very many items, a few items at a time.
 
-The items are in the reply field named by ``RpcMethod.many``. The wire format is the
-same as for any reply; slicing only keeps the work from blocking the event loop.
+Pausing between the steps keeps the work from blocking the event loop. The wire format
+is the same as for any other reply.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def encode_large(
 
 
 def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
-    """Decode a reply in time slices; raise ``ConsulError`` if it is malformed."""
+    """Decode a large RPC reply in steps that yield to the event loop.
+
+    Raises ``ConsulError`` if the reply is malformed.
+    """
     items: list[Any] = plain[method.many]
     reply = method.reply_from_plain({**plain, method.many: None}, args)
     found: list[Any] = _Items()

@@ -69,7 +69,7 @@ class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     tick_s: float = 0.25
     """Seconds between timeout checks, and thus the precision of all timeouts."""
     silence_s: float = math.inf
-    """Seconds without any data from a server, after a call, until the pool pings it."""
+    """Seconds that a server can stay silent after a call before the pool pings it."""
     doubt_s: float = math.inf
     """Seconds without a ping response until ``RpcPool.on_silent`` reports the server.
 
@@ -128,10 +128,11 @@ class _Stream:
 
 
 class RpcPool:
-    """A pool of multiplexed connections to servers, for use on a single event loop.
+    """A pool of multiplexed RPC connections to servers, for use on a single event loop.
 
-    If a request names no datacenter, the pool fills in its ``datacenter`` argument.
-    Consul 1.7.3 was observed not to treat an empty datacenter as the local datacenter.
+    If a request names no datacenter, the pool sets it to the ``datacenter`` given to
+    the constructor. This is needed because Consul 1.7.3 does not treat an empty
+    datacenter as the local datacenter.
     """
 
     def __init__(
@@ -339,8 +340,10 @@ class _ClientLink(YamuxLink):
             waiting.popleft()
 
     def _close_idle(self) -> None:
-        """Close the streams in excess of ``idle_streams`` that were idle for a whole
-        tick.
+        """Close surplus yamux streams that have been idle since the previous periodic
+        check.
+
+        Up to ``idle_streams`` idle streams stay open for reuse.
         """
         # Closing them as each call ends would make a steady load reopen them.
         excess = self._idle_low - self._limits.idle_streams

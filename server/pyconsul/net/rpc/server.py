@@ -278,7 +278,9 @@ class RpcServer:
             transport.close()
 
     def _rejection_reason(self, transport: asyncio.Transport, tag: int) -> str:
-        """Return why a connection violates the TLS requirements, or ""."""
+        """Return why a connection violates the TLS requirements, or ``""`` if it meets
+        them.
+        """
         if not _is_tls(transport):
             wanted = self._tls is not None and self._tls.verify_incoming
             if wanted and tag not in (TAG_TLS, TAG_TLS_INSECURE):
@@ -293,10 +295,11 @@ class RpcServer:
     async def _start_tls(
         self, plain: asyncio.Transport, tls: IncomingTls, *, new: bool
     ) -> None:
-        """Upgrade a connection to TLS; the client then sends another protocol byte.
+        """Upgrade a connection to TLS.
 
-        If ``new`` is set, the client has no certificate. It sends no second protocol
-        byte and can call only the methods in ``INSECURE_METHODS``.
+        After the handshake, the client normally sends another byte that selects the
+        protocol. If ``new`` is true, the client has no certificate. Such a client sends
+        no second protocol byte and can call only the methods in ``INSECURE_METHODS``.
         """
         inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s

@@ -12,9 +12,10 @@ from random import Random
 REBALANCE_MIN_S = 120.0
 REBALANCE_STAGGER_S = 60.0
 REBALANCE_PER_NODE_S = 0.015625
-"""Seconds of rebalance interval per node, divided by the number of servers.
+"""Seconds that each node adds to the interval at which agents reshuffle their servers.
 
-This limits the whole cluster to 64 rebalances per second per server.
+The total is divided by the number of servers. This limits the whole cluster to 64
+rebalances per second per server.
 """
 
 OFFLINE_RETRY_S = 10.0
@@ -95,11 +96,13 @@ class ServerList:
         return order
 
     def finish_rebalance(self, order: list[str], healthy: str) -> None:
-        """Adopt the server order of a rebalance, with the server ``healthy`` first.
+        """Reorder the server list after a rebalance, with the address ``healthy``
+        first.
 
         ``order`` is the result of ``shuffle``. ``healthy`` is the address that
-        responded to a ping, or ``""`` if none did, which marks the list as offline.
-        Servers added or removed during the pings stay added or removed.
+        responded to a ping. If it is ``""``, no server responded, and the list is
+        marked as offline. Additions and removals that happened during the pings are
+        preserved.
         """
         if not healthy:
             self.offline = bool(self._order)

@@ -1,8 +1,9 @@
-"""The client and server sides of snapshot save and restore over RPC (tag 5).
+"""The client and server sides of snapshot save and restore over the RPC port.
 
-The client sends a request map and the server a reply map; an archive follows the map as
-raw bytes and ends when the connection closes. Archives are buffered in anonymous
-temporary files, so their size does not affect memory use.
+The connection starts with the byte 5. The client sends a msgpack request, and the
+server sends a msgpack reply. The archive follows the request (for a restore) or the
+reply (for a save) as raw bytes, and ends when the connection closes. Archives are
+buffered in anonymous temporary files, so their size does not affect memory use.
 """
 
 from __future__ import annotations
@@ -92,8 +93,8 @@ class SnapshotClient:
     """Sends snapshot save and restore requests to servers.
 
     If connecting fails, ``RpcConnectionError`` is raised with ``sent`` set to false. If
-    a request names no datacenter, the client fills in its ``datacenter`` argument, as
-    ``RpcPool`` does.
+    a request names no datacenter, the client sets it to the ``datacenter`` given to the
+    constructor.
     """
 
     def __init__(self, *, datacenter: str = "", tls: OutgoingTls | None = None) -> None:

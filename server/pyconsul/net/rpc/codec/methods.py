@@ -22,7 +22,7 @@ from pyconsul.types.messages import Reply
 
 @dataclass(frozen=True, slots=True)
 class RpcMethod:
-    """The codecs for one RPC method's arguments and reply.
+    """The encoders and decoders for one RPC method's arguments and reply.
 
     ``kind`` is the argument type. Some methods report a missing value as an error on
     the wire. For those methods, ``reply_to_plain`` raises ``NotFoundError`` on the

@@ -1,7 +1,7 @@
 """Encode and decode RPC replies.
 
-Two facts are not on the wire and are derived from the request: the reply's consistency
-mode, and whether only passing instances (``?passing``) were requested.
+A reply on the wire does not state its consistency mode and is not limited to passing
+instances (``?passing``). The decoders apply both from the request.
 """
 
 from __future__ import annotations

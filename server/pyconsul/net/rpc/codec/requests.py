@@ -1,7 +1,7 @@
 """Encode and decode the arguments of RPC requests.
 
-Read requests omit unset options, which every decoder treats as zero values. Write
-requests include all fields, as Go does.
+Read requests omit the options that are not set, and decoders treat missing options as
+zero values. Write requests include all fields, as Go does.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Codecs for values that several RPC methods share.
+"""Encoders and decoders for values that several RPC methods share.
 
-``*_to_plain`` produces the input of ``gomsgpack.pack``. ``*_from_plain`` decodes the
-output of ``gomsgpack.unpack`` and raises ``MsgpackError`` for invalid input.
+A ``*_to_plain`` function converts a value to dicts, lists and scalars that msgpack can
+encode. A ``*_from_plain`` function does the reverse and raises ``MsgpackError`` for
+invalid input.
 """
 
 from __future__ import annotations

@@ -123,7 +123,8 @@ class _Stream:
 class GrpcConnection:
     """Serves gRPC on one connection until the client disconnects.
 
-    ``methods`` (server-streaming) and ``talks`` (bidirectional) are keyed by path.
+    ``methods`` maps request paths to the handlers of server-streaming methods.
+    ``talks`` maps request paths to the handlers of bidirectional methods.
     """
 
     def __init__(
@@ -177,7 +178,11 @@ class GrpcConnection:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _close_if_idle(self, was_active: bool) -> None:
-        """Close the connection if two checks in a row found no active call."""
+        """Close the connection if it has no active call now and had none at the last
+        check.
+
+        Otherwise, schedule the next check.
+        """
         if self._idle_s is None:
             return
         is_active = any(stream.is_active for stream in self._streams.values())
