@@ -73,10 +73,10 @@ def test_a_sealed_cache(tmp_path: Path) -> None:
     assert cache.read() == {b"SECRET": b"hunter2"}
     with pytest.raises(ValueError, match="another key"):
         Cache(path, str(tmp_path / "two")).read()
-    with pytest.raises(ValueError, match="sealed"):
+    with pytest.raises(ValueError, match="is encrypted"):
         Cache(path).read()
     Cache(path).write({b"A": b"1"})
-    with pytest.raises(ValueError, match="not sealed"):
+    with pytest.raises(ValueError, match="not encrypted"):
         cache.read()
     (tmp_path / "two").write_text("short")
     with pytest.raises(ValueError, match="32 bytes"):

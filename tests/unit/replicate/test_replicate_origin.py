@@ -55,7 +55,7 @@ def test_marks(name: str, flags: int) -> None:
 
 @pytest.mark.parametrize("names", [("", "dc2"), ("dc1", ""), ("dc1", "dc1")])
 def test_datacenters_that_cannot_be_told_apart(names: tuple[str, str]) -> None:
-    with pytest.raises(ValueError, match="no different marks"):
+    with pytest.raises(ValueError, match="need different origin markers"):
         Origin(*names)
 
 
@@ -161,7 +161,7 @@ def test_marks_only_help_when_both_ways_make_them() -> None:
         with pytest.raises(SetupError, match="a loop"):
             await copy(there, here)
         same = FakeAgent("elsewhere", "dc1")
-        with pytest.raises(SetupError, match="origin: no different marks"):
+        with pytest.raises(SetupError, match=r"origin: .* different origin markers"):
             await copy(here, same)
 
     run(work())

@@ -82,7 +82,9 @@ class Cache:
             if found["version"] != 1:
                 raise ValueError("unsupported cache version")
             if bool(self._key) != ("sealed" in found):
-                raise ValueError("sealed" if "sealed" in found else "not sealed")
+                raise ValueError(
+                    "it is encrypted" if "sealed" in found else "it is not encrypted"
+                )
             pairs: dict[str, str] = found.get("variables", {})
             if self._key:
                 pairs = json.loads(decrypt(self._key, found["sealed"], _PURPOSE))

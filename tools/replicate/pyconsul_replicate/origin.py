@@ -39,7 +39,8 @@ class Origin:
         self._mark = origin_tag(source)
         if not source or not destination or self._mark == origin_tag(destination):
             raise ValueError(
-                f'no different marks for datacenters "{source}" and "{destination}"'
+                f'datacenters "{source}" and "{destination}" need different origin '
+                "markers"
             )
 
     @staticmethod
