@@ -1,6 +1,7 @@
 """Lifeguard's local health score, which estimates how degraded this node is.
 
-A node that misses responses assumes that it may be at fault and probes more slowly.
+A node whose probes get no responses assumes that it might itself be at fault, and
+probes less often.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The sans-IO memberlist core: tracks which nodes are alive and gossips changes.
+"""The sans-IO memberlist core, which tracks which nodes are alive and gossips changes.
 
-The I/O layer passes in packets, streams and the time, executes ``take_outputs`` after
-each call, and calls ``tick`` at ``next_deadline``. The ``rules`` module applies node
-state changes, ``probe`` detects failures, ``merge`` exchanges full state, and
-``outbox`` sends messages.
+The I/O layer passes in received packets, TCP messages and the current time. After each
+call, it performs the actions that ``take_outputs`` returns. It also calls ``tick`` at
+the time that ``next_deadline`` returns.
 """
 
 from __future__ import annotations

@@ -30,8 +30,9 @@ class Keyring:
     """The gossip encryption keys of a pool, with the primary key first.
 
     The primary key encrypts messages, and any key can decrypt them. An empty keyring
-    disables encryption. Nonces come from the operating system even in simulations,
-    because reusing a nonce is unsafe and nonces do not affect behaviour.
+    disables encryption. Nonces come from the operating system, not from a seeded
+    generator, because reusing a nonce is unsafe. This also holds in simulations, whose
+    results do not depend on nonces.
 
     The ``save`` callback receives the new keys before a change takes effect. It rejects
     the change by raising ``KeyringError``.
@@ -78,7 +79,9 @@ class Keyring:
         self._replace(self._ciphers | {key: AESGCM(key)})
 
     def use(self, key: bytes) -> None:
-        """Make an installed key primary. Raises ``KeyringError``."""
+        """Make an installed key the primary key; raise ``KeyringError`` if it is not
+        installed.
+        """
         cipher = self._ciphers.get(key)
         if cipher is None:
             raise KeyringError("Requested key is not in the keyring")

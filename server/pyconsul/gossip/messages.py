@@ -266,11 +266,12 @@ class SendPacket(msgspec.Struct, frozen=True, gc=False):
 
 
 class OpenStream(msgspec.Struct, frozen=True, gc=False):
-    """Tells the I/O layer to connect, write ``data`` and then call ``stream_done``.
+    """Tells the I/O layer to send ``data`` over a new TCP connection.
 
-    The reply is the message parsed by ``Memberlist.stream_reader(reply=True)``, or
-    ``None`` if none arrived by ``deadline``. Without ``wants_reply``, the I/O layer
-    closes the stream after writing and reports ``b""``.
+    The I/O layer then calls ``stream_done`` with the peer's reply, or with ``None`` if
+    no reply arrived by ``deadline``. It parses the reply with
+    ``Memberlist.stream_reader(reply=True)``. If ``wants_reply`` is false, it closes the
+    connection after writing and reports ``b""``.
     """
 
     id: int

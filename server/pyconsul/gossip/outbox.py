@@ -75,10 +75,10 @@ class Outbox:
             self.packet(address, message)
 
     def broadcasts(self, used: int = 0) -> list[bytes]:
-        """Return the queued broadcasts that fit into a packet with ``used`` bytes
-        taken.
+        """Return the queued broadcasts that fit into the remaining space of a packet.
 
-        Memberlist's own broadcasts come first, followed by the delegate's broadcasts.
+        ``used`` is the number of bytes that the packet already holds. Memberlist's own
+        broadcasts come first, followed by the broadcasts of its delegate (Serf).
         """
         limit = self._limit_plain - used
         if self._keyring and self._settings.verify_outgoing:

@@ -46,8 +46,8 @@ SEQ_MAX = 0xFFFFFFFF
 NACK_TIMEOUT_FRACTION = 0.8
 """The fraction of the probe timeout after which an indirect prober sends a nack.
 
-The figure is from the Lifeguard paper. After a full timeout, the nack would arrive just
-after the requester's probe has ended.
+The value is from the Lifeguard paper. If the prober waited for the full timeout, its
+nack would arrive just after the requester's probe has ended.
 """
 
 
@@ -192,9 +192,11 @@ class Prober:
     # Responses to this node's pings.
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Complete this node's probe with an ack, or forward an indirect ping's ack.
+        """Handle the ack of a ping that this node sent.
 
-        Duplicate acks are ignored.
+        If the ping was this node's own probe, the probe succeeds. If the ping was sent
+        on behalf of another node, the ack is forwarded to that node. Duplicate acks are
+        ignored.
         """
         probe = self._pending.probes.pop(ack.seq, None)
         if probe is not None:

@@ -22,12 +22,14 @@ def reliable_retransmit_limit(retransmit_mult: int, node_count: int) -> int:
 
     The result is at least ``retransmit_limit``. That limit suffices for membership
     messages, because probes repair their losses. A lost event, however, is repaired
-    only by the next push/pull. If each of 9 nodes sends an event four times, 1 event in
-    24 misses a node. For 99 nodes that send eight times, it is 1 in 45.
+    only by the next push/pull. If each of 9 nodes sends an event four times, 1 in 24
+    events fails to reach some node. If each of 99 nodes sends it eight times, 1 in 45
+    events does.
 
-    With ``k`` transmissions, a node is missed with probability ``exp(-k)``. For ``n``
-    nodes, ``ln(n) + 9`` transmissions therefore lower the rate to about 1 event in
-    10,000. In a small pool, two passes over the other nodes reach them all.
+    With ``k`` transmissions, a given node is missed with probability ``exp(-k)``. For
+    ``n`` nodes, ``ln(n) + 9`` transmissions therefore lower the rate to about 1 in
+    10,000 events. A small pool needs fewer, because two transmissions per other node
+    reach every node.
     """
     others = max(node_count - 1, 0)
     enough = min(2 * others, math.log(others + 1) + 9)

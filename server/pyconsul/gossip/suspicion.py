@@ -1,7 +1,7 @@
 """The timer after which a suspect node is declared dead.
 
-The timeout starts at its maximum. Each independent confirmation shortens it, until it
-reaches the minimum at ``wanted`` confirmations.
+The timeout starts at its maximum. Each other node that confirms the suspicion shortens
+it. The timeout reaches its minimum after ``suspicion_mult - 2`` confirmations.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Suspicion:
     def confirm(self, accuser: str) -> bool:
         """Record that the node ``accuser`` also suspects this timer's node.
 
-        Return whether the confirmation was counted. A repeated confirmation is not, and
-        neither is one after the timeout has reached its minimum.
+        Return whether the confirmation was counted. It is not counted if ``accuser``
+        has already confirmed, or if the timeout has reached its minimum.
         """
         if len(self._accusers) > self.wanted or accuser in self._accusers:
             return False

@@ -57,8 +57,9 @@ class RandomSet:
     def pick_round_robin(self, rng: random.Random, count: int) -> list[Node]:
         """Return up to ``count`` random nodes, cycling through the set across calls.
 
-        No node is repeated until all nodes have been returned. A message is sent only a
-        few times, so independent draws would occasionally miss a node in a small pool.
+        No node is repeated until all nodes have been returned. This matters because a
+        gossip message is sent only a few times, so independent random choices would
+        occasionally miss a node in a small pool.
         """
         items = self._items
         picks: list[Node] = []

@@ -1,8 +1,7 @@
 """Serve snapshot saves and restores locally, or route them to the right server.
 
-``ServerSnapshots`` and ``ClientSnapshots`` implement ``SnapshotService``. Every record
-of an archive is validated before a restore changes anything, because an unknown record
-would stop the server.
+Every record of an archive is validated before a restore changes anything, because
+restoring an unknown record type would stop the server.
 """
 
 from __future__ import annotations
@@ -50,9 +49,10 @@ _MS = 1_000_000
 class ServerSnapshots:
     """Saves and restores snapshots on a server, forwarding to the leader if needed.
 
-    ``folder`` holds the temporary files. ``hold_s`` is how long a request waits for a
-    leader. ``remote_server`` returns the RPC address of a server in another datacenter,
-    or ``""``; it can be set at any time.
+    ``folder`` is the directory for temporary files. ``hold_s`` is how many seconds a
+    request waits for a leader. The attribute ``remote_server`` is a function that
+    returns the RPC address of a server in another datacenter, or ``""`` if there is
+    none. It can be replaced at any time.
     """
 
     def __init__(

@@ -1,8 +1,10 @@
-"""TLS on the RPC port: the tag byte 3, a handshake, then the normal protocol.
+"""TLS for connections to the server RPC port.
 
-Both sides present the agent's certificate and trust its CAs. A server is verified by
-the name ``server.DATACENTER.DOMAIN`` in its certificate, because an address does not
-prove identity. The tag byte 7 is for agents that have no certificate yet.
+A client sends the byte 3, performs a TLS handshake, and then speaks the normal
+protocol. Both sides present their agent certificate and verify the peer against their
+configured CAs. A server is identified by the name ``server.DATACENTER.DOMAIN`` in its
+certificate, because an address does not prove identity. An agent that has no
+certificate yet sends the byte 7 instead of 3.
 """
 
 from __future__ import annotations
@@ -263,9 +265,10 @@ async def connect(
     *,
     tag: int = TAG_TLS,
 ) -> asyncio.Transport:
-    """Connect ``protocol`` to an RPC port, using TLS if it is configured.
+    """Connect the asyncio protocol ``protocol`` to a server's RPC port.
 
-    ``connection_made`` is called only after verification. Can raise ``OSError``.
+    TLS is used if it is configured. In that case, ``connection_made`` is called only
+    after the server's certificate is verified. Raises ``OSError`` on failure.
     """
     loop = asyncio.get_running_loop()
     names = tls.names(host, port) if tls else None

@@ -1,1 +1,5 @@
-"""Sans-IO Raft: takes messages and the time as input, and outputs ``Ready`` batches."""
+"""The Raft consensus algorithm, implemented without I/O.
+
+It takes messages and the current time as input. Its output is batches of work for the
+caller, such as entries to persist and messages to send.
+"""

@@ -40,10 +40,10 @@ _LEADER_REQUESTS = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 
 
 class Raft(Node):
-    """The Raft state machine of one server, as used by the driver.
+    """The Raft algorithm for one server, as a state machine without I/O.
 
-    ``configurations`` are the membership entries from the snapshot and the log, oldest
-    first. Each takes effect as soon as it is appended.
+    ``configurations`` lists the membership entries from the snapshot and the log,
+    oldest first. Each entry takes effect as soon as it is appended.
     """
 
     stalled = False
@@ -51,13 +51,14 @@ class Raft(Node):
     persist its own vote.
     """
     _soft_state = SoftState()
-    """The soft state last reported to the driver."""
+    """The term and leader that were last reported to the driver."""
 
     # --- queries ------------------------------------------------------------
 
     def caught_up(self) -> bool:
-        """Return whether this server is the leader and has applied all earlier terms'
-        entries.
+        """Return whether this server is a leader whose FSM is up to date.
+
+        The FSM is up to date once it has applied all entries of earlier terms.
         """
         lead = self.leadership
         return lead is not None and self.log.applied >= lead.term_start
@@ -89,7 +90,9 @@ class Raft(Node):
         return 0 if self.installing else self.log.applied
 
     def wants_snapshot(self, message: SnapshotRequest) -> bool:
-        """Return whether this snapshot request was accepted and is next to install."""
+        """Return whether Raft accepted this snapshot request and will install it
+        next.
+        """
         return self.install is message
 
     def applied_meta(self) -> SnapshotMeta | None:
@@ -183,7 +186,12 @@ class Raft(Node):
         return index
 
     def read_index(self, context: int) -> None:
-        """Start confirming leadership for a read; the result is in ``Ready.reads``."""
+        """Start confirming with a quorum that this server is still the leader, for a
+        read.
+
+        ``context`` identifies the read. Once it is confirmed, the read appears in
+        ``Ready.reads``.
+        """
         if self.leadership is None:
             raise NotLeaderError
         self.leadership.want_read(context)
@@ -241,10 +249,11 @@ class Raft(Node):
             self.election_due = self.now + spread * self._rng.random()
 
     def appends_lost(self, peer: str, *, retry: bool) -> None:
-        """Record that the connection to ``peer`` broke with appends in flight.
+        """Record that the connection to ``peer`` broke with AppendEntries requests in
+        flight.
 
-        The peer is probed again: immediately with ``retry``, otherwise after its next
-        heartbeat response.
+        The leader then probes the peer's log position again. If ``retry`` is true, it
+        does so immediately. Otherwise it waits for the peer's next heartbeat response.
         """
         lead = self.leadership
         if lead is not None and (progress := lead.followers.get(peer)):
@@ -299,7 +308,11 @@ class Raft(Node):
     # --- outputs --------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the driver's new work since the last call, or ``None`` if none."""
+        """Return the work that has accumulated since the last call, or ``None`` if
+        there is none.
+
+        The work includes entries to persist, messages to send and entries to apply.
+        """
         if self._is_idle():
             return None
         ready = Ready()
@@ -311,9 +324,11 @@ class Raft(Node):
         return None if ready == _NOTHING else ready
 
     def _is_idle(self) -> bool:
-        """Return whether this is a single-server leader with no work to do.
+        """Return whether this is the leader of a single-server cluster with no work to
+        do.
 
-        This fast path for the most frequent case costs a fifth of the full check.
+        This is the most frequent case, and testing for it takes a fifth of the time of
+        collecting all pending work.
         """
         lead, log = self.leadership, self.log
         return (
@@ -425,10 +440,11 @@ class Raft(Node):
         self.log.compact(min(first_kept, meta.index + 1), meta.index, meta.term)
 
     def hold(self) -> None:
-        """Pause the leader so that the driver can replace the log and the state.
+        """Pause the leader so that the driver can restore a snapshot over the log and
+        state.
 
-        The driver must clear ``held`` afterwards, even on failure. Raises
-        ``NotLeaderError``.
+        The driver must set ``held`` to false afterwards, even if the restore fails.
+        Raises ``NotLeaderError`` if this server is not the leader or is already paused.
         """
         if self.leadership is None or self.held:
             raise NotLeaderError

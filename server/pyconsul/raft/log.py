@@ -1,8 +1,7 @@
-"""The Raft core's view of the log: recent entries in memory, and all their terms.
+"""The in-memory view of the Raft log: the recent entries and the term of every entry.
 
-Older entries are read from a ``LogReader`` (the log store), so memory use does not grow
-with the log. Terms never decrease, so they are stored as runs of ``(first index,
-term)``.
+Older entries are read from the log store, so memory use does not grow with the log.
+Terms never decrease, so only one ``(first index, term)`` pair is stored for each term.
 """
 
 from __future__ import annotations
@@ -99,7 +98,11 @@ class RaftLog:
         self.last_term = self.term(index - 1) or 0
 
     def conflict(self, entries: Sequence[Entry]) -> int:
-        """Return the position in ``entries`` of the first entry that this log lacks."""
+        """Return the position in ``entries`` of the first entry that this log lacks.
+
+        An entry with the same index but a different term counts as lacking. Return
+        ``len(entries)`` if the log has all of them.
+        """
         for position, entry in enumerate(entries):
             if self.term(entry.index) != entry.term:
                 return position
@@ -161,10 +164,12 @@ class RaftLog:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Evict old entries from memory, down to ``keep`` entries and ``max_bytes``.
+        """Evict old log entries from memory until they are within ``keep`` and
+        ``max_bytes``.
 
-        Eviction starts when either limit is exceeded twofold. Only entries that are
-        applied and durable are evicted.
+        Eviction starts only when the entries exceed twice their count limit (``keep``)
+        or twice their size limit (``max_bytes``). Only entries that are applied and
+        durable are evicted.
         """
         over = len(self._entries) > 2 * keep or self._bytes > 2 * max_bytes
         if not over:

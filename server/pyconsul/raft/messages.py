@@ -232,7 +232,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     election_timeout: float = 5.0
-    """A follower campaigns after one to two times this long without leader contact."""
+    """The minimum seconds without leader contact before a follower starts an election.
+
+    The actual timeout is random, between this value and twice this value.
+    """
     founding_spread: float | None = None
     """The maximum random delay before the first election after bootstrapping.
 
@@ -245,8 +248,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_retry: float = 60.0
     """How long to wait for the response to a snapshot before sending another."""
     commit_interval: float = 0.002
-    """How long the leader waits for new entries before it sends a new commit index
-    alone.
+    """Seconds that the leader waits for new entries to carry an updated commit index.
+
+    After this time, it sends the commit index in an append without entries.
     """
     first_entries: tuple[int, ...] = (NOOP,)
     """The types of the entries that a new leader appends at the start of its term."""

@@ -1,8 +1,4 @@
-"""The Raft state that a server has in every role.
-
-The message handlers are in ``elections.py``, ``follower.py`` and ``replication.py``.
-``core.py`` is the interface for the driver.
-"""
+"""The Raft state that a server has in every role: follower, candidate and leader."""
 
 from __future__ import annotations
 
@@ -36,7 +32,7 @@ class Role(Enum):
 
 
 class Node:
-    """A server's term, log and membership, and the output pending for its driver."""
+    """A server's Raft term, log and membership, and its pending messages and reads."""
 
     def __init__(
         self,
@@ -73,9 +69,9 @@ class Node:
         self.held = False
         """Whether the log and state are being replaced by a snapshot.
 
-        This lasts from a ``Ready`` with a snapshot until ``persisted``, or from
-        ``hold`` until the driver clears it. Meanwhile, ``ready`` returns no log or FSM
-        work.
+        On a follower, this is true while the driver installs the leader's snapshot. On
+        a leader, it is true from a call to ``hold`` until the driver clears it. While
+        it is true, ``ready`` returns no entries to persist or apply.
         """
         self.election_due = 0.0
         # Before a restart, this server may have confirmed a leader's lease.
@@ -113,9 +109,9 @@ class Node:
     def is_voter(self) -> bool:
         """Return whether this server can start an election.
 
-        A server that an uncommitted change demotes or removes still can: the other
-        servers may lack that entry and be unable to elect anyone else (Raft thesis,
-        section 4.2.2).
+        Voters can. So can a server that an uncommitted configuration change demotes or
+        removes, because the other servers might lack that entry and be unable to elect
+        anyone else (Raft thesis, section 4.2.2).
         """
         if self.id in self.configuration.voters():
             return True
@@ -182,7 +178,9 @@ class Node:
             self.leadership.adopt(configuration, self.now)
 
     def truncate_from(self, index: int) -> None:
-        """Truncate the log from ``index`` on, and revert its membership changes."""
+        """Delete the log entries from ``index`` on, and undo the membership changes in
+        them.
+        """
         self.log.truncate_from(index)
         while self._configurations[-1][0] >= index:
             self._configurations.pop()

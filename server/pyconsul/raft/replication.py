@@ -1,8 +1,9 @@
 """The leader's state: follower progress, heartbeat rounds and pending reads (sans-IO).
 
 A *round* is one numbered broadcast of heartbeats. A response to round ``r`` proves that
-the follower still accepted this leader when round ``r`` was *sent*. That one number
-therefore supports the leader lease, check-quorum and read index.
+the follower still accepted this leader when round ``r`` was *sent*. The round number is
+therefore enough to renew the leader lease, to detect a lost quorum, and to confirm
+consistent reads.
 """
 
 from __future__ import annotations
@@ -156,11 +157,11 @@ class Leadership:
             self.commit_due = now + self.settings.commit_interval
 
     def removal_appends(self, now: float) -> list[Message]:
-        """Return a final append that tells each removed server that its removal
-        committed.
+        """Return the AppendEntries requests that tell removed servers of their removal.
 
-        Only servers in the ``REPLICATE`` mode get this append. A server that learns of
-        its removal can leave immediately and will not campaign.
+        Each server gets one such request once its removal is committed, provided that
+        its log position is known (the ``REPLICATE`` mode). A server that learns of its
+        removal can leave immediately and will not start an election.
         """
         out: list[Message] = []
         for peer, (progress, index) in sorted(self._departing.items()):

@@ -1,9 +1,10 @@
 """The wire format of Raft requests and responses (sans-IO).
 
-A request is a type byte and a msgpack map. A response is a msgpack string (the error,
-empty on success) and a map. Both use the old msgpack format (raw, no bin) with sorted
-keys. Responses arrive in request order and omit fields that the core needs, so the
-sender keeps a ``RequestContext`` for each request.
+A request is a type byte and a msgpack map. A response is a msgpack error string, which
+is empty on success, and a map. Both use the old msgpack format (raw, no bin) with
+sorted keys. A response does not repeat fields of its request, such as the log index.
+The sender therefore keeps these fields in a ``RequestContext`` and matches responses to
+requests by their order.
 """
 
 from __future__ import annotations
@@ -260,7 +261,9 @@ class Encoder:
         return b"\xa0" + self._map(None, fields)
 
     def error(self, text: str) -> bytes:
-        """Encode an error response, which is ``text`` followed by a header-only map."""
+        """Encode an error response: the message ``text`` and a map without result
+        fields.
+        """
         return cast(bytes, _pack(_text(text)[:4096])) + self._map(
             None, {"ProtocolVersion": PROTOCOL_VERSION}
         )
@@ -325,7 +328,7 @@ def request_context(message: Message) -> RequestContext:
 def implicit_pre_vote_grant(context: RequestContext) -> VoteResponse:
     """Return a granted pre-vote on behalf of a peer that does not support pre-votes.
 
-    This is safe because the peer still decides in the real vote.
+    This is safe because the peer can still deny its vote in the real election.
     """
     return VoteResponse(
         sender=context.peer,

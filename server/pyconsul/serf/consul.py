@@ -1,4 +1,8 @@
-"""Consul's use of Serf: tags, merge rules, user events."""
+"""Consul's conventions on top of Serf.
+
+They cover the tags that agents advertise, the checks that decide which nodes can join a
+pool, and the encoding of user events.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +38,10 @@ This value is never sent in a tag.
 _UNIQUE_IDS_SINCE: Final = (0, 8, 5)
 """The first Consul version that generates unique node IDs."""
 _HOLDERS_MAX: Final = 1 << 16
-"""The size at which the merge check clears its map from node IDs to member names.
+"""The most node IDs that the duplicate ID check for joining members remembers.
 
-The map must be bounded, because the IDs come from untrusted peers.
+Above this number, the check forgets all IDs. A limit is needed because the IDs come
+from untrusted peers.
 """
 _RPC_HOST: Final = "rpc_host"
 _SEGMENT: Final = "sl_"
@@ -252,12 +257,12 @@ def lan_merge_check(
     node_name: str,
     known: Callable[[str], Member | None] = lambda _: None,
 ) -> Callable[[Sequence[Member]], None]:
-    """Return a function that raises ``MergeRefusedError`` for invalid LAN members.
+    """Return a function that checks whether members may join a LAN gossip pool.
 
-    It rejects members of another datacenter or segment, and duplicate node IDs.
-    ``known`` looks up a pool member by name, so that a joining node is also rejected if
-    it has the ID of a live member. Otherwise the pool would contain both nodes, and no
-    new node could join it.
+    The function raises ``MergeRefusedError`` for members of another datacenter or
+    segment, and for duplicate node IDs. ``known`` looks up a pool member by name, so
+    that a joining node is also rejected if it has the ID of a live member. Without that
+    check, the pool would contain both nodes, and no new node could join it.
     """
     holders: dict[str, str] = {}
 

@@ -1,9 +1,9 @@
-"""The sans-IO Serf core: membership with intents, user events and queries.
+"""The sans-IO Serf core: membership, user events and queries on top of memberlist.
 
-A ``Serf`` owns a memberlist and provides its delegate. Its inputs are packets, stream
-results and ``now``. ``take_outputs`` returns the outputs in the order in which they
-must take effect. Randomness comes from the given ``rng``. Queries are implemented in
-``query_manager.py`` and the graceful leave in ``leave.py``.
+A ``Serf`` object takes received packets, the results of TCP exchanges and the current
+time as input. ``take_outputs`` returns the resulting actions and events in the order in
+which they must take effect. All randomness comes from the generator that the caller
+supplies.
 """
 
 from __future__ import annotations
@@ -250,7 +250,11 @@ class Serf:
         return handle
 
     def respond(self, query: QueryEvent, payload: bytes, now: float) -> None:
-        """Respond to a query; raises ``TooLargeError`` or ``ConsulError``."""
+        """Send this node's response to a Serf query.
+
+        Raises ``TooLargeError`` if the response is too large, and ``ConsulError`` if
+        the query has expired or this node has already responded.
+        """
         self.now = now
         self._query_manager.respond(query, payload)
         self._collect_outputs()

@@ -205,11 +205,12 @@ class PoolDelegate:
                 )
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
-        """Send a leave intent from a push/pull to the member that it names, if still
-        alive.
+        """Give a member the chance to refute a leave intent that was learned by
+        push/pull.
 
-        The member might have rejoined since it left, and can then refute the intent.
-        Without a refutation, its status on this node would stay *leaving* indefinitely.
+        If memberlist still considers the member alive, the intent is sent to it and
+        broadcast. The member might have rejoined since it left. Without a refutation,
+        its status on this node would stay *leaving* indefinitely.
         """
         member = self._table.get(intent.node)
         if member is not None and member.status is Status.LEAVING:
@@ -242,14 +243,16 @@ class PoolDelegate:
             self.query_manager.resolve_conflict()
 
     def check_alive(self, node: gossip.Node) -> None:
-        """Raise ``MergeRefusedError`` if the merge check rejects an alive message's
-        node.
+        """Raise ``MergeRefusedError`` if a node that announces itself may not join the
+        pool.
         """
         if self._merge is not None:
             self._merge([member_of(node)])
 
     def check_merge(self, nodes: list[gossip.Node]) -> None:
-        """Raise ``MergeRefusedError`` if the merge check rejects a peer's nodes."""
+        """Raise ``MergeRefusedError`` if any of a joining peer's nodes may not join the
+        pool.
+        """
         if self._merge is not None:
             self._merge([_remote_member(node) for node in nodes])
 

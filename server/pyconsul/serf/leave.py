@@ -1,4 +1,8 @@
-"""The graceful leave: broadcast the intent, leave memberlist, wait for propagation."""
+"""The steps by which a node leaves a Serf pool gracefully.
+
+The node broadcasts a leave intent, leaves memberlist, and then waits for these messages
+to propagate.
+"""
 
 from __future__ import annotations
 

@@ -46,11 +46,12 @@ class RecentIntent:
 
 
 class MemberTable:
-    """The pool's members by name; membership events are passed to ``emit`` in order.
+    """The members of a Serf pool by name, with their statuses.
 
-    ``on_accused`` is called when a leave intent names this node although it is not
-    leaving. ``on_prune`` is called when a member should be removed, and
-    ``on_forgotten`` after it was removed.
+    Membership events are passed to the callback ``emit`` in order. ``on_accused`` is
+    called when a leave intent names this node although this node is not leaving.
+    ``on_prune`` is called when a force-leave asks for a member to be removed from the
+    table. ``on_forgotten`` is called after a member was removed.
     """
 
     def __init__(
@@ -197,7 +198,10 @@ class MemberTable:
     # Time.
 
     def reap(self, now: float) -> None:
-        """Remove timed-out failed members, left members and buffered intents."""
+        """Remove the failed and left members whose retention time has passed.
+
+        Expired intents for unknown members are also removed.
+        """
         for name in list(self.failed):
             member = self.states[name].member
             if now - member.left_at > self._reconnect_timeout_s(member):

@@ -1,6 +1,7 @@
-"""The outputs that ``Serf`` produces in addition to memberlist's outputs.
+"""The outputs that ``Serf`` produces for queries, keyring operations and leaving.
 
-Member and user events are in ``member.py``. Outputs must take effect in order.
+They also report name conflicts and lines for the Serf snapshot file. The I/O layer must
+process outputs in order.
 """
 
 from __future__ import annotations

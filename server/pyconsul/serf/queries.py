@@ -38,8 +38,8 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
 class PendingQuery:
     """A query that this node sent and that is still collecting responses.
 
-    For a keyring query, ``keys`` aggregates the responses. For a name conflict query,
-    ``conflict`` does.
+    ``keys`` aggregates the responses to a keyring query, and ``conflict`` aggregates
+    the responses to a name conflict query.
     """
 
     handle: int

@@ -295,7 +295,8 @@ class QueryManager:
             self._host.send(address, relay)
 
     def _relays(self, wanted: int) -> list[tuple[str, int]]:
-        """Return the addresses of up to ``wanted`` random live members, as relays.
+        """Return the addresses of up to ``wanted`` random live members to relay a
+        response.
 
         The number of random draws is bounded, so fewer members might be found.
         """

@@ -44,10 +44,10 @@ class Rejoiner:
         self._host.at(self._host.now, self._try_next)
 
     def reconnect(self) -> None:
-        """Possibly try to reconnect to one random failed member.
+        """Try to reconnect to one randomly chosen failed member, or skip this attempt.
 
-        The probability of an attempt is the number of failed members divided by the
-        number of alive members.
+        The probability of trying is the number of failed members divided by the number
+        of alive members.
         """
         failed = self._table.failed
         if not failed:
@@ -83,7 +83,10 @@ class Rejoiner:
             self._line(f"query-clock: {ltime}")
 
     def note_clock(self) -> None:
-        """Schedule a snapshot line for the membership Lamport clock if it advanced."""
+        """Schedule writing the membership Lamport clock to the Serf snapshot file.
+
+        Nothing is scheduled unless the clock has advanced since it was last written.
+        """
         if (
             self._writes
             and not self._clock_line_due

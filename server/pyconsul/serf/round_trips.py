@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 SAMPLES_MAX: Final = 512
-"""The number of RTT samples kept per member, which takes 2 KiB.
+"""The number of RTT samples kept per member; the samples take 2 KiB in total.
 
-A WAN member is pinged every few seconds to minutes.
+In the WAN pool, a member gets a new sample every few seconds to minutes.
 """
 
 
@@ -22,7 +22,9 @@ class RoundTrips:
         """The index of the next sample to overwrite once a member's buffer is full."""
 
     def add(self, name: str, rtt_s: float) -> None:
-        """Add an RTT sample, overwriting the member's oldest if its buffer is full."""
+        """Add an RTT sample for a member; if its buffer is full, replace the oldest
+        sample.
+        """
         samples = self._samples.get(name)
         if samples is None:
             samples = self._samples[name] = array("f")

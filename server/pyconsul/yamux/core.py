@@ -135,7 +135,11 @@ class Session:
         return len(self._streams)
 
     def open(self, now: float) -> int:
-        """Open a stream and return its ID; raise ``YamuxError`` unless ``can_open``."""
+        """Open a stream and return its ID.
+
+        Raises ``YamuxError`` if too many streams are unacknowledged or the session
+        allows no new streams.
+        """
         if not self.can_open:
             raise YamuxError(self.failed or "streams exhausted")
         ident = self._next_id
@@ -272,9 +276,11 @@ class Session:
         return self._last_received
 
     def ping_silence_s(self, now: float) -> float:
-        """Return how many seconds the peer has sent nothing while a ping is unanswered.
+        """Return how long the peer has been silent since an unanswered ping, in
+        seconds.
 
-        Return 0 if no ping is waiting for its response.
+        Any received byte restarts the count. Return 0 if no ping is waiting for its
+        response.
         """
         if self._ping_sent is None:
             return 0.0

@@ -10,8 +10,8 @@ from pyconsul.yamux.frames import INITIAL_WINDOW
 class YamuxSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The limits and timeouts (in seconds) of a yamux session.
 
-    The defaults are Consul's. ``max_streams`` and ``max_replies`` are additions that
-    bound the memory that a peer can make this side use.
+    The defaults match Consul's. ``max_streams`` and ``max_replies`` exist only in
+    pyconsul. They limit the memory that a peer can make this side use.
     """
 
     accept_backlog: int = 256

@@ -71,7 +71,7 @@ round trip and can also fail from packet loss.
 
 
 class WanCaller:
-    """Implements ``Caller`` for remote datacenters; needs a running event loop."""
+    """Sends RPCs to the servers of other datacenters; requires a running event loop."""
 
     def __init__(
         self, pool: CallPool, random: Random, times: RpcTimeouts | None = None
@@ -206,7 +206,8 @@ class WanCaller:
     def suspect(self, address: str) -> None:
         """Mark a server as unresponsive while keeping its connection open.
 
-        Its calls are retried on responsive servers, if there are any.
+        The calls in flight to that server are retried on other servers of its
+        datacenter, if any of them is responsive.
         """
         if address in self._unresponsive:
             return
@@ -311,7 +312,9 @@ def _is_broken(error: BaseException | None) -> bool:
 
 
 class _RemoteTarget:
-    """A ``forwarding.Target`` that sends calls to the requested remote datacenter."""
+    """Routes each forwarded RPC to a server in the datacenter that the request
+    names.
+    """
 
     def __init__(self, wan: WanCaller) -> None:
         self._wan = wan

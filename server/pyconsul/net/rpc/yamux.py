@@ -23,7 +23,10 @@ iteration.
 
 
 class YamuxLink(asyncio.Protocol, ABC):
-    """Moves bytes between a transport and a yamux session; subclasses handle events."""
+    """Moves bytes between a network connection and a yamux session.
+
+    Subclasses handle the session's events, such as new streams and received data.
+    """
 
     def __init__(
         self,
