@@ -1,8 +1,8 @@
 """A typed, asynchronous Consul client.
 
-It also provides views, which are query results that blocking queries keep up to date.
-Each public name is imported on first use, so that short-lived commands load only the
-modules that they need.
+It also provides live queries (``View`` objects), whose results are kept up to date with
+blocking queries. Each public name is imported on first use, so that short-lived
+commands load only the modules that they need.
 """
 
 from __future__ import annotations

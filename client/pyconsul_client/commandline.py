@@ -131,11 +131,12 @@ def explained(kind: Kind) -> Kind:
 
 
 class Flag(click.Option):
-    """A Go-style flag, written as ``-name`` or ``--name``.
+    """A Go-style command-line flag, written as ``-name`` or ``--name``.
 
-    ``default`` is the zero value of ``kind`` unless it is given. A ``multiple`` flag
-    collects all its values; for other flags, the last value wins. Flags with the same
-    ``dest`` share one list, in command-line order.
+    ``kind`` is the type of the flag's value. If ``default`` is omitted, the default is
+    that type's zero value, such as an empty string. If the flag is repeated, the last
+    value wins, unless ``multiple`` is set to collect all values in a list. Flags that
+    have the same ``dest`` (parameter name) append to one list, in command-line order.
     """
 
     def __init__(

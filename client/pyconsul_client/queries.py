@@ -1,8 +1,8 @@
-"""Query definitions for views, which keep a query's result up to date.
+"""The read requests that a live query (a ``View``) can keep up to date.
 
 A :class:`Query` describes an API request and how to decode its response. It is
-hashable, and equal queries share one view. ``Queries`` builds the common queries. Empty
-``dc`` and ``near`` values are omitted from the request.
+hashable, and equal queries share one ``View``. ``Queries`` builds the common queries.
+Empty ``dc`` and ``near`` values are omitted from the request.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ class Kind(enum.Enum):
 
 
 class Query(msgspec.Struct, frozen=True, cache_hash=True):
-    """A read request that a view can watch.
+    """A read request whose result a live query (a ``View``) can keep up to date.
 
     ``path`` begins with ``/v1/`` and is not percent-encoded. ``params`` must not
-    include ``index``, ``wait`` or a consistency mode, because the view adds those.
+    include ``index``, ``wait`` or a consistency mode, because the ``View`` adds those.
     """
 
     path: str

@@ -1,15 +1,17 @@
-"""The client's HTTP transport, for ordinary requests and for watched queries (views).
+"""The client's HTTP transport, for ordinary requests and for live queries.
 
-``request`` sends ordinary API calls with httpx. The httpx pool is too slow for views:
-it takes 38 s for 500 one-second blocking queries. Each view therefore reserves a
-*lane*, which is a connection or stream for its blocking queries. ``fetch`` sends the
-non-blocking requests of views.
+A live query (a ``View``) keeps a result up to date by repeating a blocking query.
+``request`` sends ordinary API calls with httpx. The httpx pool is too slow for live
+queries: it takes 38 s for 500 one-second blocking queries. Each live query therefore
+reserves its own connection or stream, which is called a *lane*. ``fetch`` sends the
+non-blocking requests of live queries.
 
 - If the agent supports HTTP/2, lanes and fetches are streams on a few connections.
 - Otherwise, each lane is an HTTP/1.1 connection, and fetches share a small pool. The
   lanes use only part of the agent's limit of connections per client.
 
-A view that cannot get a lane polls instead, and the transport then logs one warning.
+A live query that cannot get a lane polls instead, and the transport then logs one
+warning.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ USER_AGENT = "pyconsul-client"
 
 
 class Lane(Protocol):
-    """A connection or HTTP/2 stream reserved for one view's blocking queries."""
+    """A connection or HTTP/2 stream reserved for one loop of blocking queries."""
 
     @property
     def surplus(self) -> bool:
@@ -84,7 +86,9 @@ class Lane(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Close the connection or stream, so that another view can reserve one."""
+        """Close the connection or stream, so that another live query can reserve
+        one.
+        """
         ...
 
 
@@ -438,7 +442,10 @@ def _reason(error: Exception, options: Options) -> str:
 
 
 class _HttpLane:
-    """The connection or HTTP/2 stream that ``HttpTransport`` gives one view."""
+    """A connection or HTTP/2 stream reserved for one loop of blocking queries.
+
+    This class is ``HttpTransport``'s implementation of the ``Lane`` protocol.
+    """
 
     __slots__ = ("_connection", "_scope", "_transport")
 

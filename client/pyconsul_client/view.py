@@ -35,7 +35,7 @@ This timeout applies if ``Views.begin`` has not been called.
 
 
 class _InitialRequest:
-    """A view's initial, non-blocking request, queued in the transport's worker pool."""
+    """A live query's first, non-blocking request, queued in the transport's pool."""
 
     __slots__ = ("_done", "_view", "target", "within")
 
@@ -143,7 +143,10 @@ class Views:
         return 0
 
     def get(self, query: Query) -> View:
-        """Return the view for a query, starting it if it is new; this never blocks."""
+        """Return the live query (``View``) for ``query``, and start it if it is new.
+
+        This method never blocks.
+        """
         view = self._views.get(query)
         if view is None:
             if self._group is None:
@@ -169,15 +172,15 @@ class Views:
         return view
 
     def results(self) -> dict[Query, Any]:
-        """Return the data of every view that is ready."""
+        """Return the current data of every live query that has a result."""
         return {query: view.data for query, view in self._views.items() if view.ready}
 
     def inherit(self, results: dict[Query, Any]) -> None:
-        """Provide initial data for new views, such as an earlier ``results()``.
+        """Provide initial data for new live queries, such as an earlier ``results()``.
 
-        ``results`` maps queries to their data, and applies to the views that are
-        created before ``begin`` is called. A view serves the inherited data until it
-        receives its own result or a 403.
+        ``results`` maps queries to their data, and applies to the live queries that are
+        created before ``begin`` is called. A live query serves the inherited data until
+        it receives its own result or a 403.
         """
         self._inherited = dict(results)
 
@@ -202,7 +205,9 @@ class Views:
         self._group.start_soon(_raise, error)
 
     def _after_initial(self, view: View, error: Exception | None) -> None:
-        """Continue a view's query loop after its initial request has finished."""
+        """Continue a live query's request loop after its initial request has
+        finished.
+        """
         if error is not None:
             self._fail(error)
         elif self._patient is not None and view.ready:
@@ -234,7 +239,7 @@ class Views:
         self.begin()
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop and remove every view whose query is not in ``queries``."""
+        """Stop and remove every live query that is not in ``queries``."""
         for query in [query for query in self._views if query not in queries]:
             self._views.pop(query).stop()
 

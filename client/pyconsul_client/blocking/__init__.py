@@ -1,4 +1,5 @@
 """The state machine and the I/O loop that keep a query's result up to date.
 
-They use blocking queries, and implement the views in ``view.py``.
+They use blocking queries, and implement the live queries (``View`` objects) of
+``view.py``.
 """

@@ -10,7 +10,7 @@ It plans each blocking query and evaluates each response by these rules:
   newly elected server can return empty results.
 - If a stale response is too old, the query is repeated on the leader.
 - Requests are limited to ``rate`` per second.
-- After an error, the view backs off exponentially with jitter, resets the index and
+- After an error, the loop backs off exponentially with jitter, resets the index and
   keeps the data.
 
 Sources: the Consul documentation on blocking queries, and the observed behaviour of
@@ -32,7 +32,7 @@ from ..http.responses import Freshness
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """Timing and consistency settings for the blocking queries that update views.
+    """Timing and consistency settings for the requests that update live queries.
 
     All times are in seconds.
     """
@@ -53,17 +53,17 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     Infinity accepts any response, even from a server that has no leader.
     """
     rate: float = 10.0
-    """Sustained limit on each view's requests per second."""
+    """Sustained limit on each live query's requests per second."""
     burst: int = 5
-    """Number of requests that a view can send before ``rate`` applies."""
+    """Number of requests that a live query can send before ``rate`` applies."""
     backoff_base: float = 0.25
     backoff_cap: float = 60.0
     refused_delay: float = 10.0
     """Delay after an error that a retry is unlikely to fix, such as a 403."""
     poll_interval: float = 10.0
-    """Seconds between requests of a view that cannot use blocking queries.
+    """Seconds between the requests of a live query that must poll instead of blocking.
 
-    That applies if the endpoint has no index, or if no connection is free for the view.
+    A live query polls if the endpoint has no index, or if no connection is free for it.
     """
     guarded_interval: float = 300.0
     """An unused setting that is accepted for backward compatibility."""
@@ -79,7 +79,7 @@ class Mode(enum.Enum):
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """The parameters of the next request that updates a view.
+    """The parameters of the next request that updates a live query's result.
 
     If ``index`` is 0, the request does not block.
     """
@@ -104,7 +104,7 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """Whether a response changed a view's data, left it as is, or was discarded."""
+    """Whether a response changed a live query's result, kept it, or was discarded."""
 
     CHANGED = enum.auto()
     SAME = enum.auto()
@@ -113,7 +113,7 @@ class Verdict(enum.Enum):
 
 
 class ViewCore:
-    """Sans-IO state machine for one view's blocking-query loop.
+    """Sans-IO state machine for the blocking-query loop of one live query (``View``).
 
     Call ``ask`` to plan a request, then ``answered`` or ``failed`` with its outcome.
     ``now`` is always monotonic time in seconds.
@@ -165,7 +165,7 @@ class ViewCore:
         self._mode_reset()
 
     def ask(self, now: float, *, may_block: bool = True) -> Ask:
-        """Return the delay, timeout and parameters of the view's next request.
+        """Return the delay, timeout and parameters of the live query's next request.
 
         The request is a blocking query only if ``may_block`` is set.
         """

@@ -103,13 +103,13 @@ class View:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the view has been stopped and sends no more requests."""
+        """Whether this live query has been stopped and sends no more requests."""
         return self._stopped
 
     def stop(self) -> None:
-        """Stop updating the view but keep its data.
+        """Stop updating this live query, but keep its last result.
 
-        Applications should normally stop views with ``Views.keep`` instead.
+        Applications should normally stop live queries with ``Views.keep`` instead.
         """
         self._stopped = True
         if self._scope is not None:
@@ -153,7 +153,7 @@ class View:
                 self._scope = None
 
     def first(self) -> Ask:
-        """Return the parameters of the view's initial, non-blocking request.
+        """Return the parameters of this live query's initial, non-blocking request.
 
         The caller sends the request, and passes its response to ``take`` or its error
         to ``fail``.
@@ -226,7 +226,8 @@ class View:
             self._on_error(self.query, error, delay)
 
     def judge(self, response: Response) -> Verdict:
-        """Pass a response to the view's state machine and return its ``Verdict``.
+        """Pass a response to this live query's state machine and return its
+        ``Verdict``.
 
         The verdict says whether the data changed, stayed the same, or the response was
         discarded. Raises ClientError if the response reports an error.

@@ -2,8 +2,8 @@
 
 ``ResponseParser`` is the sans-IO response parser. ``Exchange`` is the socket protocol,
 which is all that a health check needs. ``FastConnection`` adds keep-alive and sends one
-request at a time, for views and replication. Ordinary API calls use httpx, and
-short-lived commands use ``oneshot``.
+request at a time, for live queries (``View`` objects) and replication. Ordinary API
+calls use httpx, and short-lived commands use ``oneshot``.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ class ResponseParser:
             raise ValueError("unexpected second response")
 
     def on_status(self, reason: bytes) -> None:
-        """Append a fragment of the status line's reason phrase."""
+        """Append received bytes to the status line's reason phrase."""
         self._head_size += len(reason)
         self.reason += reason.decode("latin-1")
 

@@ -44,11 +44,12 @@ class ChangeFilter:
         skip_first: bool = False,
         seen: Iterable[str] | None = None,
     ) -> None:
-        """Create the filter for a watch of the given ``type``.
+        """Create the filter that decides which results of a watch reach its handler.
 
-        ``seen`` holds the IDs of the user events that earlier runs of the watch
-        handled, oldest first. If ``seen`` is given, even the initial result reports
-        only the events that are not in it.
+        ``type`` is the watch type, such as ``key`` or ``event``. ``seen`` resumes an
+        event watch after a restart. It lists the IDs of the user events that were
+        already handled, oldest first. If ``seen`` is given, those events are left out
+        of every result, including the first one.
         """
         self.has_initial_result = False
         """Whether the initial result has been processed."""

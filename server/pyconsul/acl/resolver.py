@@ -35,10 +35,11 @@ class Resolver(Protocol):
         ...
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the watch cells that fire when a token expires or is changed.
+        """Return the change notifications (``Cell`` objects) for an ACL token.
 
-        Like ``resolve``, this must be called after ``prepare``, and it raises the same
-        errors.
+        They notify their subscribers when the token expires or is changed. Like
+        ``resolve``, this method must be called after ``prepare``, and it raises the
+        same errors.
         """
         ...
 
@@ -57,5 +58,9 @@ class AllowAllResolver:
         return ALLOW_ALL
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return no watch cells, because permissions never change without ACLs."""
+        """Return no change notifications (``Cell`` objects) for the token.
+
+        With ACLs disabled, permissions never change, so a blocking query has no token
+        change to wait for.
+        """
         return ()

@@ -4,9 +4,10 @@ Client agents query the servers of their datacenter. Servers in a secondary data
 query the primary datacenter. ``down_policy`` applies while no server responds.
 
 Servers do not push ACL changes. If a blocking query or a cached response depends on a
-token, the token is therefore looked up again in the background once per TTL. The
-token's watch cell fires if the result differs. A token's expiration time is checked
-locally, so it is also enforced during an outage.
+token, the token is therefore looked up again in the background once per TTL. If the
+result differs, the token's change notification (a ``Cell``) wakes those queries and
+invalidates those responses. A token's expiration time is checked locally, so it is also
+enforced during an outage.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ _TTL_MIN_S: Final = 0.05
 _CACHE_MAX: Final = 10_000
 """The maximum number of entries in each of the token, policy and role caches.
 
-A full token cache keeps only the tokens whose watch cell has subscribers.
+A full token cache keeps only the tokens that a blocking query or a cached response is
+watching for changes.
 """
 _STALE_MAX: Final = 1_024
 """The cache size above which tokens with an expired cache TTL are evicted.
@@ -65,7 +67,7 @@ _REFRESH_AT: Final = 0.9
 Only tokens that a blocking query or a cached response depends on are refreshed.
 """
 _WATCH_MAX_S: Final = 600.0
-"""Seconds after which a server fires a token's watch cell even without a change.
+"""Seconds after which a server reports a token as changed, even if it is not.
 
 This invalidates the cached responses that depend on the token. They have no idle
 timeout on a server, so they would otherwise cause background lookups of the token
@@ -86,7 +88,7 @@ class AclCacheSettings:
 
 
 class _RefreshedCell(TokenCell):
-    """A token's watch cell that schedules background lookups of the token.
+    """A change notification for an ACL token that polls the token in the background.
 
     It calls ``refresh`` after ``due_in_s()`` seconds, but only while it has
     subscribers.
@@ -109,7 +111,7 @@ class _RefreshedCell(TokenCell):
     def schedule(self, at_least_s: float) -> None:
         """Restart the refresh timer, with a delay of at least ``at_least_s`` seconds.
 
-        If the cell has no subscribers, the timer is only cancelled.
+        If nothing is subscribed to changes of the token, the timer is only cancelled.
         """
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
@@ -149,7 +151,7 @@ class _Lookup:
 
 @dataclass(slots=True)
 class _CacheEntry:
-    """A token's latest lookup result, and the watch cell that fires when it changes."""
+    """An ACL token's cached lookup result, and the notification for changes to it."""
 
     lookup: _Lookup
     cell: _RefreshedCell
@@ -240,7 +242,12 @@ class CachingAclResolver:
         return None if isinstance(found, Authorizer) else found
 
     def resolve(self, token: str) -> Authorizer:
-        """Return the authorizer of the token's latest lookup."""
+        """Return the ``Authorizer`` that checks the permissions of an ACL token.
+
+        This method sends no RPC. Unless the agent knows the token locally, it uses the
+        cached result of the last lookup on the servers. It raises ``AclNotFoundError``
+        if no result is cached.
+        """
         if (known := self._local_tokens.get(token)) is not None:
             return known
         entry = self._cache.get(token or ANONYMOUS)
@@ -249,9 +256,10 @@ class CachingAclResolver:
         return self._authorizer(entry.lookup)
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the watch cell that fires when the token expires or changes.
+        """Return the change notification (a ``Cell``) for an ACL token.
 
-        The cell fires at most one cache TTL after a change.
+        It notifies its subscribers when the token expires, and at most one cache TTL
+        after the token changes.
         """
         if token in self._local_tokens:
             return (self._local_tokens_changed,)
@@ -304,7 +312,9 @@ class CachingAclResolver:
         return self._authorizer(lookup)
 
     def _store(self, token: str, lookup: _Lookup) -> None:
-        """Cache a token's lookup result, and fire its watch cell on a change."""
+        """Cache a token's lookup result, and notify subscribers if the result
+        changed.
+        """
         old, now = self._cache.get(token), self._clock()
         if old is None and len(self._cache) >= self._evict_at:
             self._evict()

@@ -1,10 +1,10 @@
 """Server-side blocking queries.
 
 A query that must block joins a group of identical queries. The group holds the last
-reply, subscribes once to the watch cells that the query read, and is evaluated once
-when they fire, however many waiters it has. A waiter costs a future, a timer and one
-small object. Nothing runs until the data that the query read, or its token, has
-changed.
+reply and subscribes once to the change notifications (``Cell`` objects) for the data
+that the query read. After a change, the query is evaluated once, however many waiters
+the group has. A waiter costs a future, a timer and one small object. Nothing runs until
+the data that the query read, or its token, has changed.
 
 Reads that only the leader may serve have a ``LeaderGate``. When leadership is lost,
 their waiters are forwarded to the next leader with the remaining wait time.
@@ -178,7 +178,7 @@ class _Group:
     def leave(self, waiter: _Waiter) -> None:
         """Remove a blocked request from this group of identical queries.
 
-        When the last request is removed, the group unsubscribes from its watch cells.
+        When the last request is removed, the group stops watching its data for changes.
         """
         self._owner.deadlines.remove(waiter, waiter.slot)
         self.waiters.pop(waiter, None)

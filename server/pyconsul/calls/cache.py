@@ -1,9 +1,10 @@
 """The cache that holds HTTP responses, DNS responses, RPC replies and UI pages.
 
-There is one invalidation rule: an entry is valid until one of its watch cells fires.
-The cells of a read cover both the data and the ACL token (``token_cell.py``), so they
-fire when the data changes, the token's permissions change, or the token expires. A hit
-therefore needs no validation and costs one dict lookup.
+Each entry subscribes to change notifications (``Cell`` objects), and is valid until one
+of them reports a change. This is the only invalidation rule. The notifications of a
+read cover both the data and the ACL token (``token_cell.py``), so they report when the
+data changes, the token's permissions change, or the token expires. A hit therefore
+needs no validation and costs one dict lookup.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from pyconsul.types.messages import Cell
 class Signal:
     """A one-shot notification that a value outside the state store has changed.
 
-    It has the same interface as a watch cell of the state store. A waiter that
-    subscribes after the signal has fired is notified immediately, so a signal can be
+    It has the same interface as ``Cell``, the state store's change notification. A
+    waiter that subscribes after the change is notified immediately, so a signal can be
     held across an ``await``.
     """
 
@@ -30,7 +31,7 @@ class Signal:
         self.waiters: dict[Any, None] = {}
 
     def subscribe(self, waiter: Any) -> None:
-        """Call ``waiter.fire()`` when the signal fires, or now if it has fired."""
+        """Call ``waiter.fire()`` when the value changes, or now if it already has."""
         if self.fired:
             waiter.fire()
             return
@@ -40,14 +41,14 @@ class Signal:
             self._activate()
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Remove a subscriber, so that it is not notified when the signal fires."""
+        """Remove a subscriber, so that it is not notified when the value changes."""
         if waiter in self.waiters:
             del self.waiters[waiter]
             if not self.waiters:
                 self._deactivate()
 
     def fire(self) -> None:
-        """Mark the signal as fired, then notify and remove all of its subscribers."""
+        """Record that the value has changed, then notify and remove all subscribers."""
         self.fired = True
         waiters, self.waiters = self.waiters, {}
         if waiters:
@@ -69,9 +70,9 @@ class Signal:
 
 
 class Version(Signal):
-    """A signal that fires when one cached result becomes outdated.
+    """A one-shot notification that one cached result has become outdated.
 
-    It fires once, as soon as any of the watch cells that the result depends on fires.
+    It notifies its subscribers as soon as any data that the result depends on changes.
     It lets a cache entry remain in the cache after its data has changed. The outdated
     entry can then be refreshed, or served during an outage.
     """
@@ -87,7 +88,7 @@ class Version(Signal):
         self.watch(cells)
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Add watch cells that mark the cached result as outdated when they fire."""
+        """Subscribe to change notifications that mark the cached result as outdated."""
         for cell in cells:
             if self.fired:
                 return
@@ -97,7 +98,7 @@ class Version(Signal):
     def release(self) -> None:
         """Mark the result as outdated without calling the ``on_fire`` callback.
 
-        Subscribers are still notified, and the watch cells are no longer watched.
+        Subscribers are still notified, and this object stops watching for data changes.
         """
         self._on_fire = None
         self.fire()
@@ -105,7 +106,7 @@ class Version(Signal):
     def fire(self) -> None:
         """Mark the result as outdated, notify subscribers and call ``on_fire`` once.
 
-        This also unsubscribes from all watched cells.
+        This object then stops watching for data changes.
         """
         sources, self._sources = self._sources, []
         on_fire, self._on_fire = self._on_fire, None
@@ -125,11 +126,12 @@ class HitCounter(Protocol):
 
 
 class CacheEntry:
-    """The base class of cached values, each with a key, a byte size and watch cells.
+    """The base class of cached values.
 
-    The code that serves an entry increments ``hits``, and can store the time that one
-    hit took in ``seconds``. Both values are reported to ``counter``, at the latest when
-    the entry is removed.
+    An entry has a key, a size in bytes, and the change notifications (``cells``) that
+    invalidate it. The code that serves an entry increments ``hits``, and can store the
+    duration of one hit in ``seconds``. The entry reports both values to the metrics
+    sink ``counter``, at the latest when the entry is removed.
     """
 
     __slots__ = (
@@ -156,7 +158,9 @@ class CacheEntry:
         self.seconds = 0.0
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Also invalidate this entry when any of these additional watch cells fires."""
+        """Subscribe to more change notifications, each of which invalidates this
+        entry.
+        """
         for cell in cells:
             if self.cache is None:
                 return  # A signal that had already fired removed the entry.
@@ -201,10 +205,11 @@ class Cache(Generic[E]):
         return len(self.entries)
 
     def add(self, entry: E, cells: Iterable[Cell]) -> None:
-        """Cache an entry until one of the watch cells in ``cells`` fires.
+        """Cache an entry until a change notification in ``cells`` invalidates it.
 
-        A state store cell does not remember earlier changes, so call this in the same
-        event loop iteration as the read that returned the cells.
+        The state store does not report earlier changes to a new subscriber, so call
+        this method in the same event loop iteration as the read that returned
+        ``cells``.
         """
         if entry.size > self.max_bytes:
             return
@@ -222,7 +227,7 @@ class Cache(Generic[E]):
         entry.watch(cells)
 
     def drop(self, entry: E) -> None:
-        """Remove an entry, if it is still cached, and unsubscribe it from its cells."""
+        """Remove an entry, if it is still cached, and stop watching its data."""
         if entry.cache is not self:
             return
         entry.cache = None
@@ -236,8 +241,8 @@ class Cache(Generic[E]):
     def clear(self) -> None:
         """Remove all cache entries.
 
-        Call this method after a change that no watch cell reports, such as a config
-        reload.
+        Call this method after a change that entries are not notified of, such as a
+        config reload.
         """
         for entry in list(self.entries.values()):
             self.drop(entry)

@@ -2,9 +2,10 @@
 
 How an entry stays current depends on the source of its reply:
 
-- A reply from this server's state is current until one of its watch cells fires.
-- A reply from another server is replaced by a *feed* in the background, so it lags only
-  by the network delay. The default feed is a blocking query.
+- A reply from this server's state is current until the state store reports a change to
+  its data.
+- A reply from another server is kept up to date by a background task (a *feed*), so it
+  lags only by the network delay. By default, the task runs a blocking query.
 - A reply from another server to a method that cannot block is current for a short time.
 
 An entry whose data changed is still served while the servers fail. An entry whose token
@@ -128,7 +129,7 @@ class CachedQuery(CacheEntry):
     def store(self, reply: Reply, now: float, version: Version | None) -> Reply:
         """Replace the cached reply and return the stored copy.
 
-        ``version`` is the watch cell that fires when the reply is outdated. If it is
+        ``version`` notifies its subscribers when the reply becomes outdated. If it is
         ``None``, the reply counts as outdated immediately.
         """
         self.reply = _with_cells(reply, (version,) if version else ())
@@ -482,9 +483,10 @@ def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -
 
 
 def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
-    """Return a copy of a reply that has ``cells`` as its watch cells.
+    """Return a copy of a reply that has ``cells`` as its change notifications.
 
-    The reply's original cells are left out, because they might have fired already.
+    The reply's original notifications are left out, because they might have reported a
+    change already.
     """
     return Reply(
         reply.value,

@@ -1,4 +1,4 @@
-"""The watch cell that fires when an ACL token's permissions change or it expires."""
+"""Notify subscribers when an ACL token expires or its permissions change."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ def expiration_s(token: ACLToken) -> float:
 
 
 async def token_cells(resolver: Resolver, token: str) -> Sequence[Cell]:
-    """Resolve a token and return the watch cells that fire when it changes or expires.
+    """Resolve an ACL token and return its change notifications (``Cell`` objects).
 
-    Raises ``PermissionDeniedError`` if the token is invalid.
+    They notify their subscribers when the token changes or expires. Raises
+    ``PermissionDeniedError`` if the token is invalid.
     """
     if (lookup := resolver.prepare(token)) is not None:
         await lookup
@@ -36,11 +37,11 @@ async def token_cells(resolver: Resolver, token: str) -> Sequence[Cell]:
 
 
 class TokenCell(Signal):
-    """A watch cell that fires when an ACL token expires or its permissions change.
+    """Notifies subscribers when an ACL token expires or its permissions change.
 
-    ``expires_at`` is a Unix time in seconds. ``sources`` are the watch cells of the
-    token's ACL records. The cell holds a timer and subscriptions only while it has
-    subscribers.
+    ``expires_at`` is a Unix time in seconds. ``sources`` are the change notifications
+    for the token's ACL records. This object holds a timer and subscriptions only while
+    it has subscribers.
     """
 
     __slots__ = ("_sources", "_timer", "_unix_time", "expires_at")

@@ -21,9 +21,9 @@ CHAIN_RECORDS_MAX = 5
 class Resolved:
     """A DNS response and the information needed to cache it.
 
-    ``cells`` holds the state store's watch cells, which signal when the data behind the
-    response changes. It is ``None`` if the response must not be cached, for example
-    because it came from a recursor, an error or a scan of the whole catalog.
+    ``cells`` holds the state store's change notifications for the data behind the
+    response. It is ``None`` if the response must not be cached, for example because it
+    came from a recursor, an error or a scan of the whole catalog.
     """
 
     answer: Answer

@@ -55,7 +55,7 @@ def _name_of_instance(row: Any) -> str:
 def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
     """Sort a read's node or check rows by RTT from the source node.
 
-    The read also gets the watch cells of the network coordinates.
+    A blocking query on the returned read also wakes when network coordinates change.
     """
     return _sorted(server, source, read, _name_of_record)
 
@@ -63,7 +63,7 @@ def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
 def sort_instances(server: Context, source: QuerySource, read: Read) -> Read:
     """Sort a read's service instance rows by RTT from the source node.
 
-    The read also gets the watch cells of the network coordinates.
+    A blocking query on the returned read also wakes when network coordinates change.
     """
     return _sorted(server, source, read, _name_of_instance)
 

@@ -487,8 +487,8 @@ class Server:
     ) -> Reply:
         """Run a read handler against this server's current state and build its reply.
 
-        If the reply can be cached or ``blocks`` is true, the reply also gets the watch
-        cells of the request's ACL token.
+        If the reply can be cached or ``blocks`` is true, the reply also gets the change
+        notifications (``Cell`` objects) for the request's ACL token.
         """
         token = args.token
         found = self._call_authorized(method, read, args, token)

@@ -62,7 +62,8 @@ def intention_upstreams(
 class _TopologyBuilder:
     """Builds the upstream and downstream topology of one service.
 
-    It collects the index and watch cells of every state read, for blocking queries.
+    For blocking queries, it collects the Raft index and the change notifications
+    (``Cell`` objects) of every state store read.
     """
 
     def __init__(self, server: Context, authz: Authorizer, service: str) -> None:

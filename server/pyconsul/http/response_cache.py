@@ -101,9 +101,9 @@ class ResponseCache(Cache[CachedResponse]):
     ) -> None:
         """Cache a response if the same request has been seen before.
 
-        ``key`` is the raw request. ``cells`` are the state store's change notifiers
-        (watch cells) for the data in the response. The entry is invalidated when any of
-        them reports a change.
+        ``key`` is the raw request. ``cells`` are the state store's change notifications
+        for the data in the response. The entry is invalidated when any of them reports
+        a change.
         """
         if len(body) > MAX_RESPONSE or key in self.entries:
             return

@@ -1,1 +1,1 @@
-"""The state store: tables, watch cells, replicated commands, snapshots."""
+"""The state store: tables, change notifications, Raft commands and snapshots."""

@@ -47,8 +47,9 @@ _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 class StateStore:
     """The replicated state of one datacenter, including the catalog and KV store.
 
-    Query methods return a ``Read``, which has the result, its Raft index and the watch
-    cells for blocking queries. Each method's docstring describes ``Read.value``.
+    Query methods return a ``Read``, which has the result, its Raft index and the change
+    notifications that a blocking query subscribes to. Each method's docstring describes
+    ``Read.value``.
     """
 
     def __init__(self, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
@@ -547,7 +548,10 @@ class StateStore:
         return {one.segment: one for one in self._tables.coordinates.of_node(node)}
 
     def coordinate_cells(self) -> tuple[Cell, ...]:
-        """Return the watch cells that fire when any coordinate changes."""
+        """Return the change notifications (``Cell`` objects) for network coordinates.
+
+        They notify their subscribers when the coordinate of any node changes.
+        """
         return self._tables.coordinates.as_read(None).cells
 
     def prepared_queries(self) -> Read:

@@ -269,10 +269,10 @@ class Row(msgspec.Struct, eq=False, gc=False):
 
 
 class Cell(Protocol):
-    """A watch cell, which notifies subscribers when the data behind a read changes.
+    """A change notification, which tells subscribers that a read's data has changed.
 
-    Blocking queries and response caches subscribe to the cells of the data that they
-    read.
+    Blocking queries and response caches subscribe to the notifications for the data
+    that they read.
     """
 
     def subscribe(self, waiter: Any) -> None:
@@ -290,8 +290,8 @@ class Reply:
     """The result of an RPC call, with its query metadata.
 
     The type of ``value`` depends on the method (see ``docs/design/calls.md``). For a
-    read, ``cells`` holds watch cells, which signal when the data that was read changes.
-    If ``cacheable`` is true, the reply can be cached until such a change.
+    read, ``cells`` holds change notifications, which report when the data that was read
+    changes. If ``cacheable`` is true, the reply can be cached until such a change.
     """
 
     __slots__ = (

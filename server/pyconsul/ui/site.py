@@ -145,9 +145,10 @@ class Site:
         version: Version | None = None,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
     ) -> tuple[PageRequest, PageContent]:
-        """Run a page's view and render the result; return ``(visit, content)``.
+        """Run the page handler ``view``, render its result, and return ``(visit,
+        content)``.
 
-        If the view raises ``ConsulError``, the content is an error page.
+        If the handler raises ``ConsulError``, the content is an error page.
         """
         visit.replies = []
         visit.version = version

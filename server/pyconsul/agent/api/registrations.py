@@ -366,12 +366,13 @@ class Registrations:
             self._store.drop_service(one)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
-        """Return the ID of the sidecar that must be removed together with a service.
+        """Return the ID of the sidecar proxy to deregister together with a service.
 
-        The result is a tuple of zero or one IDs. If ACLs are enabled, the sidecar is
-        removed only if it proxies that service or was registered with the same token. A
-        matching ID is not enough, because any caller can register a service under the
-        parent's ID.
+        The result is a tuple that normally holds ``<service_id>-sidecar-proxy``. With
+        ACLs enabled, the tuple is empty if the service with that ID neither proxies the
+        given service nor was registered with the same token. Otherwise a caller could
+        remove an unrelated sidecar by registering and deregistering a service with the
+        matching ID.
         """
         local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
         parent, sidecar = local.service(service_id), local.service(sidecar_id)

@@ -1,7 +1,8 @@
-"""Select the log rules that a server starts with, and upgrade the cluster's rules.
+"""Select and upgrade the version of the rules for applying Raft commands.
 
-The *log rules* are a numbered version of the effect that each Raft command has on the
-state store. See ``docs/design/log-rules.md``.
+These *log rules* define the effect that each Raft command has on the state store. This
+module selects the version that a server starts with, and upgrades the cluster's
+version. See ``docs/design/log-rules.md``.
 
 Early pyconsul releases did not record their version in the log. A server therefore
 determines which version applies at the start of its log from its data directory or from
@@ -151,8 +152,8 @@ class LogRules:
             self._learning = asyncio.get_running_loop().create_task(self._learn(path))
 
     def close(self) -> None:
-        """Cancel the background tasks that determine and upgrade the log rules
-        version.
+        """Cancel the tasks that select and upgrade the rules for applying Raft
+        commands.
         """
         self.stop()
         if self._learning is not None:

@@ -568,7 +568,11 @@ class LocalState:
 
 
 def replace_entry(entry: ServiceEntry) -> ServiceEntry:
-    """Return a copy of a service entry, with the copy marked for removal."""
+    """Return a copy of a local service's entry, marked as deleted.
+
+    The mark tells anti-entropy to deregister the service from the catalog. The copy
+    keeps the service definition and its ACL token.
+    """
     return ServiceEntry(entry.service, entry.token, deleted=True)
 
 

@@ -53,7 +53,7 @@ def token_rules_of(
 ) -> TokenRules:
     """Collect a token's policies, roles and identities from the state store.
 
-    The watch cells of the linked records are appended to ``cells``.
+    The change notifications for the linked records are appended to ``cells``.
     """
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
@@ -145,9 +145,9 @@ class TokenResolver:
         return self._entry(token).authorizer
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the watch cell that fires when a token or its permissions change.
+        """Return the change notification (a ``Cell``) for a token and its permissions.
 
-        The cell covers the token and its own roles and policies. It does not fire for
+        It covers the token and the token's own roles and policies. It does not report
         other ACL writes, such as a login that creates another token.
         """
         return (self._entry(token).cell,)

@@ -77,9 +77,9 @@ class SecondaryAclResolver:
         return self._primary.resolve(token)
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the watch cells that fire when the token changes or expires.
+        """Return the notifications (``Cell`` objects) for a token's change or expiry.
 
-        The cells come from the local resolver or from the cache of the primary's
+        They come from the local resolver or from the cache of the primary datacenter's
         tokens, whichever resolves the token.
         """
         if token in self.local_tokens or _resolves_locally(self._state, token):

@@ -51,9 +51,13 @@ class Verdict(Enum):
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
     """The next step for a server that is waiting to bootstrap the cluster.
 
-    ``verdict`` says whether to wait, query the other servers or report a conflict. For
-    a conflict, ``text`` and ``member`` form the log message. Otherwise ``servers``
-    lists the servers to bootstrap with.
+    ``verdict`` is one of these values:
+
+    - ``WAIT``: the server does nothing yet.
+    - ``QUERY_PEERS``: the server queries ``servers``, which are the servers that it
+      would bootstrap with.
+    - ``CONFLICT``: another server has conflicting bootstrap settings. ``member`` names
+      that server, and ``text`` is the message to log.
     """
 
     verdict: Verdict

@@ -1,8 +1,8 @@
-"""Assemble a proxy's xDS resources from fragments that proxies share.
+"""Assemble a proxy's xDS resources from cached parts that proxies share.
 
-A fragment is a function that builds a few xDS resources. It is run again only when the
-cluster data that it read has changed. Its result stays cached for as long as any proxy
-uses it.
+Each part is built by a *fragment*, which is a function that returns a few xDS
+resources. The function is run again only when the cluster data that it read has
+changed. Its result stays cached for as long as any proxy uses it.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The in-memory database: schemas, indexes, undo journal, watch cells."""
+"""The in-memory database: schemas, indexes, undo journal and change notifications."""

@@ -1,4 +1,4 @@
-"""The bookkeeping that all tables share: Raft indexes, watch cells and the undo log.
+"""The Raft indexes, change notifications and undo log that all tables share.
 
 The *index table* maps each table name to the Raft index of its last write.
 
@@ -28,8 +28,8 @@ The node name is set only for service instances, and is otherwise empty.
 class Journal:
     """Tracks writes to the state store's tables, for blocking queries and rollback.
 
-    It holds the undo log, the watch cells and the Raft index of each table's last
-    write.
+    It holds the undo log, the subscriptions to data changes, and the Raft index of each
+    table's last write.
     """
 
     __slots__ = (
@@ -62,7 +62,10 @@ class Journal:
         return max(1, *[indexes.get(table, 0) for table in tables])
 
     def table_cells(self, *tables: str) -> tuple[Cell, ...]:
-        """Return the watch cells that fire on any write to these tables."""
+        """Return one change notification (a ``Cell``) for each of the named tables.
+
+        A blocking query subscribes to them to wake at any write to those tables.
+        """
         return tuple(self._table_cell(table) for table in tables)
 
     def _table_cell(self, table: str) -> Cell:
@@ -74,7 +77,8 @@ class Journal:
     def bump(self, table: str, index: int) -> None:
         """Record a write to a table at Raft index ``index``.
 
-        The table's watch cell fires at the next commit.
+        The blocking queries and caches that watch the table are notified at the next
+        commit.
         """
         self.set_index(table, index)
         self.watch.touch(self.watch.tables, table)

@@ -37,7 +37,8 @@ class Schema(Generic[R]):
     name: str
     """The name of the table.
 
-    The table's last Raft index and its watch cell are also stored under this name.
+    The table's last Raft index and the subscriptions to its changes are also stored
+    under this name.
     """
     number: int
     """The type byte of this table's records in snapshots."""
@@ -64,7 +65,8 @@ class Schema(Generic[R]):
     also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
     """A function that names other tables to mark as modified when a record is written.
 
-    The Raft indexes of those tables are updated, and their watch cells fire.
+    The Raft indexes of those tables are updated, and the blocking queries and caches
+    that watch them are notified.
     """
     commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
@@ -144,7 +146,7 @@ class Table(Generic[R]):
         return self.as_read(self.find(key))
 
     def as_read(self, value: Any) -> Read:
-        """Return a ``Read`` of ``value`` with this table's Raft index and watch cell.
+        """Return ``value`` as a query result (``Read``) with this table's Raft index.
 
         A blocking query on the result wakes at any write to the table.
         """
@@ -154,7 +156,9 @@ class Table(Generic[R]):
         return Read(value, journal.index(name), journal.table_cells(name))
 
     def row_cell(self, key: Any) -> Cell:
-        """Return the watch cell that fires when the record with this key is written."""
+        """Return the change notification (a ``Cell``) for writes to the record
+        ``key``.
+        """
         return Cell(self.journal.watch.rows, f"{self.schema.name}/{key}")
 
     # -- writes

@@ -1,11 +1,12 @@
-"""Watch cells, which notify blocking queries when the data they read changes.
+"""Change notifications, which wake blocking queries when their data changes.
 
-A watch cell represents one piece of state, such as a KV key or a table. A read returns
-the cells that it depends on. A cell has no stored state until a waiter subscribes, so a
-read costs two small objects and a write costs one dict lookup per cell.
+A ``Cell`` (also called a *watch cell*) is the change notification for one piece of
+state, such as a KV key or a table. A read returns the cells that it depends on. A cell
+has no stored state until a waiter subscribes, so a read costs two small objects and a
+write costs one dict lookup per cell.
 
-The cells that a Raft command changed all fire at ``commit``, when the state is
-consistent again. No cell fires for a command that is rolled back.
+The subscribers of all cells that a Raft command changed are notified at ``commit``,
+when the state is consistent again. Nobody is notified of a command that is rolled back.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Protocol
 
 
 class Waiter(Protocol):
-    """A subscriber to watch cells, such as a blocking query or a cache entry.
+    """A subscriber to state store changes, such as a blocking query or a cache entry.
 
     Its ``fire`` method is called once per Raft command that changes the watched data.
     """
@@ -27,11 +28,11 @@ class Waiter(Protocol):
 
 
 class Read:
-    """The result of a state store read: its value, Raft index and watch cells.
+    """The result of a state store read: its value, Raft index and change notifications.
 
     The index is at least 1. ``cacheable`` means that the index cannot change until one
-    of the watch cells fires. It is false for many reads of missing objects, which
-    report a table's index without watching that table.
+    of the notifications in ``cells`` reports a change. It is false for many reads of
+    missing objects, which report a table's index without watching that table.
     """
 
     __slots__ = ("cacheable", "cells", "filtered", "index", "value")
@@ -51,7 +52,10 @@ class Read:
 
 
 class CellIndex:
-    """Maps watch cell names to subscribers, for one type of data such as KV keys."""
+    """Maps the names of watched items to their subscribers.
+
+    Each instance covers one type of data, such as KV keys.
+    """
 
     __slots__ = ("waiting",)
 
@@ -59,11 +63,15 @@ class CellIndex:
         self.waiting: dict[str, dict[Waiter, None]] = {}
 
     def add(self, name: str, waiter: Waiter) -> None:
-        """Subscribe ``waiter`` to the cell ``name``; repeated calls have no effect."""
+        """Subscribe ``waiter`` to changes of the item ``name``, unless it already
+        is.
+        """
         self.waiting.setdefault(name, {})[waiter] = None
 
     def remove(self, name: str, waiter: Waiter) -> None:
-        """Unsubscribe ``waiter`` from the cell ``name``, if it is subscribed."""
+        """Unsubscribe ``waiter`` from changes of the item ``name``, if it is
+        subscribed.
+        """
         waiters = self.waiting.get(name)
         if waiters is not None:
             waiters.pop(waiter, None)
@@ -71,11 +79,11 @@ class CellIndex:
                 self.pop_waiters(name)
 
     def pop_waiters(self, name: str) -> Iterable[Waiter]:
-        """Remove and return all subscribers of the watch cell ``name``."""
+        """Remove and return all subscribers to changes of the item ``name``."""
         return self.waiting.pop(name, ())
 
     def matches(self, name: str, key: str) -> bool:
-        """Return whether a change to a KV key affects the watch cell ``name``."""
+        """Return whether a change to a KV key affects the subscribers of ``name``."""
         return name == key
 
 
@@ -115,10 +123,11 @@ class PrefixCellIndex(CellIndex):
 
 
 class Cell:
-    """A watch cell, which notifies its subscribers when a piece of state changes.
+    """A change notification for one piece of state, such as a KV key or a table.
 
-    The object is only a handle with a name. The subscribers are stored in a
-    ``CellIndex``, so handles with the same name are interchangeable.
+    Its subscribers are notified when that state changes. The object is only a handle
+    with a name. The subscribers are stored in a ``CellIndex``, so handles with the same
+    name are interchangeable.
     """
 
     __slots__ = ("name", "space")
@@ -135,7 +144,7 @@ class Cell:
         self.space.add(self.name, waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
-        """Unsubscribe ``waiter``; a watch cell without subscribers keeps no state."""
+        """Unsubscribe ``waiter``; nothing stays stored after the last one leaves."""
         self.space.remove(self.name, waiter)
 
     def __repr__(self) -> str:
@@ -143,9 +152,10 @@ class Cell:
 
 
 class WatchSet:
-    """The subscriptions to all watch cells of a state store.
+    """All subscriptions to changes in one state store.
 
-    It collects the cells that a Raft command changes and fires them at ``commit``.
+    It records which items a Raft command changes, and notifies their subscribers at
+    ``commit``.
     """
 
     __slots__ = ("connect", "keys", "prefixes", "rows", "services", "tables", "touched")
@@ -162,7 +172,8 @@ class WatchSet:
     def touch_key(self, key: str) -> None:
         """Mark a KV key as changed.
 
-        The watches on the key and on its prefixes fire at the next ``commit``.
+        The subscribers of the key and of its prefixes are notified at the next
+        ``commit``.
         """
         if key in self.keys.waiting:
             self.touched.append((self.keys, key))
@@ -174,7 +185,7 @@ class WatchSet:
                     self.touched.append((prefixes, prefix))
 
     def touch_keys(self, parts: Iterable[list[str]]) -> None:
-        """Mark many deleted KV keys as changed, so that their watches fire at commit.
+        """Mark many deleted KV keys as changed, to notify their subscribers at commit.
 
         ``parts`` holds the keys in batches, and the keys must be in sorted order.
         """
@@ -195,12 +206,12 @@ class WatchSet:
                     self.touched.append((space, name))
 
     def touch(self, space: CellIndex, name: str) -> None:
-        """Mark a watch cell as changed, so that it fires at the next commit."""
+        """Mark the item ``name`` as changed, to notify its subscribers at commit."""
         if name in space.waiting:
             self.touched.append((space, name))
 
     def commit(self) -> None:
-        """Notify the subscribers of all changed watch cells, each subscriber once."""
+        """Notify the subscribers of all changed items, each subscriber once."""
         touched = self.touched
         if not touched:
             return
@@ -212,7 +223,7 @@ class WatchSet:
             waiter.fire()
 
     def rollback(self) -> None:
-        """Forget which watch cells changed, without notifying their subscribers."""
+        """Forget which items changed, without notifying their subscribers."""
         self.touched.clear()
 
     def fire_all(self) -> None:

@@ -33,9 +33,10 @@ from pyconsul.types.records import Session
 class Tables:
     """All tables of one state store.
 
-    ``declared`` maps snapshot record types to the tables that a ``Schema`` defines. The
-    catalog and the KV store have custom tables, because they need composite rows and
-    prefix watches.
+    Most tables are generic, and are defined by a ``Schema``. The ``declared`` attribute
+    holds those tables, keyed by the type code that their records have in a snapshot.
+    The catalog has its own table class because its rows combine several records. The KV
+    store has its own table class because blocking queries can watch key prefixes.
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
 """The catalog's queries for nodes, services and health checks.
 
-Each result has the same Raft index as it would have in Consul. It also has watch cells,
-which wake blocking queries when the result changes.
+Each result has the same Raft index as it would have in Consul. It also has change
+notifications (``Cell`` objects), which wake blocking queries when the result changes.
 """
 
 from __future__ import annotations

@@ -30,7 +30,9 @@ more, only the selected names get a checkbox.
 def needs_acls(
     view: Callable[[PageRequest], Awaitable[Outcome]],
 ) -> Callable[[PageRequest], Awaitable[Outcome]]:
-    """Decorate a page's view so that it explains how to enable ACLs if they are off."""
+    """Decorate a page handler so that it explains how to enable ACLs if they are
+    off.
+    """
 
     async def shown(visit: PageRequest) -> Outcome:
         try:

@@ -538,7 +538,8 @@ def printed(value: Any) -> str:
 def action_text(value: Any) -> str:
     """Format a value as ``{{ value }}`` prints it in a Go template.
 
-    Nil gives ``<no value>``, and a record is printed without the leading ``&``.
+    ``None`` is printed as ``<no value>``. A ``msgspec.Struct``, which represents a
+    pointer to a Go struct, is printed as ``{...}`` instead of Go's ``&{...}``.
     """
     if value is None:
         return "<no value>"

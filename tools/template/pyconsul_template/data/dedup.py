@@ -139,7 +139,11 @@ class SharedResult:
 
     @property
     def error(self) -> Exception | None:
-        """The error of this instance's last request, if it failed."""
+        """The error of this process's last Consul request for the query, or ``None``.
+
+        It is always ``None`` while this process is a deduplication follower, because a
+        follower does not run the query itself.
+        """
         return None if self.inner is None else self.inner.error
 
     @property

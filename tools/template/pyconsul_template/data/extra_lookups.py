@@ -37,7 +37,7 @@ def _roots(found: Any) -> list[Any]:
 
 
 def or_empty_list(found: Any) -> Any:
-    """Return the query result unchanged, or an empty list if it is empty."""
+    """Return the query result ``found``, or ``[]`` if it is ``None`` or empty."""
     return found or []
 
 

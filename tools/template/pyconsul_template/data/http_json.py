@@ -1,7 +1,7 @@
 """The ``http_json`` lookup, which polls a URL for JSON.
 
-A URL behaves like a Consul view: templates that use it are rendered again when the
-response changes, and the last response stays in use during an outage.
+A URL behaves like a watched Consul query: templates that use it are rendered again when
+the response changes, and the last response stays in use during an outage.
 """
 
 from __future__ import annotations

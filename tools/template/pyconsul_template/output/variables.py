@@ -98,10 +98,12 @@ class Variables:
         return True
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Make new values available to the child processes once they stop changing.
+        """Publish the rendered environment variables for child processes to use.
 
-        The initial values become available as soon as every template has been rendered.
-        The result is always empty, because variables have no commands to run.
+        The initial values are published as soon as every template has been rendered.
+        Later values are published when the quiescence timer (``wait``) expires. This
+        method returns the changes that need a command to run. That sequence is always
+        empty, because ``env_template`` blocks have no commands.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.due_at(timers)

@@ -50,9 +50,9 @@ response is the encoded fragments joined by commas.
 
 
 def _parts(info: NodeInfo) -> list[_Part]:
-    """Split a node, its services and its checks into JSON fragments.
+    """Split a node, its services and its checks into pieces of one JSON document.
 
-    The fragments are encoded incrementally, because a node can have many services.
+    The pieces are encoded incrementally, because a node can have many services.
     """
     view = {
         "ID": info.id,
