@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from typed_docs import blocks
 
-LOCKS = [text for _, text in blocks("docs/how-to/use/locks.md")]
+LOCKS = [text for kind, text in blocks("docs/how-to/use/locks.md") if kind == "python"]
 CALLS, VIEWS = (text for _, text in blocks("docs/reference/python-client.md"))
 
 

@@ -153,7 +153,7 @@ class LocalState:
         entry = self._services.get(service_id)
         if entry is None or entry.deleted:
             return False
-        self._services[service_id] = replace_entry(entry)
+        self._services[service_id] = marked_deleted(entry)
         self.service_ids.discard(service_id)
         self._marked_services[service_id] = None
         self._changed()
@@ -567,7 +567,7 @@ class LocalState:
         )
 
 
-def replace_entry(entry: ServiceEntry) -> ServiceEntry:
+def marked_deleted(entry: ServiceEntry) -> ServiceEntry:
     """Return a copy of a local service's entry, marked as deleted.
 
     The mark tells anti-entropy to deregister the service from the catalog. The copy
