@@ -60,7 +60,9 @@ _TELEMETRY = Obj(
             "Tags (`name:value`) added to all metrics sent to `dogstatsd_addr`."
         ),
         "enable_host_metrics": B(
-            "Also collects metrics about the host.", default="false"
+            "Collects metrics about the host's CPU, memory and disk in addition to the "
+            "agent's own metrics.",
+            default="false",
         ),
         "filter_default": B(
             "Whether to keep metrics that match no `prefix_filter` entry.",
@@ -117,8 +119,9 @@ _VERIFY_RPC = B(
     default="false",
 )
 _VERIFY_INCOMING = B(
-    "Enables both `verify_incoming_https` and `verify_incoming_rpc`. In "
-    "`tls.defaults`, it also applies to `ports.grpc_tls`.",
+    "Enables both `verify_incoming_https` and `verify_incoming_rpc`. When set in the "
+    "`tls.defaults` block, it also requires client certificates on the gRPC TLS port "
+    "(`ports.grpc_tls`).",
     default="false",
 )
 _VERIFY_OUTGOING = B(
@@ -127,9 +130,9 @@ _VERIFY_OUTGOING = B(
     default="false",
 )
 _VERIFY_NAMES = B(
-    "Requires server certificates to be valid for `server.DATACENTER.DOMAIN`. "
-    "Implies `verify_outgoing`. With `verify_incoming_rpc`, incoming Raft "
-    "connections also need such a certificate.",
+    "Requires server certificates to be valid for `server.DATACENTER.DOMAIN`. Implies "
+    "`verify_outgoing`. With `verify_incoming_rpc`, incoming Raft connections must "
+    "also present a certificate that is valid for `server.DATACENTER.DOMAIN`.",
     default="false",
 )
 
@@ -342,8 +345,16 @@ SCHEMA = obj(
             "How long client agents cache a token's permissions, as a duration.",
             default="30s",
         ),
-        policy_ttl=S("Replaces `token_ttl` if it is shorter.", default="`token_ttl`"),
-        role_ttl=S("Replaces `token_ttl` if it is shorter.", default="`token_ttl`"),
+        policy_ttl=S(
+            "If this duration is shorter than `token_ttl`, client agents cache a "
+            "token's permissions for this duration instead.",
+            default="`token_ttl`",
+        ),
+        role_ttl=S(
+            "If this duration is shorter than `token_ttl`, client agents cache a "
+            "token's permissions for this duration instead.",
+            default="`token_ttl`",
+        ),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
         enable_token_replication=B(
             "In a secondary datacenter, replicates global tokens from "
@@ -353,15 +364,16 @@ SCHEMA = obj(
             "Stores agent tokens set through the API so that they survive a restart."
         ),
         first_tokens=ListOf(obj(name=S, secret=S, rules=S))(
-            "Tokens that the first leader creates (`name`, `secret`, `rules`). Each "
-            "token gets a policy with the same name."
+            "ACL tokens that the first leader of a new cluster creates. Each entry has "
+            "the fields `name`, `secret` and `rules`. Each token gets a policy with "
+            "the same name."
         ),
         tokens=obj(
             master=S("Legacy name of `initial_management`."),
             initial_management=S(
                 "Secret of the bootstrap token: a management token that the first "
-                "leader creates. Later leaders recreate it, unless `acl.first_tokens` "
-                "is set."
+                "leader creates. If the token has been deleted, a later leader creates "
+                "it again, unless `acl.first_tokens` is set."
             ),
             replication=S("Token used to replicate data from `primary_datacenter`."),
             agent_master=S("Legacy name of `agent_recovery`."),
@@ -490,7 +502,10 @@ SCHEMA = obj(
         ),
     ),
     cert_file=_CERT_FILE,
-    check=CHECK("A health check definition. Each file can contain one."),
+    check=CHECK(
+        "A health check definition. Each configuration file can contain one `check` "
+        "block."
+    ),
     checks=ListOf(CHECK)(
         "Health check definitions. A check belongs to the node unless it sets "
         "`service_id`."
@@ -563,8 +578,8 @@ SCHEMA = obj(
         "Discards the output of health checks, to avoid writes when it changes often."
     ),
     discovery_max_stale=DURATION(
-        "Maximum staleness of catalog and health reads that any server can serve. "
-        "With 0, the leader serves them."
+        "Lets any server serve catalog and health reads if its data lags behind the "
+        "leader by at most this duration. With 0, only the leader serves those reads."
     ),
     dns_config=obj(
         allow_stale=B(
@@ -585,8 +600,8 @@ SCHEMA = obj(
             "clients retry over TCP."
         ),
         max_stale=DURATION(
-            "Maximum staleness of a result. An older result is read again from "
-            "the leader."
+            "Maximum time by which a server's result for a DNS query can lag behind "
+            "the leader. The agent reads an older result again from the leader."
         ),
         node_ttl=DURATION("TTL of the records for node lookups."),
         only_passing=B(
@@ -636,7 +651,7 @@ SCHEMA = obj(
         "Enables script checks from configuration files and from the HTTP API. Any "
         "caller that can register a check can then run programs on the host."
     ),
-    enable_syslog=B("Also sends logs to syslog."),
+    enable_syslog=B("Sends logs to syslog in addition to the console."),
     encrypt=S("Gossip encryption key, in base64. Generate one with `pyconsul keygen`."),
     encrypt_verify_incoming=B("Drops unencrypted incoming gossip."),
     encrypt_verify_outgoing=B(
@@ -673,7 +688,8 @@ SCHEMA = obj(
             "Timeout for the TLS handshake of an HTTPS connection."
         ),
         rpc_handshake_timeout=DURATION(
-            "Timeout for a new RPC connection to identify its protocol."
+            "How long a server waits for a new connection on the RPC port to send the "
+            "initial bytes that select its protocol."
         ),
         rpc_client_timeout=DURATION(
             "How long to wait for a server's response to an RPC."
@@ -715,8 +731,8 @@ SCHEMA = obj(
         zone=S,
     ),
     log_file=S(
-        "Also writes logs to this file. If the path is a directory, log files with "
-        "timestamped names are created in it."
+        "File to which the agent writes logs in addition to the console. If the path "
+        "is a directory, log files with timestamped names are created in it."
     ),
     log_json=B("Writes logs in JSON format."),
     log_level=S("Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
@@ -757,8 +773,9 @@ SCHEMA = obj(
             "First port of the range used to expose health check paths through a proxy."
         ),
         grpc=PORT(
-            "Port of the gRPC server for Envoy (xDS). -1 disables it, and `-dev` "
-            "sets it to 8502. It uses TLS if HTTPS is enabled and `grpc_tls` is not."
+            "Port of the gRPC server for Envoy (xDS). -1 disables it, and `-dev` sets "
+            "it to 8502. This port uses TLS if HTTPS is enabled and `ports.grpc_tls` "
+            "is disabled."
         ),
         grpc_tls=PORT(
             "Port of the TLS-only gRPC server for Envoy (xDS). -1 disables it."
@@ -851,14 +868,17 @@ SCHEMA = obj(
     ),
     server=B("Runs the agent as a server instead of a client."),
     server_name=S(
-        "Name that a checked service's certificate must match if the check sets "
-        "none. Applies with `enable_agent_tls_for_checks`."
+        "Host name that a health check expects in the TLS certificate of its target, "
+        "if the check does not set `tls_server_name`. Applies with "
+        "`enable_agent_tls_for_checks`."
     ),
     server_rejoin_age_max=DURATION(
         "A server that has been offline for longer than this refuses to start. "
         "The minimum is 6h."
     ),
-    service=SERVICE("A service definition. Each file can contain one."),
+    service=SERVICE(
+        "A service definition. Each configuration file can contain one `service` block."
+    ),
     services=ListOf(SERVICE)(
         "Definitions of the services to register with this agent."
     ),
@@ -892,7 +912,8 @@ SCHEMA = obj(
         "", no_effect("deprecated; the TLS library chooses the order")
     ),
     translate_wan_addrs=B(
-        "Returns `wan` addresses in responses about other datacenters."
+        "Returns the `wan` tagged address of a node or service instead of its local "
+        "address when a query is for another datacenter."
     ),
     ui=B("Legacy name of `ui_config.enabled`."),
     ui_config=_UI,
