@@ -54,10 +54,12 @@ def _forget(module: ModuleType) -> None:
 
 @contextmanager
 def later(**names: str) -> Generator[None]:
-    """Temporarily replace modules that are not yet imported with lazy placeholders.
+    """Return a context manager that defers the import of the given modules.
 
-    ``names`` maps each module to the space-separated classes and functions that are
-    imported from it inside the block.
+    Each keyword argument names a module, and its value lists, separated by spaces, the
+    classes and functions that the ``with`` block imports from it. Inside the block,
+    importing the module gives a placeholder that loads the real module on first use.
+    Modules that are already imported are not affected.
     """
     placeholders: list[ModuleType] = []
     for module, objects in names.items():

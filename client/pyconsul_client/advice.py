@@ -47,9 +47,11 @@ CLI_SETTINGS = {
 
 
 def block_settings(block: str, flag: str) -> dict[str, str]:
-    """Return the setting names of a connection block, for use in error advice.
+    """Return the names of the connection settings that error messages tell users to
+    check.
 
-    For example, the block ``source`` has the setting ``source.token``. ``flag`` is the
+    ``block`` is the configuration block that holds those settings. For example, the
+    block ``source`` maps ``token_file`` to ``source.token_file``. ``flag`` is the
     command-line flag that sets the block's address.
     """
     return {

@@ -72,9 +72,11 @@ class Caller:
         missing: T | None = None,
         missing_allowed: bool = False,
     ) -> Found[T]:
-        """Send a ``GET`` and decode the response; raise ApiError unless it is a 200.
+        """Send a ``GET`` request to the agent; return the decoded body and its index.
 
-        With ``missing_allowed``, a 404 returns ``missing`` as the value.
+        Any status other than 200 raises ApiError, with one exception: if
+        ``missing_allowed`` is true, a 404 gives the caller's fallback value
+        ``missing``.
         """
         extra = [*params, *self._read_params(how)]
         within = REQUEST_TIMEOUT

@@ -48,7 +48,11 @@ class Claim(Protocol):
     """The ``Behavior`` of the session for this lock type: ``release`` or ``delete``."""
 
     async def enter(self, session: str) -> None:
-        """Prepare a new session for acquiring the lock."""
+        """Do any KV setup that a new session needs before it tries to acquire the lock.
+
+        A semaphore creates the session's contender key here, and a mutex needs no
+        setup.
+        """
         ...
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
@@ -68,7 +72,10 @@ class Claim(Protocol):
         ...
 
     async def remove(self) -> bool:
-        """Delete the lock key unless it is in use; return whether it is now absent."""
+        """Delete the lock's KV key unless a session holds the lock.
+
+        Return ``True`` if the key was deleted or did not exist.
+        """
         ...
 
 

@@ -77,9 +77,10 @@ def now() -> float:
 
 
 class Lease:
-    """Tracks the local time until which a session is known to be valid.
+    """Tracks, on the local clock, until when a lock's session is known to be valid.
 
-    An expired lease cannot be renewed.
+    That time is one TTL after the last successful renewal request was sent. Once
+    ``left`` has reported the session as expired, a later renewal has no effect.
     """
 
     __slots__ = ("_over", "_ttl", "_until")

@@ -349,7 +349,10 @@ def _env_bool(env: Mapping[str, str], name: str, *, default: bool) -> bool:
 
 
 def _check_readable(path: str, before: str = "") -> None:
-    """Raise OptionsError, worded as Go does, for a file that cannot be opened."""
+    """Raise OptionsError if the file at ``path`` cannot be opened for reading.
+
+    The message is the prefix ``before``, followed by Go's ``open PATH: reason``.
+    """
     try:
         with open(path, "rb"):
             pass

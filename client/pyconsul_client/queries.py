@@ -225,7 +225,10 @@ class Queries:
         return Query(f"/v1/catalog/node/{name}", self._params(dc), Kind.NODE)
 
     def datacenters(self) -> Query:
-        """Return a polled query for the known datacenters, nearest first."""
+        """Return a query for the names of the known datacenters, nearest first.
+
+        The endpoint does not support blocking queries, so it is polled periodically.
+        """
         return Query("/v1/catalog/datacenters", (), Kind.DATACENTERS, blocking=False)
 
     def checks(self, state: str = "any", service: str = "", dc: str = "") -> Query:

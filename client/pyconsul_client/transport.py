@@ -218,10 +218,10 @@ class HttpTransport:
         return await self.follow(self._fetch, target, within)
 
     def soon(self, question: FetchRequest) -> bool:
-        """Queue a non-blocking request for the worker pool; return whether it was
-        queued.
+        """Queue the non-blocking ``GET`` request ``question`` for a background worker.
 
-        The pool is available only on asyncio.
+        Return ``True`` if it was queued. Return ``False`` if the event loop is not
+        asyncio, which the workers require.
         """
         if not is_asyncio():
             return False
@@ -264,10 +264,12 @@ class HttpTransport:
         return lane
 
     async def extra_lane(self) -> Lane | None:
-        """Reserve a connection or stream for blocking queries, or return ``None``.
+        """Reserve a connection or HTTP/2 stream for one loop of blocking queries.
 
-        Unlike ``lane``, this first reads the agent's connection limit again if the last
-        check is old. It logs a warning the first time that no connection is free.
+        Return ``None`` if none is free, and log a warning the first time that happens.
+        On HTTP/1.1, this method first asks the agent for its connection limit if the
+        periodic check of that limit is due. The ``lane`` method never makes that
+        request.
         """
         if self._configured_lanes == 0:
             return None
@@ -388,10 +390,11 @@ class HttpTransport:
 
     @property
     def is_near_limit(self) -> bool:
-        """Whether more than ``LIMIT_HINT`` HTTP/1.1 blocking-query connections are
-        open.
+        """Whether the blocking queries are close to the agent's connection limit.
 
-        This is false if the agent has stopped, because that closes them all.
+        This is assumed when more than ``LIMIT_HINT`` of their HTTP/1.1 connections are
+        open. It is false after the agent has stopped, because that closes all the
+        connections.
         """
         return sum(lane.is_open for lane in self._lanes) > LIMIT_HINT
 
@@ -408,11 +411,13 @@ class HttpTransport:
         return ConnectionRefusedByLimitError(str(error))
 
     def lower_lane_limit(self, trims: int) -> None:
-        """Lower ``max_lanes`` after a rejected connection, and close the excess
-        connections.
+        """Lower the limit of blocking-query connections after the agent rejected one.
 
-        ``trims`` is the value that ``self.trims`` had before the rejected connection
-        was opened. If the limit has been lowered since then, this does nothing.
+        The limit, ``max_lanes``, drops to at most 90% of the open connections, and the
+        excess connections are closed. ``self.trims`` counts these reductions, and the
+        argument ``trims`` is that count from before the rejected connection was opened.
+        If they differ, another request has already lowered the limit, so this does
+        nothing.
         """
         if trims != self.trims:
             return
@@ -466,7 +471,10 @@ class _HttpLane:
         return self._transport.lanes > self._transport.lane_limit
 
     def give_up(self) -> None:
-        """Abort the request in flight with ConnectionRefusedByLimitError."""
+        """Abort the blocking query that is running on this connection, if there is one.
+
+        The caller that is waiting for the response gets ConnectionRefusedByLimitError.
+        """
         if self._scope is not None:
             self._scope.cancel()
 

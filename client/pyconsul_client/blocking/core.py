@@ -104,7 +104,11 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """Whether a response changed a live query's result, kept it, or was discarded."""
+    """The effect of an HTTP response on the stored result of a watched query.
+
+    The result is ``CHANGED`` if the response has new data, and ``SAME`` if it does not.
+    ``DISTRUSTED`` means that the response might be outdated and was discarded.
+    """
 
     CHANGED = enum.auto()
     SAME = enum.auto()

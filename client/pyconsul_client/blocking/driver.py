@@ -161,7 +161,10 @@ class View:
         return self.core.ask(anyio.current_time(), may_block=False)
 
     def target(self, ask: Ask) -> str:
-        """Return the path and query string of a request."""
+        """Return the URL path and query string for this live query's next HTTP request.
+
+        ``ask`` supplies the blocking query and consistency parameters of that request.
+        """
         return self.query.target(ask.params())
 
     async def _send(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:

@@ -75,10 +75,12 @@ def _match(match: Match, schema: Schema) -> Predicate:
 
 
 def _select(match: Match, chosen: Field, depth: int) -> Predicate:
-    """Compile a comparison, starting at part ``depth`` of its dotted selector.
+    """Compile one comparison of a filter expression into a predicate function.
 
-    ``chosen`` is the field that the first ``depth`` parts of the selector name. The
-    returned predicate takes the object that contains that field.
+    The comparison ``match`` has a dotted selector, such as ``Service.Meta.env``, and
+    this function recurses once per part. ``depth`` is the number of parts already
+    resolved, and ``chosen`` is the field that they lead to. The returned predicate
+    takes the object that contains that field.
     """
     get = chosen.get
     if depth == len(match.selector):

@@ -131,7 +131,11 @@ def _translated(pattern: str, flags: re.RegexFlag) -> str:
 
 
 def _merged(matches: Iterable[Spans]) -> Iterator[Spans]:
-    """Yield non-overlapping matches, preferring the leftmost and then the longest."""
+    """Yield the regex matches from left to right, dropping those that overlap.
+
+    Of two overlapping matches, the one that starts first is kept. If both start at the
+    same offset, the longer one is kept.
+    """
     last = -1, -1
     for spans in sorted(matches, key=lambda spans: (spans[0][0], -spans[0][1])):
         if spans[0][0] >= last[1] and spans[0] != last:

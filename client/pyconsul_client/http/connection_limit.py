@@ -40,9 +40,11 @@ def agent_limit(response: Response) -> int | None:
 
 
 def share_of(limit: int | None) -> int:
-    """Return how many connections blocking queries can use under an agent's limit.
+    """Return how many HTTP connections this client may use for blocking queries.
 
-    A ``limit`` of ``None`` stands for the agent's default, and 0 for no limit.
+    ``limit`` is the agent's limit of connections per client, and part of it is left
+    free for other requests. ``None`` stands for the agent's default limit, and 0 for no
+    limit.
     """
     if limit is None:
         limit = AGENT_DEFAULT

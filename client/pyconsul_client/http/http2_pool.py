@@ -79,7 +79,9 @@ class Http2Pool:
         return self._connection_limit() * self._room(is_blocking=True)
 
     def forget_server(self) -> None:
-        """End a fallback to HTTP/1.1, so that the next request tries HTTP/2 again."""
+        """Forget that the server rejected HTTP/2, so that the next request tries it
+        again.
+        """
         if self._is_enabled:
             self._http1_until = min(self._http1_until, anyio.current_time())
 
@@ -154,10 +156,13 @@ class Http2Pool:
         return self._connections[-1]
 
     async def _wait_for(self, connection: Http2Connection, within: float) -> None:
-        """Wait for a connection's handshake, and adapt the pool to its outcome.
+        """Wait up to ``within`` seconds for a new connection's HTTP/2 handshake.
 
-        A success sets the stream limit. A failure either limits the number of
-        connections or makes the pool fall back to HTTP/1.1.
+        If the handshake succeeds, the pool adopts the server's limit of concurrent
+        streams. If the server supports only HTTP/1.1, the pool falls back to HTTP/1.1.
+        After any other handshake failure, the pool temporarily stops adding connections
+        if it has a working one, and otherwise temporarily uses HTTP/1.1. Raises
+        ``TransportError`` on timeout.
         """
         with anyio.move_on_after(within):
             await connection.settled.wait()

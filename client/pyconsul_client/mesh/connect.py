@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 
 
 class Connect:
-    """Makes and accepts mesh connections as the service that ``Client`` names.
+    """Makes and accepts service mesh connections for an application without a proxy.
 
-    It requires asyncio. The leaf certificate is fetched on first use and then renewed
-    automatically.
+    The application's mesh identity is the ``service`` argument given to ``Client``. The
+    service's leaf certificate is fetched on first use and renewed automatically. This
+    class requires asyncio.
     """
 
     def __init__(self, client: Client, service: str) -> None:

@@ -81,9 +81,11 @@ class Target:
     connect_s: float = 5.0
 
     def query(self, here: str, gateway: str = GATEWAYS) -> Query:
-        """Return the query for the target's instances, or for its mesh gateways.
+        """Return the health query that finds the addresses to dial for this target.
 
-        ``here`` is the local datacenter, and ``gateway`` is the gateways' service name.
+        If the target is reached through mesh gateways, the query finds the gateways,
+        whose service name is ``gateway``. Otherwise, it finds the target's service
+        instances. ``here`` is the local datacenter.
         """
         if self.gateways:
             params = [("dc", self._gateway_datacenter(here)), ("passing", "1")]

@@ -153,7 +153,12 @@ class Upstream:
                 self._shared.follow(query, self._update_watches)
 
     async def _first(self, target: Target) -> None:
-        """Wait for the first results of a target's instance or gateway queries."""
+        """Wait until the addresses of one discovery chain target have been fetched
+        once.
+
+        These are the addresses of mesh gateways if ``target`` is reached through them,
+        and otherwise the addresses of its service instances.
+        """
         await self._shared.first(target.query(self._local_dc))
         if self._lacks_gateways(target):
             # On an error, assume that there are no gateways.

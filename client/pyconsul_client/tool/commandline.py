@@ -60,11 +60,12 @@ def setting_flags(
     others: Mapping[str, str] | None = None,
     kind: type[Kind] = Kind,
 ) -> list[Flag]:
-    """Return the flags generated from the schema ``keys``, plus the common flags.
+    """Return a tool's command-line flags, generated from its configuration schema.
 
-    The common flags are ``-consul-auth``, ``-config``, ``-version`` and ``-v``.
-    ``others`` maps additional flag names to dotted key paths. ``kind`` is the class
-    that parses the values.
+    ``keys`` is that schema. The result also has ``-consul-auth``, ``-config``,
+    ``-version`` and ``-v``. ``others`` declares flags that the schema does not, by
+    mapping each flag name to the dotted path of the configuration key that it sets.
+    ``kind`` is the class that parses the flags' values.
     """
     rows = list(schema.flagged(keys))
     for name, path in (others or {}).items():
@@ -122,7 +123,9 @@ class ToolUsageError(click.UsageError, FlagError):
     exit_code = exits.BAD_FLAGS
 
     def show(self, file: Any = None) -> None:
-        """Report the error in the same way as the tool's other fatal errors."""
+        """Log this usage error with ``Tool.report_error``, which logs all fatal
+        errors.
+        """
         assert isinstance(self.ctx, ToolArguments)
         assert isinstance(self.ctx.command, Tool)
         self.ctx.command.report_error(self.ctx, self.message)

@@ -23,7 +23,11 @@ DAY_S = 86400.0
 
 
 class Naming(NamedTuple):
-    """The naming scheme of rotated log files: ``<stem>-<stamp><extension>``."""
+    """The naming scheme of rotated log files, such as ``<stem>-<stamp><extension>``.
+
+    ``<stem>`` is the log file's name without its extension, and ``<stamp>`` is a
+    timestamp.
+    """
 
     stamp: Callable[[float], str]
     """Formats a Unix time as a stamp; later times must sort after earlier ones."""

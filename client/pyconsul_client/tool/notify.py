@@ -75,10 +75,12 @@ class Notifier:
     async def send_heartbeats(
         self, status: Callable[[], str], patience_s: float = float("inf")
     ) -> None:
-        """Send heartbeats until cancelled; return immediately if there is no socket.
+        """Send systemd a status line and watchdog heartbeat periodically, until
+        cancelled.
 
-        After ``patience_s`` seconds, readiness is reported even if startup has not
-        finished.
+        ``status`` returns the line. This returns immediately if ``NOTIFY_SOCKET`` is
+        not set. After ``patience_s`` seconds, the process is reported as ready even if
+        its startup has not finished.
         """
         ready_deadline = time.monotonic() + patience_s
         while self._address:

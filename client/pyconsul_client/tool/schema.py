@@ -147,10 +147,12 @@ class Block:
     keys: ClassVar[Schema] = {}
 
     def __init_subclass__(cls, group: str = "") -> None:
-        """Add the subclass's keys to the inherited ones; ``group`` is their help
-        section.
+        """Collect the configuration keys that a subclass declares or inherits in
+        ``keys``.
 
-        A key that overrides an inherited key keeps that key's flag.
+        ``group`` is the section of the command's help in which the subclass's flags are
+        listed. A key that overrides an inherited key keeps that key's command-line
+        flag, unless it declares its own.
         """
         own = {
             name: at for name, at in vars(cls).items() if isinstance(at, Key | Blocks)
@@ -235,7 +237,11 @@ def named(kind: type[B]) -> dict[str, B]:
 
 
 def keep_raw_values(values: Values, text: str, name: str) -> Values:
-    """Return the raw values unchanged; this is the default ``Arrange`` function."""
+    """Return a configuration file's parsed ``values`` unchanged.
+
+    This is the default for the ``arrange`` hook, with which a tool can normalize a
+    file's values before they are validated.
+    """
     return values
 
 

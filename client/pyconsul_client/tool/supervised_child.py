@@ -92,10 +92,10 @@ class Supervised:
         return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Return the child's exit status, accounting for signals from this process.
+        """Convert a shell's exit status 128+N to -N if the supervisor sent it signal N.
 
-        If the child exited because of such a signal N, the result is -N. A shell
-        reports that exit as 128+N.
+        A shell exits with 128+N when signal N ends its program, whereas the supervisor
+        represents death by a signal as -N. Any other status is returned unchanged.
         """
         by_signal = (
             self.program.shell

@@ -97,7 +97,12 @@ class Supervisor(Supervised):
         self._timers[name] = (when, function)
 
     def restart(self, *, force: bool = False) -> None:
-        """Restart or reload the child after its environment has changed."""
+        """Make the child process pick up its changed environment.
+
+        If a reload signal is configured, the child is sent that signal, and otherwise
+        it is restarted. If ``force`` is true, the child is restarted immediately in
+        either case.
+        """
         chance = 0.0
         if self.core.rules.splay and not force:
             import random

@@ -198,10 +198,12 @@ class VaultSettings(Block):
     """
 
     def attempts(self, *, is_running: bool) -> int:
-        """Return the maximum number of attempts to fetch a secret for the first time.
+        """Return how many times to try fetching a Vault secret that has no value yet.
 
-        0 means unlimited. If retries are enabled but ``attempts`` is not configured,
-        the result is 0 if ``is_running`` is true, and ``DEFAULT_ATTEMPTS`` otherwise.
+        The result is 1 if retries are disabled, and otherwise the ``retry.attempts``
+        setting, where 0 means unlimited. If that setting is absent, the result is
+        ``DEFAULT_ATTEMPTS``, or 0 if ``is_running`` is true. A tool passes true when it
+        runs as a daemon that can wait for the secret indefinitely.
         """
         if not self.retry.enabled:
             return 1

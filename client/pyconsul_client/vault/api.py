@@ -40,8 +40,9 @@ class Api:
         self._mount_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     def forget_mounts(self) -> None:
-        """Clear the cache of mounts, so that each mount is looked up again on its next
-        use.
+        """Forget which Vault secrets engine mount each secret path belongs to.
+
+        Each mount is looked up in Vault again when it is next needed.
         """
         self._mounts.clear()
 

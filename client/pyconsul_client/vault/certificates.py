@@ -60,12 +60,14 @@ class PemFiles:
 def find_certificate(
     request: Request, own: PemFiles, others: PemFiles, *, needs_ca: bool
 ) -> SavedSecret | None:
-    """Find a certificate on disk that satisfies a PKI request, or return ``None``.
+    """Find a certificate on disk that can be reused instead of asking Vault for a new
+    one.
 
-    The result has the form of Vault's response. ``own`` holds the requesting template's
-    files, and ``others`` holds related templates' files. The certificate must have
-    exactly the requested names, and its private key must be present. The certificate or
-    the key must be in ``own``. An ambiguous match is not used.
+    ``request`` is the Vault PKI request. ``own`` holds the certificates and keys in the
+    files of the template that makes the request, and ``others`` holds those in related
+    templates' files. A certificate matches if it has exactly the requested names, its
+    private key is present, and the certificate or the key is in ``own``. Return the
+    match in the form of Vault's response, or ``None`` if there is not exactly one.
     """
     arguments, keys = dict(request.arguments), others.keys | own.keys
     if "csr" in arguments:

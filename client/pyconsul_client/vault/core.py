@@ -91,10 +91,12 @@ class Schedule:
         self.replace_at = self.expires_at - self.ttl * random.uniform(*REPLACE_BEFORE)
 
     def renewal_failed(self, delay: float, now: float, *, is_rejected: bool) -> None:
-        """Schedule the retry of a failed renewal in at most ``delay`` seconds.
+        """Schedule the retry of a failed Vault lease renewal in at most ``delay``
+        seconds.
 
         The delay shrinks as the lease nears its expiry. ``is_rejected`` means that
-        Vault is up but does not renew this lease.
+        Vault is reachable but refused the renewal. In that case, a lease that is close
+        to its expiry is scheduled for immediate replacement.
         """
         left = self.expires_at - now
         if is_rejected and left < self.ttl * LAST_CHANCE:
@@ -104,7 +106,7 @@ class Schedule:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The settings that determine a secret's schedule."""
+    """The settings that determine when a Vault secret is read again or replaced."""
 
     threshold: float
     """The fraction of its lifetime after which a non-renewable secret is replaced."""

@@ -35,10 +35,12 @@ class Credential(NamedTuple):
 
     @property
     def identity(self) -> str:
-        """A digest of the credential, which changes when the token must be replaced.
+        """A hash that identifies the credential; if it changes, a new Vault token is
+        needed.
 
-        It does not cover the JWT or secret ID, because a rotated value is needed only
-        for the next login.
+        The hash covers the configured token, the login path and the role. It omits the
+        JWT and the AppRole secret ID, because rotating them does not invalidate the
+        token from an earlier login.
         """
         role = [value for name, value in self.login_fields if name.startswith("role")]
         return digest(json.dumps([self.token, self.login_path, role]))

@@ -225,9 +225,10 @@ class SecretManager:
         self._unused.pop(request, None)
 
     def _is_issued(self, certificate: Secret) -> bool:
-        """Return whether a certificate on disk is the result of another request.
+        """Return whether a certificate found on disk already belongs to another Vault
+        request.
 
-        The certificate's serial number is searched for in all secrets that this manager
+        This is the case if its serial number occurs in any secret that this manager
         holds.
         """
         serial = str(certificate.fields()["serial_number"]).encode()

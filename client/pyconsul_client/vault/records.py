@@ -94,7 +94,12 @@ class Secret(Struct, frozen=True):
         return bool(self.lease_id) or self.auth is not None
 
     def fields(self, number: Callable[[str], Any] | None = None) -> dict[str, Any]:
-        """Return the decoded data; ``number`` converts the text of each number."""
+        """Return the ``data`` object of Vault's response, decoded from JSON into a
+        dict.
+
+        If the function ``number`` is given, it is called with the text of each JSON
+        number, and its result replaces that number.
+        """
         fields: dict[str, Any] = json.loads(
             bytes(self.data), parse_int=number, parse_float=number
         )

@@ -32,9 +32,10 @@ class SavedToken(Struct, frozen=True):
 
 
 class SavedSecret(Struct, frozen=True, kw_only=True):
-    """A secret that is stored for reuse, because a new request would issue another one.
+    """A Vault secret that is saved so that it can be reused after a restart or reload.
 
-    Its times are Unix times.
+    Repeating its request would make Vault issue a new credential. ``received_at`` and
+    ``expires_at`` are Unix times.
     """
 
     request: Request

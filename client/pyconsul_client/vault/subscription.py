@@ -203,7 +203,12 @@ class Subscription:
             self._notify(self, replaced)
 
     async def pause(self, error: VaultError) -> None:
-        """Report an error that prevents requests, and wait until the retry is due."""
+        """Record an error that prevents this secret from being requested, and back off.
+
+        The ``notify`` callback is called. This method then waits until the backoff
+        delay has passed or the subscription is woken, for example by a configuration
+        reload.
+        """
         delay, self.is_loading = self._failed(error), False
         self._wake.clear()
         self._notify(self, None)

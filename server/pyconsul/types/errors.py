@@ -80,7 +80,10 @@ class NotFoundError(ConsulError):
 
 
 class ConflictError(ConsulError):
-    """A transaction was rolled back."""
+    """The request conflicts with the agent's current state; HTTP reports status 409.
+
+    For example, a profile is requested while another profile is already running.
+    """
 
 
 class TooLargeError(ConsulError):

@@ -90,7 +90,8 @@ _PREFIX = "msgpack decode error: "
 def pack(value: Any, *, single_floats: bool = False) -> bytes:
     """Encode dicts, lists and scalars as msgpack, keeping the order of dict keys.
 
-    ``bytes`` values use the old "raw" type, as strings do.
+    Both ``bytes`` and strings are encoded with the "raw" type of the old msgpack
+    specification. If ``single_floats`` is true, floats use 32 bits instead of 64.
     """
     return cast(
         bytes,
@@ -244,7 +245,11 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
 def _getter(
     kind: Callable[..., Callable[[Any], Any]], names: tuple[str, ...]
 ) -> Callable[[Any], tuple[Any, ...]]:
-    """Return an ``itemgetter`` or ``attrgetter`` that always returns a tuple."""
+    """Return a function that reads the fields ``names`` of an object as a tuple.
+
+    ``kind`` is ``itemgetter`` or ``attrgetter``. Unlike those, the returned function
+    gives a tuple even for a single name.
+    """
     if len(names) > 1:
         return kind(*names)
     each = [kind(name) for name in names]

@@ -162,7 +162,10 @@ class Intentions(Record, frozen=True, kw_only=True):
 
 
 class IntentionListRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``Intention.List``; ``legacy`` selects only intentions with IDs."""
+    """The request for the RPC method ``Intention.List``, which lists intentions.
+
+    ``legacy`` selects only legacy (pre-1.9) intentions, which are those that have IDs.
+    """
 
     legacy: bool = False
 
@@ -203,7 +206,8 @@ class IntentionQueryExact(Record, frozen=True, kw_only=True):
 class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for ``Intention.Match``, ``Intention.Check`` and ``Intention.Get``.
 
-    Each method sets only the field that it uses.
+    The caller sets ``match`` for ``Intention.Match``, ``check`` for
+    ``Intention.Check``, and ``intention_id`` or ``exact`` for ``Intention.Get``.
     """
 
     intention_id: str = msgspec.field(name="IntentionID", default="")

@@ -25,10 +25,10 @@ class NodeInfo(Record, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class ServiceDump:
-    """Reply of ``Internal.ServiceDump``: all service instances and gateway links.
+    """Reply of ``Internal.ServiceDump``: all service instances and gateway services.
 
-    ``rows`` holds ``CheckServiceNode`` rows, sorted by service name. ``gateways`` holds
-    the service links of all gateways.
+    ``rows`` holds ``CheckServiceNode`` rows, sorted by service name. Each item of
+    ``gateways`` associates a gateway with one service that the gateway serves.
     """
 
     rows: list[Row]

@@ -241,7 +241,10 @@ class TransparentProxyConfig(Record, frozen=True, kw_only=True):
 
 
 class OpaqueUpstreamConfig(Record, frozen=True, kw_only=True):
-    """An upstream's settings, under the ``snake_case`` keys that proxies read."""
+    """The ID of one upstream service, with the proxy settings for that upstream.
+
+    ``config`` holds the settings as a free-form map with ``snake_case`` keys.
+    """
 
     upstream: ServiceID = ServiceID()
     config: dict[str, Any] | None = None

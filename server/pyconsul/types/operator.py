@@ -58,7 +58,11 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
 
 
 class LogRulesStatus(Record, frozen=True, kw_only=True):
-    """Reply of ``Status.LogRules``: versions of the rules for applying the Raft log."""
+    """Reply of ``Status.LogRules``: which Raft log rule versions a server uses.
+
+    The rules define how a Raft log entry changes the state store. The reply gives the
+    server's initial version, its current version and the newest one that it supports.
+    """
 
     initial: int = 0
     """The version of the rules by which this server applies its first Raft log entries.

@@ -13,6 +13,10 @@ from pyconsul.types.messages import QueryOptions
 
 
 class PassthroughRequest(QueryOptions, frozen=True, kw_only=True):
-    """Undecoded request arguments; ``plain`` holds every field by its wire name."""
+    """The undecoded arguments of a call to an RPC method that pyconsul does not
+    support.
+
+    ``plain`` holds every argument under its field name in the RPC message.
+    """
 
     plain: dict[str, Any] = msgspec.field(default_factory=dict[str, Any])

@@ -167,8 +167,10 @@ class PageRequest:
         /,
         **fields: Any,
     ) -> T:
-        """Call a read RPC for optional data; return ``default`` on error or timeout.
+        """Call a read RPC for data that a UI page can do without, and return its
+        result.
 
+        If the call fails or times out, return the caller's fallback value ``default``.
         The timeout is short because some calls take seconds to fail when there is no
         leader.
         """

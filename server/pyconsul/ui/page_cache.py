@@ -180,7 +180,10 @@ class CachedPage(CacheEntry):
             self._schedule_eviction()
 
     def invalidate(self) -> None:
-        """Invalidate the page and make its next render read from the leader."""
+        """Mark the cached page as stale, and require fresh data for its next render.
+
+        That render reads its data from the Raft leader.
+        """
         self._strict = True
         self._on_change()
 
@@ -195,7 +198,10 @@ class CachedPage(CacheEntry):
             )
 
     def _schedule(self, in_s: float) -> None:
-        """Schedule a render within ``in_s`` seconds."""
+        """Schedule the cached page to be rendered again in ``in_s`` seconds.
+
+        If a render is already scheduled for an earlier time, that time is kept.
+        """
         due = self._loop.time() + max(in_s, 0.0)
         if self._render_timer is not None:
             if self._due <= due:

@@ -49,7 +49,11 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """A rendered page. ``index`` is a hash of its content."""
+    """The HTML and HTTP status of a rendered UI page.
+
+    ``index`` is a hash of the content, by which a long poll detects that it has
+    changed.
+    """
 
     status: int
     index: str
@@ -116,7 +120,10 @@ class Library:
     def render(
         self, page: Page | None, visit: PageRequest, shown: TemplateResponse
     ) -> Rendered:
-        """Render a template response. Call this only in ``THREAD``."""
+        """Render the HTML template that a page handler returned in ``shown``.
+
+        Call this only in the UI's worker thread (``THREAD``).
+        """
 
         def file(name: str) -> str:
             return visit.root + self._names[name]

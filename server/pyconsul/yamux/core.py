@@ -201,7 +201,12 @@ class Session:
             self._out.append(frame(WINDOW_UPDATE, RST, ident, 0))
 
     def consumed(self, ident: int, size: int) -> None:
-        """Let the peer send more data, because ``size`` bytes were processed."""
+        """Record that the application has processed ``size`` bytes received on a
+        stream.
+
+        Once half of the flow control window has been processed, a window update is
+        queued so that the peer can send more data.
+        """
         stream = self._streams.get(ident)
         if stream is None:
             return

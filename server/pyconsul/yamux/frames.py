@@ -33,5 +33,9 @@ MAX_STREAM_ID = (1 << 32) - 1
 
 
 def frame(kind: int, flags: int, stream: int, length: int) -> bytes:
-    """Return a frame header; the meaning of ``length`` depends on the frame type."""
+    """Return the encoded 12-byte header of a yamux frame of the type ``kind``.
+
+    ``length`` is the body size in a data frame, the window increment in a window
+    update, an opaque value in a ping, and the error code in a GoAway.
+    """
     return HEADER.pack(0, kind, flags, stream, length)

@@ -101,7 +101,12 @@ class DeleteConfirmation:
     async def delete(
         self, visit: PageRequest, form: Form, write: Callable[[], Awaitable[Any]]
     ) -> Outcome:
-        """Delete the record unless it changed after the confirmation page was shown."""
+        """Handle the confirmation form by calling ``write``, which deletes the ACL
+        record.
+
+        If the record changed after the confirmation page was shown, it is not deleted,
+        and the page is shown again with an error.
+        """
         conflict_message = (
             "This record was changed by another client. Review it and try again."
         )

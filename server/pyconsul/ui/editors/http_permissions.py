@@ -65,7 +65,10 @@ def header_text(one: IntentionHTTPHeaderPermission) -> str:
 
 
 def describe_match(one: IntentionPermission) -> str:
-    """Summarize the requests that a permission matches: ``POST /v1/charges…``."""
+    """Describe, in one line, the HTTP requests that an intention permission matches.
+
+    For example, ``POST /v1/charges…`` means POST requests with that path prefix.
+    """
     fields = to_row(one)
     parts = [fields.methods.replace(" ", ", ")] if fields.methods else []
     if fields.at:
@@ -127,7 +130,10 @@ def _header(line: str) -> IntentionHTTPHeaderPermission:
 
 
 def fits_in_form(entries: Sequence[IntentionPermission]) -> bool:
-    """Return whether the form can represent these permissions without loss."""
+    """Return whether the UI's intention form can edit the HTTP permissions ``entries``.
+
+    The result is false if converting them to form fields and back would change them.
+    """
     try:
         again = permissions(map(to_row, entries))
     except BadRequestError:

@@ -183,10 +183,10 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
 
 
 async def apply_stored_edits(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Apply a stored set of KV edits, whose ID is given in the submitted form.
+    """Apply KV edits that an earlier request saved in the UI's in-memory undo store.
 
-    The edits either undo an earlier operation or carry out an import that the user has
-    confirmed.
+    The submitted form gives the ID of the saved edits. They either undo an earlier
+    operation or carry out an import that the user has now confirmed.
     """
     done = UNDO_STORE.get(visit, form.get("id"))
     if done is None or not done.back:

@@ -147,11 +147,12 @@ async def _apply_transaction(
 async def delete_tree(
     visit: PageRequest, folder: str, back: Sequence[Edit]
 ) -> Sequence[Edit]:
-    """Delete all keys under a prefix atomically and return the edits that restore them.
+    """Delete all KV keys under the prefix ``folder`` atomically; return the undo edits.
 
-    ``back`` has one restoring edit per key. If the keys fit in one transaction, each is
-    deleted with check-and-set. A larger prefix is deleted with ``delete-tree``, which
-    also deletes any keys that were written after the prefix was read.
+    The caller passes in ``back`` one edit per existing key, which would recreate that
+    key. If the keys fit in one transaction, each is deleted with check-and-set. A
+    larger prefix is deleted with ``delete-tree``, which also deletes any keys that were
+    written after the prefix was read.
     """
     if len(back) <= MAX_OPERATIONS:
         return await apply_edits(

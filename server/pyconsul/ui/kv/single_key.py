@@ -116,7 +116,10 @@ async def _form(
     review: bool = False,
     status: int = 200,
 ) -> Outcome:
-    """Render the edit form, with the reason why the value was not saved, if any."""
+    """Render a KV key's edit form, filled in with the user's unsaved text in ``draft``.
+
+    If an attempt to save the value has failed, the form also shows the reason.
+    """
     locks = await holders(visit, (draft.entry,))
     ages = await key_ages(visit)
     context = await layout_context(visit, draft.key)

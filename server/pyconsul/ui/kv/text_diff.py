@@ -139,7 +139,12 @@ def changes(old: Sequence[str], new: Sequence[str]) -> list[Change]:
 def _diff_region(
     left: Sequence[str], right: Sequence[str], start: int
 ) -> Iterator[Change]:
-    """Yield the changes in a region that begins at line ``start`` of the old text."""
+    """Yield the line changes that turn the old lines ``left`` into the new lines
+    ``right``.
+
+    ``left`` is the part of the old text that begins at line ``start``. Each change is
+    the start and end of a range of old lines, and the lines that replace that range.
+    """
     counts = Counter(right)
     if max(len(left), len(right)) > _MAX_LINES or (
         sum(counts[line] for line in left) > _MAX_MATCHES

@@ -23,11 +23,11 @@ can exceed it and is then truncated.
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A node in the displayed discovery chain.
+    """One node of the tree with which the UI displays a service's discovery chain.
 
     ``kind`` is ``request``, ``route``, ``share`` (a traffic split) or ``target``.
-    ``entry`` is the config entry (``KIND/NAME``) that determines the next steps, or
-    empty for the defaults.
+    ``then`` holds the node's children. ``entry`` names the config entry (``KIND/NAME``)
+    that defines those children, and is empty if the defaults apply.
     """
 
     kind: str

@@ -63,11 +63,13 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 def collapse_changes(changes: Sequence[Change]) -> list[tuple[Change, int]]:
-    """Collapse bursts of similar changes in the list of recent changes.
+    """Merge bursts of similar cluster changes, so that a bulk write is shown as one
+    line.
 
-    Return pairs of one change and the number of similar changes that it stands for in
-    addition. Key, service and node changes are collapsed, so a bulk write takes one
-    line. Check changes are always listed individually.
+    Consecutive key, service or node changes are merged if they have the same kind and
+    state and are less than 5 seconds apart on average. Other changes are not merged.
+    Return a ``(change, count)`` pair for each line, where ``count`` is the number of
+    other changes that were merged into ``change``.
     """
     found: list[tuple[Change, int]] = []
     for change in changes:

@@ -87,7 +87,11 @@ def _meta(service: Service) -> Iterator[tuple[str, str]]:
 
 
 def _failing_row(service: Service, known: CheckAges) -> Mapping[str, Any]:
-    """Return the list row of a failing service, with its worst check's output."""
+    """Return the data that the service list page shows for one failing service.
+
+    It includes the node and output of the service's worst health check, and the time at
+    which the failure began.
+    """
     check = failing_checks(service.checks)[0]
     return {
         "service": service,

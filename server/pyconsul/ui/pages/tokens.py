@@ -322,7 +322,7 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
 
 
 async def to_tokens(visit: PageRequest) -> Outcome:
-    """Redirect ``acls`` to the token list."""
+    """Redirect the UI's ``acls`` URL to the page that lists the ACL tokens."""
     return Redirect(visit.link("acls", "tokens"))
 
 
