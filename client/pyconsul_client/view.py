@@ -35,7 +35,12 @@ This timeout applies if ``Views.begin`` has not been called.
 
 
 class _InitialRequest:
-    """A live query's first, non-blocking request, queued in the transport's pool."""
+    """The first request of a live query, which fetches the current data without
+    blocking.
+
+    The object is queued in the HTTP transport's worker pool, and passes the response to
+    the live query (``View``).
+    """
 
     __slots__ = ("_done", "_view", "target", "within")
 
@@ -220,7 +225,11 @@ class Views:
         self._group.start_soon(view.run, self._client.transport)
 
     def begin(self) -> None:
-        """Start the blocking queries that the ``patient`` option has been delaying."""
+        """Let all live queries start sending blocking queries.
+
+        If this object was created with ``patient=True``, each live query sends only its
+        initial request at first. This method ends that delay.
+        """
         self._inherited.clear()
         waiting, self._patient = self._patient, None
         for view in waiting or ():

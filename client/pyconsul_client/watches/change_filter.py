@@ -118,8 +118,11 @@ class ChangeFilter:
         )
 
     def join(self, before: Invocation, after: Invocation) -> Invocation:
-        """Merge a cancelled handler invocation, ``before``, into the next one,
-        ``after``.
+        """Merge two invocations of a watch handler, ``before`` and ``after``, into one.
+
+        ``before`` was cancelled because the newer change ``after`` arrived. For an
+        event watch, the result has the user events of both. For any other watch, it has
+        only the newer data.
         """
         if self._type != "event":
             return msgspec.structs.replace(after, first=before.first)
@@ -133,9 +136,11 @@ class ChangeFilter:
         self._finish(_ids(call.events))
 
     def skip(self, data: Any) -> None:
-        """Mark a result's events as seen without invoking the handler.
+        """Mark the user events in the watch result ``data`` as handled, without a
+        handler.
 
-        Raises ValueError if the data does not have the endpoint's format.
+        This does nothing unless the watch is an event watch. Raises ValueError if
+        ``data`` is not a valid list of events.
         """
         if self._type == "event":
             ids = _ids(shape(self._type, data))
@@ -143,9 +148,10 @@ class ChangeFilter:
             self._finish(ids)
 
     def take_finished(self) -> list[str] | None:
-        """Return the IDs of the user events handled since the last call.
+        """Return the IDs of the user events that were handled since the last call.
 
-        Returns ``None`` if there is nothing to persist.
+        The caller saves these IDs so that a restart does not repeat the events. Returns
+        ``None`` if there is nothing new to save.
         """
         finished, self._finished = self._finished, None
         return finished

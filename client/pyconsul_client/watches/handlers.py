@@ -35,7 +35,7 @@ class Handler(Protocol):
         ...
 
     def send_signal(self, number: int) -> None:
-        """Forward a signal to the running invocation, if there is one."""
+        """Send the signal ``number`` to the handler's process, if one is running."""
         ...
 
     async def aclose(self) -> None:

@@ -50,10 +50,11 @@ def make_spec(
     *,
     queries: bool = False,
 ) -> Spec:
-    """Validate the parameters of a watch ``type`` and return its request.
+    """Validate the parameters of a watch and return the API request that it needs.
 
-    ``queries`` allows the type ``query``, which Consul does not have. Raises
-    OptionsError, with Consul's message, if the watch is invalid.
+    ``type`` is the watch type, such as ``key``. The type ``query``, which Consul does
+    not have, is accepted only if ``queries`` is true. Raises OptionsError, with
+    Consul's message, if the watch is invalid.
     """
     if type in AGENT_ONLY:
         raise OptionsError(f"Type {type} is not supported in the CLI tool")

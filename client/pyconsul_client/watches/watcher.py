@@ -56,9 +56,11 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     def stops_on_failure(self, first: bool) -> bool:
-        """Return whether a handler failure stops the watch.
+        """Return whether a failure of the handler must stop the watch.
 
-        ``first`` is whether the failed invocation was for the initial result.
+        ``first`` is whether the handler failed on the watch's initial result. If
+        ``on_error`` is ``"exit"``, any failure stops the watch. If it is ``"first"``,
+        only a failure on the initial result does.
         """
         return self.on_error == "exit" or (first and self.on_error == "first")
 
@@ -114,9 +116,10 @@ class EventIdStore(Protocol):
 
 
 class _FinishedError(Exception):
-    """Raised to end a watch's loop.
+    """Raised inside a watch's loop to stop the watch.
 
-    ``ok`` is the value that :meth:`Watcher.watch` then returns.
+    ``ok`` is whether the watch ended successfully. :meth:`Watcher.watch` catches this
+    exception and returns ``ok``.
     """
 
     def __init__(self, ok: bool) -> None:
@@ -287,9 +290,11 @@ class Watcher:
     async def _call_until_change(
         self, call: Invocation
     ) -> tuple[HandlerResult | None, Invocation | None]:
-        """Invoke the handler, cancelling it if a newer change arrives.
+        """Invoke the watch handler, and cancel it if the watched data changes again.
 
-        Returns the result (``None`` if cancelled) and the newer invocation, if any.
+        Returns a pair. The first item is the handler's result, or ``None`` if it was
+        cancelled. The second is the handler invocation for the new change, or ``None``
+        if there was no change.
         """
         done: HandlerResult | None = None
         after: Invocation | None = None

@@ -139,7 +139,10 @@ def _action(text: str, words: tuple[str, ...]) -> Piece:
 
 
 def _pipeline(tokens: list[Token], words: tuple[str, ...]) -> Piece:
-    """Parse a pipeline from ``tokens``, up to their end or a closing parenthesis."""
+    """Parse a pipeline (commands separated by ``|``) in a format for variable names.
+
+    Parsing consumes ``tokens`` up to their end or a closing parenthesis.
+    """
     piece = _command(tokens, words, None)
     while tokens and tokens[0][0] == "|":
         del tokens[0]

@@ -427,7 +427,11 @@ class Runner:
         return running and not self._missing()
 
     def _begin_status(self) -> None:
-        """Start the status server if it is configured and the run is long-lived."""
+        """Start the HTTP status server, if an address is configured for it.
+
+        No server is started if envconsul runs only once, only prints the variables, or
+        replaces itself with the command.
+        """
         line, address = self._line, self.config.http_addr
         brief = self.config.once or line.prints or line.replace
         if self._status is not None or brief or not address:
@@ -624,9 +628,10 @@ class Runner:
         return True
 
     def _reload(self) -> None:
-        """Reload the settings and restart the blocking queries.
+        """Reload the settings and restart the blocking queries that watch Consul.
 
-        The child is updated when their first results arrive.
+        The child process gets the new settings only after the restarted queries have
+        returned their first results.
         """
         supervisor = self._supervisor
         assert supervisor is not None

@@ -36,8 +36,11 @@ class SecretSource(Source):
         refresh_s: float | None = None,
         warn: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """Parse the secret's path; ``keys`` holds each ``key`` block's name and
-        format.
+        """Create a source of environment variables for the Vault secret at ``path``.
+
+        ``keys`` selects and renames fields of the secret. Each item holds the name of a
+        field and the format of its variable's name, from a ``key`` block in the
+        configuration.
         """
         try:
             self.request, in_path = parse_request(path)

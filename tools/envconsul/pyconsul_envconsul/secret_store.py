@@ -97,7 +97,10 @@ class SecretStore:
                 on_delay()
 
     def cacheable(self) -> dict[str, str]:
-        """Return the JSON of the secrets that have no lease."""
+        """Return the Vault secrets to save in the cache file, each as JSON text.
+
+        Secrets that have a lease are omitted.
+        """
         return {
             query[0]: bytes(secret.data).decode()
             for query, secret in (self.results() or {}).items()

@@ -95,7 +95,12 @@ class Key(Source):
         self.query = (f"/v1/kv/{path}", _dc(dc))
 
     def variables(self, result: QueryResult) -> Pairs:
-        """Return the key's variable, or one variable per JSON leaf with ``tree``."""
+        """Return the name and value of the environment variable that the KV key
+        defines.
+
+        If the ``tree`` option is set and the value is a JSON object or array, the
+        result has one variable for each scalar value inside it.
+        """
         found: Pairs = []
         for _, value in result:
             found += _leaves(self._name, value, tree=self._tree)

@@ -98,9 +98,10 @@ def too_large(operation: Operation) -> bool:
 def batches(
     operations: Iterable[Operation], most: int = MAX_OPERATIONS
 ) -> Iterator[list[Operation]]:
-    """Split operations into batches that each fit into one transaction.
+    """Split KV operations into batches that each fit into one Consul transaction.
 
-    The caller must first remove the operations that are ``too_large``.
+    A batch has at most ``most`` operations. The caller must first remove any operation
+    that exceeds the size limit of a transaction by itself (see ``too_large``).
     """
     batch: list[Operation] = []
     size = 0

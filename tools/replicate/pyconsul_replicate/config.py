@@ -412,7 +412,11 @@ def _check_overlaps(pairs: list[PrefixMapping]) -> None:
 
 
 def _check_directions(given: Keys, pairs: list[PrefixMapping], rules: Rules) -> None:
-    """Reject settings that are incompatible with ``origin`` or two-way replication."""
+    """Raise SettingsError if a setting rules out origin tags or two-way replication.
+
+    For example, the ``origin`` setting cannot be combined with two-way replication, and
+    two-way replication supports only one destination.
+    """
     if rules.origin and (given.conflict or rules.locks != "skip"):
         raise SettingsError('origin: not with conflict, and only with locks = "skip"')
     if not given.conflict:

@@ -45,8 +45,8 @@ class PassContext(msgspec.Struct, frozen=True):
 class DeleteGuard:
     """Decides which destination keys a replication job can safely delete.
 
-    ``takes`` returns whether a source key is replicated. ``clock`` returns the current
-    time in seconds.
+    The constructor accepts two callbacks. ``takes(key)`` returns whether the job
+    replicates a given source key, and ``clock()`` returns the current time in seconds.
     """
 
     def __init__(
@@ -83,10 +83,11 @@ class DeleteGuard:
         return min((at for at in times if at > self._checked_at), default=float("inf"))
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
-        """Return the deletes whose grace period (``delete_after``) is over.
+        """Return the planned deletes whose source keys have been missing long enough.
 
-        ``whole`` means that ``deletes`` comes from a comparison of the whole tree. In
-        that case, pending deletes that are not in ``deletes`` are cancelled.
+        The ``delete_after`` setting gives this grace period. Set ``whole`` if
+        ``deletes`` comes from a comparison of the entire KV tree. Any waiting delete
+        that is no longer in ``deletes`` is then cancelled.
         """
         grace = self._rules.delete_after
         if not grace:
@@ -108,7 +109,11 @@ class DeleteGuard:
         self._missing.pop(key, None)
 
     def record_deletes(self, count: int) -> None:
-        """Count completed deletes toward the limit on recent deletes."""
+        """Record that ``count`` destination keys were just deleted.
+
+        Recent deletes count toward the limit that protects the destination from mass
+        deletion.
+        """
         if count:
             self._recent.append((self._clock(), count))
 

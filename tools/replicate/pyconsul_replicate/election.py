@@ -46,7 +46,11 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def default_key(pairs: Sequence[PrefixMapping]) -> str:
-    """Return the lock key that all instances with the same prefixes share."""
+    """Return the default KV key of the lock that replicators use to elect a leader.
+
+    The key is derived from the prefix mappings ``pairs``, so replicators with the same
+    mappings compete for the same lock.
+    """
     text = "\n".join(sorted(f"{pair.datacenter} {pair.status_name}" for pair in pairs))
     name = hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
     return f"{LEADER_DIR}/{name}"

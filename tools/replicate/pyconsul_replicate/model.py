@@ -36,7 +36,9 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
 
     @property
     def is_lock(self) -> bool:
-        """Whether a lock or semaphore owns the key."""
+        """Whether the entry's flags mark it as the key of a Consul lock or
+        semaphore.
+        """
         return self.flags in (LOCK_FLAG, SEMAPHORE_FLAG)
 
     def same_content(self, other: Entry) -> bool:
@@ -78,7 +80,11 @@ class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def status_name(self) -> str:
-        """The name of the status key, compatible with consul-replicate."""
+        """The name of the KV key that records this mapping's replication progress.
+
+        The name is an MD5 hash of the configured mapping, for compatibility with
+        consul-replicate.
+        """
         text = "-".join(self.written)
         return hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
 
@@ -165,7 +171,11 @@ def compile_patterns(patterns: Sequence[str]) -> Callable[[str], bool] | None:
 
 
 def within(key: str, tree: str, *, only_key: bool = False) -> bool:
-    """Return whether a key belongs to a tree, matching whole path segments."""
+    """Return whether ``key`` is the KV path ``tree`` or lies below that path.
+
+    Only whole path segments match, so ``app2`` is not within ``app``. If ``only_key``
+    is true, ``key`` must equal ``tree``.
+    """
     if only_key:
         return key == tree
     if not tree or tree.endswith("/"):

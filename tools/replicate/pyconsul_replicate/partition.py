@@ -24,7 +24,11 @@ LAST = "\U0010ffff"
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A string prefix, or a single key, that one blocking query covers."""
+    """The part of a source KV tree that one blocking query watches.
+
+    It consists of all keys that start with ``prefix``. If ``exact`` is true, it is the
+    single key ``prefix``.
+    """
 
     prefix: str
     exact: bool = False

@@ -231,7 +231,11 @@ def plan_changes(
 
 
 def delete_limit(rules: Rules, there: int) -> int:
-    """Return the maximum deletes per pass; ``there`` is the destination's key count."""
+    """Return how many destination keys one replication pass is allowed to delete.
+
+    The ``max_deletes`` setting gives the limit. If it is unset, the limit is 100 or a
+    tenth of ``there`` (the number of keys at the destination), whichever is larger.
+    """
     if rules.max_deletes is not None:
         return rules.max_deletes
     return max(FREE_DELETES, int(there * FREE_SHARE))

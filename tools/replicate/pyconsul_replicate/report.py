@@ -63,7 +63,10 @@ class Counters(msgspec.Struct, kw_only=True):
 
     @property
     def lag_seconds(self) -> float:
-        """The replication lag, in seconds."""
+        """The seconds for which the destination has been behind the source.
+
+        The value is 0 if the destination is up to date.
+        """
         return max(0.0, time.time() - self.behind_since) if self.behind_since else 0.0
 
     def source_changed(self, index: int) -> None:
@@ -109,8 +112,9 @@ class Warner:
         self._warned: set[str] = set()
 
     def __call__(self, found: Plan) -> None:
-        """Warn about a plan's locked and skipped keys, except those already
-        reported.
+        """Warn about each key in the plan ``found`` that is skipped or is a lock key.
+
+        Keys that an earlier call reported are left out.
         """
         for keys, text in (
             (found.locked, "is locked at the destination: skipped"),
@@ -136,9 +140,10 @@ def size(value: str | None) -> int:
 
 
 def differences(found: Plan, held: Mapping[str, Entry]) -> list[str]:
-    """Return a line for each key to add (``+``), change (``~``) or delete (``-``).
+    """Describe the replication plan ``found`` with one line for each affected key.
 
-    ``held`` holds the destination's current entries by key.
+    A line starts with ``+`` for an added key, ``~`` for a changed key or ``-`` for a
+    deleted key. ``held`` maps key names to the entries that the destination has now.
     """
     lines = [
         (d.key, f"- {d.key} ({size(held[d.key].value)} bytes)") for d in found.deletes

@@ -84,8 +84,10 @@ class Store:
 
     @property
     def max_operations(self) -> int:
-        """The maximum operations in a transaction, not counting the leader lock
-        check.
+        """The maximum number of KV operations that a caller can put in one transaction.
+
+        With leader election the number is one lower, because each transaction also
+        checks that this replicator still holds the leader lock.
         """
         return MAX_OPERATIONS - (self.fence is not None)
 

@@ -165,7 +165,11 @@ class Follower:
         self._assign_keys()
 
     async def _debounce(self) -> list[_Update | ClientError]:
-        """Collect updates until the quiet period or the maximum delay has passed."""
+        """Collect and return the source's watch responses, to replicate them together.
+
+        The method returns when no response has arrived for the configured quiet period,
+        or when the configured maximum delay has passed.
+        """
         least, longest = self._job.settings.settle
         loop = asyncio.get_running_loop()
         end = loop.time() + longest

@@ -88,5 +88,5 @@ class UnavailableFunction:
         self.reason = reason
 
     def __call__(self, *_args: object, **_kwargs: object) -> object:
-        """Raise ``GoExecError`` with the reason."""
+        """Raise ``GoExecError``, saying why templates cannot use this function."""
         raise GoExecError(self.reason)

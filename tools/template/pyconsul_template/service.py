@@ -168,8 +168,10 @@ class Service:
         return respond(path, host, self.status, self._texts)
 
     def _texts(self) -> RenderedOutput:
-        """Return the rendered files for ``/render``, and which clients can read
-        them.
+        """Return the data for the status server's ``/render`` endpoint.
+
+        It consists of each template's latest output and the setting that determines
+        which HTTP clients are allowed to read it.
         """
         runner = self._runner
         if runner is None:
@@ -314,8 +316,9 @@ class Service:
     async def _stop_children(self, status: int) -> int:
         """Stop every child process and return the status with which the tool must exit.
 
-        If there is exactly one child and it was still running, its supervisor
-        determines the result. Otherwise the result is ``status``.
+        The result is normally ``status``. If the tool has exactly one child and that
+        child was still running, the result is the exit status that ``Child.stop``
+        returns for it.
         """
         children = [child for child in self._children if not child.done.done()]
         ended = await asyncio.gather(*(child.stop(status) for child in children))

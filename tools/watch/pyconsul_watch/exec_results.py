@@ -27,7 +27,12 @@ class NodeResponse:
 
     @classmethod
     def parse(cls, node: str, name: str, data: bytes) -> NodeResponse | None:
-        """Parse the key ``<node>/<name>``; return ``None`` for an unrelated key."""
+        """Parse a KV key that ``node`` wrote in response to a remote execution job.
+
+        ``name`` is the part of the key after the node's name, and ``data`` is the key's
+        value. Returns ``None`` unless ``name`` is ``ack`` or ``exit``, or starts with
+        ``out/``.
+        """
         if not node:
             return None
         if name == "ack":

@@ -185,8 +185,10 @@ FLAGS = (
 
 
 def output_of(flags: Flags) -> str:
-    """Return the output format; raise OptionsError if ``-output`` and ``-format``
-    differ.
+    """Return the output format that ``-output`` or its alias ``-format`` selects.
+
+    The default is ``json``. Raises OptionsError if both flags are given with different
+    values.
     """
     chosen = {flags.text(name) for name in ("output", "format")} - {""}
     if len(chosen) > 1:

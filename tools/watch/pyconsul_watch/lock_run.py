@@ -84,7 +84,11 @@ class LockHolder:
             print(text, flush=True)
 
     def on_stop_signal(self, number: int) -> None:
-        """Forward a stop signal to the child, or stop waiting for the lock."""
+        """Handle a stop signal, such as SIGTERM, that ``pyconsul lock`` has received.
+
+        If the child process has started, the signal is forwarded to it. If the command
+        is still waiting for the lock, it stops waiting.
+        """
         self._stopped = True
         self._acquiring.cancel()
         if self._child is not None:

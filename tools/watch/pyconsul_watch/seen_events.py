@@ -46,8 +46,10 @@ class Slot:
         self._file.save(self.name, self.ids)
 
     def release(self) -> None:
-        """Stop using this entry, so that a watch with equal parameters can take it
-        over.
+        """Give up this watch's claim on its stored event IDs.
+
+        The IDs stay in the state file, so a later watch with the same parameters can
+        continue with them.
         """
         self._file.release(self)
 
@@ -70,9 +72,11 @@ class SeenFile:
             raise
 
     def slot(self, given: Mapping[str, Any]) -> Slot:
-        """Claim and return the state file entry of the watch with these parameters.
+        """Return the state file entry that stores the handled event IDs of a watch.
 
-        Watches with identical parameters get separate entries, numbered in order.
+        ``given`` holds the watch's parameters, which identify the entry. The entry is
+        reserved until it is released, so concurrent watches with identical parameters
+        get separate, numbered entries.
         """
         start = json.dumps(given, sort_keys=True, separators=(",", ":"))
         name, number = start, 1

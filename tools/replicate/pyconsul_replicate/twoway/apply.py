@@ -61,10 +61,10 @@ class PassApplier:
 
     @property
     def has_unsaved_facts(self) -> bool:
-        """Whether this pass has produced sync state that the status keys do not have
-        yet.
+        """Whether the record of replicated key versions has unsaved changes.
 
-        The sync state records which key versions both clusters have.
+        The record tells which key versions both clusters have. It is saved in a KV key
+        (the status key) in each cluster.
         """
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
@@ -74,9 +74,11 @@ class PassApplier:
         )
 
     async def apply(self, side: Side, units: Sequence[Change]) -> None:
-        """Apply changes to one side, in as many transactions as they need.
+        """Apply copies and deletes to one cluster, in as many transactions as needed.
 
-        Raises ConcurrentWriterError if another instance has written the status key.
+        ``side`` is 0 for the source cluster and 1 for the destination. Raises
+        ConcurrentWriterError if another replicator process has updated the job's status
+        key in that cluster.
         """
         batch: list[Change] = []
         count, room = 0, 0

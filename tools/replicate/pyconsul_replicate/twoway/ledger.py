@@ -115,10 +115,10 @@ class Ledger:
         """Whether a status key is missing or belongs to an older epoch."""
 
     async def load(self) -> str:
-        """Load the sync state from both sides' status keys.
+        """Load the two-way replication state from the status keys of both clusters.
 
-        Returns the reason if the stored state is invalid and was discarded, or else
-        ``""``.
+        Returns ``""`` normally. If the stored state is invalid, for example because a
+        cluster was restored, the state is discarded and the reason is returned.
         """
         ends, indexes = await asyncio.gather(
             asyncio.gather(
@@ -164,16 +164,24 @@ class Ledger:
 
     @property
     def status_indexes(self) -> tuple[int, int]:
-        """The indexes of both status keys, which change when any instance commits."""
+        """The indexes of the job's status keys in the source and the destination.
+
+        A status key stores the replication state. Its index changes whenever any
+        replicator process commits a transaction for the job in that cluster.
+        """
         return self._status_indexes[0], self._status_indexes[1]
 
     def written(self, side: Side) -> int:
-        """Return the index of this instance's latest data write on a side."""
+        """Return the Consul index of this replicator's latest data write to a cluster.
+
+        ``side`` is 0 for the source cluster and 1 for the destination cluster.
+        """
         return self._written[side]
 
     def facts(self, side: Side) -> SettledVersions:
-        """Return the record of which key versions in cluster ``side`` are
-        replicated.
+        """Return the record of which key versions of a cluster the other cluster has.
+
+        ``side`` selects the cluster: 0 is the source, and 1 is the destination.
         """
         return self._known[side].facts
 
@@ -184,7 +192,11 @@ class Ledger:
         return self._known[side]
 
     def record_write(self, side: Side, index: int) -> None:
-        """Record that this instance made the write at ``index`` on a side."""
+        """Record that this replicator made the write with the Consul index ``index``.
+
+        ``side`` is the cluster that was written to: 0 for the source and 1 for the
+        destination.
+        """
         self._written[side] = index
         self._note(side, index)
 

@@ -42,7 +42,10 @@ Rows = tuple[dict[str, Entry], dict[str, Entry]]
 
 
 def other_side(side: Side) -> Side:
-    """Return the opposite side."""
+    """Return the number of the other cluster in two-way replication.
+
+    The source cluster is side 0, and the destination cluster is side 1.
+    """
     return 1 if side == 0 else 0
 
 
@@ -61,7 +64,10 @@ class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_default
     open: dict[str, int] = {}
 
     def settled(self, key: str, index: int) -> bool:
-        """Return whether the other side has incorporated this version of a key."""
+        """Return whether the other cluster already has a given version of ``key``.
+
+        The version is identified by ``index``, its ModifyIndex in this cluster.
+        """
         if index in self.own:
             return True
         passed = (index, key) < (self.index, self.before)
@@ -110,7 +116,11 @@ class Remove(msgspec.Struct, frozen=True):
 
 
 class Merge(msgspec.Struct, kw_only=True):
-    """The changes and conflicts found by comparing the two sides."""
+    """The result of comparing the source and the destination in two-way replication.
+
+    It lists the keys to copy and to delete in each cluster, and the unresolved
+    conflicts.
+    """
 
     copies: tuple[list[Copy], list[Copy]]
     """The entries to write to each side, sorted by their original ModifyIndex."""
@@ -219,7 +229,13 @@ def _decide(
     *,
     delete: bool,
 ) -> None:
-    """Classify a key that differs between the sides as a copy, delete or conflict."""
+    """Decide how to sync a key that differs between the source and the destination.
+
+    The resulting copy, delete or conflict is added to ``found``. ``ends`` holds the
+    key's entry in each cluster, or ``None`` where the key is missing. ``new`` tells for
+    each cluster whether its entry has yet to be replicated. If both entries are new,
+    they conflict, and the conflict policy ``policy`` applies.
+    """
     for side in SIDES:
         here, there = ends[side], ends[other_side(side)]
         if here is None:

@@ -298,7 +298,11 @@ class TwoWayJob:
         return here, there
 
     def _rows(self, listings: tuple[Listing, Listing]) -> Rows:
-        """Return both sides' replicated entries, keyed by their source names."""
+        """Return one dict of KV entries for the source and one for the destination.
+
+        Keys that the job does not replicate are left out. Both dicts are keyed by the
+        name that the key has at the source, so that they can be compared.
+        """
         accept, to_source = self._accept, self.pair.to_source
         here, there = listings
         return (
@@ -414,7 +418,11 @@ class TwoWayJob:
     async def _debounce(
         self, updates: UpdateQueue, items: list[tuple[Side, Listing] | ClientError]
     ) -> None:
-        """Collect updates until the quiet period or the maximum delay has passed."""
+        """Collect watch responses from ``updates`` in ``items``, to sync them together.
+
+        The method returns when no response has arrived for the configured quiet period,
+        or when the configured maximum delay has passed.
+        """
         least, longest = self.settings.settle
         loop = asyncio.get_running_loop()
         end = loop.time() + longest

@@ -115,9 +115,11 @@ class Child(Supervised):
         return RESTART if can_reload or action == RESTART else RELOAD
 
     def changed(self, *, force: bool = False) -> None:
-        """Reload the child after the splay delay, because a rendered file has changed.
+        """Schedule a reload of the child process, because a rendered file has changed.
 
-        With ``force``, the child is restarted immediately instead.
+        The reload happens after a random delay, which the ``splay`` setting limits. If
+        the argument ``force`` is true, the child is restarted immediately instead of
+        being reloaded.
         """
         now = asyncio.get_running_loop().time
         self._events.put_nowait(
@@ -256,9 +258,11 @@ class Child(Supervised):
 def child_environment(
     plan: ChildPlan, inherited: Mapping[str, str], consul: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the child's environment.
+    """Return the environment variables with which the child process starts.
 
-    The denylist overrides the allowlist, and custom variables override both.
+    The tool's own variables (``inherited``) and the Consul connection variables
+    (``consul``) are filtered by the allowlist and denylist in ``plan``. A variable that
+    matches both lists is removed. The custom variables in ``plan`` are always added.
     """
     chosen = EnvironmentFilter(plan.pristine, plan.custom, plan.allowed, plan.denied)
     return chosen({**inherited, **consul})

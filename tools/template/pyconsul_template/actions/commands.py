@@ -223,7 +223,11 @@ class Commands:
                 self.gate.close(due.health)
 
     def environment(self, plan: TemplatePlan, changed: list[Path]) -> dict[str, str]:
-        """Return the extra environment variables for a command or an output check."""
+        """Return extra environment variables for a template's command or ``check``.
+
+        They include ``CT_TEMPLATE`` (the template's name), ``CT_DESTINATION`` (its
+        output file) and ``CT_CHANGED`` (the paths in ``changed``, one per line).
+        """
         return self._environment | {
             "CT_TEMPLATE": plan.name,
             "CT_DESTINATION": str(plan.target.path) if plan.target else "",

@@ -54,7 +54,11 @@ class Groups:
     """
 
     def __init__(self, plans: Sequence[GroupPlan], *, once: bool) -> None:
-        """Set up the notify groups; with ``once``, commands skip the quiet period."""
+        """Set up the notify groups: sets of templates whose commands run together.
+
+        A group normally waits until none of its files has been written for a short
+        time. If ``once`` is true, the commands run without that delay.
+        """
         self._plans = {plan.name: plan for plan in plans}
         self._once = once
         self._held: dict[str, _Deferred] = {}
@@ -80,7 +84,7 @@ class Groups:
         return True
 
     def is_pending(self, name: str) -> bool:
-        """Return whether a group has deferred commands."""
+        """Return whether the notify group ``name`` has commands waiting to run."""
         return name in self._held
 
     async def release(self, timers: Timers, now: float) -> list[Change]:

@@ -29,7 +29,9 @@ class Quiescence:
 
     @property
     def has_changed(self) -> bool:
-        """Whether a change is pending."""
+        """Whether a template has a change that is waiting for the debounce delay to
+        end.
+        """
         return self._first_at is not None
 
     def changed(self, now: float) -> None:
@@ -39,7 +41,7 @@ class Quiescence:
         self._last_at = now
 
     def done(self) -> None:
-        """Record that the pending changes were applied."""
+        """Reset the debounce timer, because the delayed changes have been applied."""
         self._first_at = None
 
     def due_at(self, timers: Timers) -> float | None:
@@ -57,9 +59,10 @@ class Quiescence:
 
 
 def limit_s(window_s: float, waits: Iterable[float]) -> float:
-    """Return the maximum seconds by which debouncing can delay a change.
+    """Return the maximum seconds by which debouncing can delay a group of templates.
 
-    ``window_s`` is the quiet period, and ``waits`` holds each template's maximum
-    ``wait``.
+    ``window_s`` is the time for which the templates must stay unchanged, and ``waits``
+    holds the maximum of each template's ``wait`` setting. The result is ``WINDOWS_MAX``
+    times ``window_s``, or the longest wait plus ``window_s`` if that is larger.
     """
     return max([window_s * WINDOWS_MAX, *(wait + window_s for wait in waits)])

@@ -36,7 +36,11 @@ class RollingReloader:
         """
 
     def started(self, child: Child) -> None:
-        """Record that a child was started, so that reloads wait for its health."""
+        """Record that a child process has started.
+
+        If the child has a ``healthy`` setting, later reloads of all children wait until
+        it is healthy.
+        """
         if child.plan.health is not None:
             self._add(child, _STARTED)
 

@@ -107,9 +107,10 @@ def length(value: Any) -> int:
 
 
 def _text(values: Sequence[Any]) -> str:
-    """Concatenate values as Go's ``print`` does, for the escaping functions.
+    """Join the arguments of ``html``, ``js`` or ``urlquery`` into the string to escape.
 
-    Each value is formatted as it would appear in the template's output.
+    Each argument is formatted as it would appear in the template's output, and they are
+    concatenated as Go's ``print`` does.
     """
     return print_values(*map(escaper_operand, values))
 

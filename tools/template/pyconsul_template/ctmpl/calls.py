@@ -41,9 +41,11 @@ _ZEROS: dict[str, Callable[[], Any]] = {"S": Strings, "l": list, "m": dict, "p":
 
 
 def _has_type(kind: str, value: Any) -> bool:
-    """Return whether a value has the Go type that the type letter ``kind`` stands for.
+    """Return whether a template function's argument has the Go type of its parameter.
 
-    The caller has already checked the value's Python class.
+    ``kind`` is a one-letter code for that type, such as ``i`` for int. The caller has
+    already checked the Python class of ``value``, so this function only tells apart Go
+    types that the class check cannot.
     """
     match kind:
         case "l":

@@ -163,7 +163,11 @@ class _Compiler:
 
     @contextmanager
     def _function(self, name: str, params: list[str]) -> Generator[None]:
-        """Compile the code emitted inside this context as a separate function."""
+        """Compile the lines emitted in the ``with`` block as a separate Python
+        function.
+
+        The function is called ``name`` and has the parameters ``params``.
+        """
         outside = self._lines, self._depth
         self._lines, self._depth = [f"def {name}({', '.join(params)}):"], 1
         yield
@@ -346,7 +350,10 @@ class _Compiler:
         self._range_else(node, items, dot)
 
     def _range_else(self, node: Branch, items: str, dot: str) -> None:
-        """Emit a loop's ``else`` branch."""
+        """Generate the Python code for a ``range`` loop's ``else`` branch, if any.
+
+        The branch runs if the Python variable named ``items`` is empty.
+        """
         if node.otherwise is None:
             return
         self._emit(f"if not {items}:")
@@ -458,7 +465,11 @@ class _Compiler:
         return f"({mark}\nX({self._constant(text)}))"
 
     def _value(self, node: Node, dot: str, mark: str) -> str:
-        """Return the Python expression for an operand."""
+        """Return Python code that evaluates a template operand, such as a variable.
+
+        ``dot`` is the name of the Python variable that holds the template's current
+        value (``.``).
+        """
         match node:
             case Literal():
                 return self._constant(node.value)

@@ -68,7 +68,11 @@ class Environment:
         return tuple(filter(None, map(apply_write, self._writes)))
 
     def scratch(self) -> Scratch:
-        """Return the template's ``scratch`` store."""
+        """Implement the template function ``scratch``.
+
+        It returns a key/value store in which the template can keep temporary values
+        during one render.
+        """
         return self._scratch
 
     def execute_template(self, name: str, value: Any = None) -> str:

@@ -81,7 +81,10 @@ _TERMINATORS = frozenset((*" \t\r\n.,|:)(", ""))
 
 @lru_cache(16)
 def _pattern(right: str) -> re.Pattern[str]:
-    """Return the regex for the next token of an action that ends with ``right``."""
+    """Return a regex that matches the next token inside a ``{{ ... }}`` action.
+
+    ``right`` is the delimiter that closes the action, normally ``}}``.
+    """
     end = re.escape(right)
     white = rf"(?:(?!{end})[ \t\r\n])*" if right[0] in _WHITE else r"[ \t\r\n]*"
     # Without white space before it, a minus does not trim.

@@ -245,10 +245,12 @@ class _Parser:
         return Branch(word.at, word.text, pipe, body, otherwise, chained=depth > 0)
 
     def _leave_body(self, mark: int) -> None:
-        """Restore the outer variables that a block's body has shadowed.
+        """Make outer template variables visible again after parsing a block's body.
 
-        This is called before the block's ``else`` branch is parsed. As in Go, variables
-        that only the body declares stay in scope for the parser.
+        The variables that the body declared start at position ``mark`` in the parser's
+        scope list. Those that shadow an outer variable are removed, so that the block's
+        ``else`` branch sees the outer one. As in Go, the parser keeps the others in
+        scope.
         """
         outer = {variable.name for variable in self._scope[:mark]}
         self._scope[mark:] = [v for v in self._scope[mark:] if v.name not in outer]

@@ -61,7 +61,11 @@ def pieces(nodes: list[Node]) -> Iterator[Piece]:
 
 
 class _Uses:
-    """Finds the outer variables and loops that a statement depends on."""
+    """Analyzes whether a template statement can be compiled as a separate function.
+
+    It finds the variables that the statement uses but does not declare, and any
+    ``break`` or ``continue`` that refers to a loop outside the statement.
+    """
 
     def __init__(self) -> None:
         self.taken: set[int] = set()

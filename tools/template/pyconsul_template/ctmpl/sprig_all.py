@@ -136,7 +136,7 @@ Entry = tuple[Callable[..., Any], str]
 
 
 def _lazy(module: str, name: str) -> Callable[..., Any]:
-    """Return a function whose module is imported when it is called."""
+    """Return a proxy for the function ``name`` that imports ``module`` on first use."""
 
     def call(*args: Any) -> Any:
         found = importlib.import_module(f"pyconsul_template.{module}")

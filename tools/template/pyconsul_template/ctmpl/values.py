@@ -88,7 +88,11 @@ class Long(int):
 
 
 class Loop:
-    """The result of ``loop``: a range of numbers that behaves like a Go channel."""
+    """The range of integers that the template function ``loop`` returns.
+
+    Templates can iterate over it with ``range``. Like a Go channel, it prints as a
+    memory address.
+    """
 
     __slots__ = ("numbers",)
 
@@ -308,7 +312,9 @@ class FieldGetters(dict[type, Getter]):
 
 
 def _aggregated(checks: Sequence[HealthCheck]) -> str:
-    """Return the worst status of checks."""
+    """Return the worst status among a list of health checks, as their overall
+    status.
+    """
     return ServiceEntry(
         node=CatalogNode(), service=AgentService(), checks=list(checks)
     ).status
@@ -415,7 +421,11 @@ def go_text(raw: bytes) -> str:
 
 
 def elements(value: Any) -> Sequence[Any]:
-    """Return the elements that a ``range`` with at most one variable iterates over."""
+    """Return the elements of ``value`` that a Go template's ``range`` iterates over.
+
+    This is for loops that need no keys or indexes. A map gives its values in key order,
+    and an integer ``n`` gives the numbers from 0 to ``n - 1``.
+    """
     kind = value.__class__
     if kind is list or kind is tuple or kind is Strings:
         return value

@@ -47,7 +47,7 @@ def connection_key(settings: Settings) -> tuple[Any, ...]:
 
 
 def renders_once(settings: Settings) -> bool:
-    """Return whether the tool exits after the first render."""
+    """Return whether ``-once`` or ``-explain`` makes the tool exit after one render."""
     return settings.once or settings.explain
 
 

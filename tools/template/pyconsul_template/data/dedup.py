@@ -148,8 +148,10 @@ class SharedResult:
 
     @property
     def omission(self) -> str:
-        """Why ACLs might have hidden results in this instance's last response, or
-        ``""``.
+        """The reason why ACLs might have hidden items in the query's result, or ``""``.
+
+        The value refers to the last response that this process received from Consul
+        itself.
         """
         return getattr(self.inner, "omission", "")
 
@@ -175,7 +177,11 @@ class SharedResult:
         return _Shared(query.path, query.params, self.index, body, data is None)
 
     def update(self, shared: _Shared) -> bool:
-        """Store the leader's result; return whether the data changed."""
+        """Store a query result that the deduplication leader has published.
+
+        Returns whether it is the first result from the leader or differs from the
+        previous one.
+        """
         data = decode(self._query, 404 if shared.missing else 200, bytes(shared.body))
         is_new = not self._is_shared or data != self._data
         self._is_shared, self._data, self._index = True, data, shared.index
@@ -243,7 +249,12 @@ class DedupViews:
         self._views.keep(own | {self._data_query})
 
     def changed(self, query: Query) -> None:
-        """Handle a new result of a query that this instance sends to Consul itself."""
+        """Handle a new result of a blocking query that this process sends to Consul.
+
+        If the query watches the KV keys in which the deduplication leader publishes its
+        results, those results are loaded. Otherwise the query belongs to a template,
+        and the change is reported to the render loop.
+        """
         if query == self._data_query:
             self._read_bundle()
             return

@@ -42,8 +42,9 @@ def or_empty_list(found: Any) -> Any:
 
 
 def _completed(found: Any, key: str, **defaults: Any) -> list[dict[str, Any]]:
-    """Sort JSON objects by the field ``key``, and fill missing fields from
-    ``defaults``.
+    """Return the JSON objects in the list ``found``, sorted by their field ``key``.
+
+    The keyword arguments give default values for fields that an object lacks.
     """
     items: list[dict[str, Any]] = found or []
     return sorted((defaults | item for item in items), key=lambda item: item[key])

@@ -88,10 +88,11 @@ def strip_scope(text: str) -> str:
 
 
 def empty_result(name: Any, value: Any) -> Any:
-    """Return the result of a lookup whose ``name`` argument is empty or not yet known.
+    """Return what a template lookup yields when it has no key or service name to query.
 
-    If ``name`` is the ``PENDING`` placeholder, the placeholder is returned. Otherwise
-    the result is ``value``.
+    If ``name`` is empty, the result is ``value``. If ``name`` depends on data that has
+    not arrived yet, it is the placeholder ``PENDING``, and the result is that
+    placeholder too.
     """
     return name if name is PENDING else value
 
@@ -195,7 +196,11 @@ class Lookups:
         return DataError(path, line, text, ", ".join(self._keys_of(texts)))
 
     def _keys_of(self, texts: set[str]) -> list[str]:
-        """Return the keys used by the render whose value is in ``texts``."""
+        """Return the KV keys that this render has read whose values are in ``texts``.
+
+        Error messages use the result to show where an invalid value came from. Each
+        item has the form ``key NAME``.
+        """
         found: set[str] = set()
         for entry in self._used:
             kind, data = entry.query.kind, entry.view.data
@@ -357,7 +362,12 @@ class Lookups:
         return found
 
     def _dotted(self, use: _ServiceCall, filter: str) -> Any:
-        """Retry a ``tag.name`` lookup with the whole string as the service name."""
+        """Look up a service whose name contains a dot, such as ``api.v2``.
+
+        Such an argument is first read as a tag and a service name. If that finds no
+        instance, this method treats the whole string as the service name. It returns
+        ``[]`` if the catalog has no such service.
+        """
         listed = self.services(dc=use.dc)
         if listed is PENDING:
             return listed
@@ -512,8 +522,9 @@ class Lookups:
     # Query tracking
 
     def _key_entry(self, path: str, dc: str) -> Entry | None:
-        """Return the tracked query for a KV key, or ``None`` if the key's name is
-        empty.
+        """Start or reuse the query for the KV key ``path``, and return its ``Entry``.
+
+        Returns ``None`` if the key's name is empty.
         """
         scope = () if dc else self._scope("key", path)
         name, dc = self._split_datacenter("key", path, dc)

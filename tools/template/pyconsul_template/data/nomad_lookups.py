@@ -128,7 +128,11 @@ class NomadLookups(Lookups):
         return PENDING if entry is None else entry.view.data is not None
 
     def nomad_var_list(self, prefix: str = "", *, safe: bool = False) -> Any:
-        """Return the metadata of the variables whose paths begin with a prefix."""
+        """Return the metadata of the Nomad variables whose paths begin with ``prefix``.
+
+        If ``safe`` is true, the template is not written until at least one such
+        variable exists.
+        """
         if prefix is PENDING:
             return PENDING
         parts = _parse("nomadVarList", prefix)
@@ -181,7 +185,11 @@ def _parse(function: str, argument: object) -> dict[str, str]:
 
 
 def _choice(count: object, key: object) -> str:
-    """Return the ``choose`` parameter that selects ``count`` instances."""
+    """Return ``COUNT|KEY``, the value for the ``choose`` parameter of Nomad's API.
+
+    The parameter makes Nomad select ``count`` instances of the service by hashing
+    ``key``.
+    """
     if not re.fullmatch(r"[1-9][0-9]{0,8}", str(count)):
         raise NomadCallError("nomadService: COUNT must be a positive integer")
     if not (isinstance(key, str) and key) or "|" in key:

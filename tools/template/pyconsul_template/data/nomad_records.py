@@ -123,7 +123,11 @@ def variable_list(found: Any) -> list[VariableMetadata]:
 
 
 def service_names(found: Any) -> list[ServiceName]:
-    """Return the services of the first namespace in a response, sorted by name."""
+    """Convert Nomad's response to a service list request into records, sorted by name.
+
+    Nomad groups the services by namespace. Only the first namespace in the response is
+    used.
+    """
     services: Any = found[0]["Services"] if found else None
     names = (
         ServiceName(name=service["ServiceName"], tags=sorted_tags(service["Tags"]))

@@ -45,8 +45,10 @@ class NomadApiError(ApiError):
 
 
 def _setting(*keys: str) -> str:
-    """Format ``nomad`` setting names, with their environment variables, for an
-    error.
+    """Format the names of settings in the ``nomad`` block for an error message.
+
+    If an environment variable can also supply a setting, the variable's name follows in
+    parentheses.
     """
     return " and ".join(
         f"nomad.{key} ({VARIABLES[key]})" if key in VARIABLES else f"nomad.{key}"
@@ -125,9 +127,11 @@ class NomadTransport(HttpTransport):
         target: str,
         within: float,
     ) -> Response:
-        """Send a ``GET`` and return the response, with Consul's header names.
+        """Send a ``GET`` request to Nomad and return the response.
 
-        Raises ``ClientError`` unless Nomad responds with status 200 or 404.
+        Nomad's blocking-query headers, such as ``X-Nomad-Index``, are renamed to their
+        ``X-Consul-*`` equivalents, so that the Consul client code can read them. Raises
+        ``ClientError`` unless Nomad responds with status 200 or 404.
         """
         try:
             response = await super().follow(get, target, within)

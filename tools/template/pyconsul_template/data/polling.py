@@ -79,15 +79,21 @@ class PollingProvider(ABC):
 
     @abstractmethod
     def _interval(self, query: Query) -> float:
-        """Return the seconds between two requests."""
+        """Return how many seconds to wait before ``query`` is polled again."""
 
     @abstractmethod
     async def _fetch(self, query: Query) -> bytes:
-        """Return the current response; raise ``ClientError`` on failure."""
+        """Send one request for ``query`` and return the response body.
+
+        Raises ``ClientError`` if the request fails.
+        """
 
     @abstractmethod
     def _decode(self, query: Query, body: bytes) -> Any:
-        """Return the data in a response; raise ``ClientError`` if it is invalid."""
+        """Decode the response ``body`` into the result of ``query``.
+
+        Raises ``ClientError`` if the body is invalid.
+        """
 
     async def _poll(self, query: Query, found: PolledResult) -> None:
         interval = self._interval(query)

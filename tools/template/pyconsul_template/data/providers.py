@@ -52,7 +52,9 @@ class Provider(ViewsLike, Protocol):
     """A data source other than Consul, which keeps its queries' results up to date."""
 
     def reload(self, settings: Settings) -> None:
-        """Apply reloaded settings."""
+        """Switch this data source to the new ``settings`` after a configuration
+        reload.
+        """
         ...
 
     async def aclose(self) -> None:

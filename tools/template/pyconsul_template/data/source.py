@@ -83,10 +83,10 @@ class NoData:
 
 
 class Entry:
-    """A query that templates use, together with the holder of its latest result.
+    """A query that templates use, together with its latest result.
 
-    That holder is the ``view`` attribute. Entries compare by identity, which makes set
-    operations on them fast.
+    The attribute ``view`` is the object that receives the query's results. Entries
+    compare by identity, which makes set operations on them fast.
     """
 
     __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
@@ -334,7 +334,7 @@ def describe(query: Query) -> str:
 
 
 def is_consul(query: Query) -> bool:
-    """Return whether a query goes to the agent instead of a provider."""
+    """Return whether a query reads from Consul rather than a source such as Vault."""
     return query.path.startswith("/")
 
 

@@ -111,8 +111,10 @@ class VaultProvider:
     def _update(
         self, view: VaultView, query: VaultQuery, subscription: Subscription
     ) -> bool:
-        """Copy a subscription's secret and error to ``view``; return whether its data
-        changed.
+        """Make the Vault client's latest secret or error available to templates.
+
+        ``subscription`` is the Vault client's state for ``query``, and ``view`` is the
+        object that templates read. Returns whether the data in ``view`` has changed.
         """
         data, error = subscription.secret, subscription.error
         is_missing = isinstance(error, MissingSecretError)

@@ -41,7 +41,10 @@ class VersionedData(dict[str, Any]):
 
 
 class SecretAuth(Record, frozen=True, kw_only=True):
-    """A token that a ``secret`` call has created."""
+    """The ``Auth`` part of a Vault response that the ``secret`` function returns.
+
+    It describes a Vault token that the request has created.
+    """
 
     client_token: str
     accessor: str

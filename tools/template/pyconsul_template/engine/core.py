@@ -171,7 +171,9 @@ class Engine(Generic[Q]):
         return self._unrendered == 0
 
     def is_idle(self) -> bool:
-        """Return whether every template is rendered and no change is outstanding."""
+        """Return whether every template has been rendered and none needs a new
+        render.
+        """
         return self._unrendered == 0 and not self._changed
 
     def all_fetched(self) -> bool:

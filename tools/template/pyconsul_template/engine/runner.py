@@ -225,7 +225,10 @@ class Runner:
         self._views.keep(self._source.keep(self.engine.wanted()))
 
     def _watched_sources(self, template: TemplateLike) -> frozenset[Path]:
-        """Return the template's source files, if template watching is enabled."""
+        """Return the source files of ``template`` that must be watched for changes.
+
+        The result is empty unless the ``watch_templates`` setting is enabled.
+        """
         return (
             template.source_files() if self._settings.watch_templates else frozenset()
         )

@@ -24,10 +24,11 @@ class GeneratedValues:
         self._item: object = None
 
     def begin(self, item: object) -> None:
-        """Reset the call counts at the start of a render.
+        """Prepare the cache of random values for a new render of the template.
 
-        ``item`` is the current ``for_each`` item. Random values are cached separately
-        for each item.
+        The cache counts identical calls to random functions within one render, and this
+        method resets those counts. ``item`` is the ``for_each`` item that is being
+        rendered; each item has its own cached values.
         """
         self._calls.clear()
         self._item = item

@@ -38,7 +38,11 @@ REPEAT_MAX = 100_000
 
 
 def _plain(value: object) -> Any:
-    """Convert a value to built-in JSON types, with consul-template's field names."""
+    """Convert a template value to dicts, lists and scalars for encoding as JSON.
+
+    A record, such as a service instance, becomes a dict whose keys are the field names
+    that consul-template uses, such as ``Address``.
+    """
     return msgspec.to_builtins(
         value, str_keys=True, enc_hook=lambda other: _iterated(other)
     )

@@ -52,7 +52,11 @@ class OnlyCalled(partial[Any]):
 
 
 class Functions(Struct, frozen=True):
-    """Template functions by name, and the set of their ``id()`` values."""
+    """The functions that Jinja2 templates can call.
+
+    ``table`` maps names to functions. ``ids`` holds the ``id()`` of each function, so
+    that an object can be quickly recognized as one of them.
+    """
 
     table: Table
     ids: frozenset[int]

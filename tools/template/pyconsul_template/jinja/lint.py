@@ -28,7 +28,7 @@ ELEMENT_FILTERS = frozenset(("first", "last", "random", "min", "max"))
 
 
 class Function(Struct, frozen=True):
-    """The static type of a function or macro."""
+    """The type that the template linter assigns to the name of a function or macro."""
 
     name: str
 

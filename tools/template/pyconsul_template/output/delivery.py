@@ -52,9 +52,9 @@ class OutputBuffer(Protocol[T]):
         ...
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Apply the buffered items for which no further change has arrived for a while.
+        """Apply the buffered output or file changes of templates that stopped changing.
 
-        Returns the changed files whose commands must run now.
+        Returns the changed files whose templates' commands must run now.
         """
         ...
 
@@ -112,9 +112,12 @@ class Delivery:
         *,
         is_first: bool,
     ) -> None:
-        """Write the output of template ``index``, or buffer it if it must be delayed.
+        """Write ``made``, the rendered output of the template numbered ``index``.
 
-        Raises ``RunError`` if a failure to write is fatal.
+        Output for an ``atomic_dir`` or an environment variable is buffered instead,
+        until the related templates stop changing. Raises ``RunError`` if the output
+        cannot be written and the settings, such as ``once`` or ``error_fatal``, make
+        that failure fatal.
         """
         if self._settings.explain:
             return

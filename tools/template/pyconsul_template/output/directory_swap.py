@@ -176,7 +176,11 @@ def switch(swap: Swap) -> None:
 
 
 def undo(swap: Swap) -> None:
-    """Restore the link's previous target, unless the link has changed again."""
+    """Point an ``atomic_dir`` symbolic link back to the directory it had before.
+
+    If the link did not exist before ``swap``, it is removed. Nothing happens if the
+    link no longer points to the new directory of ``swap``.
+    """
     try:
         if not swap.path.is_symlink() or os.readlink(swap.path) != swap.directory.name:
             return

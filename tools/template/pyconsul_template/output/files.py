@@ -71,7 +71,9 @@ def line_changes(old: bytes | None, new: bytes) -> tuple[int, int]:
 
 
 def fix_attributes(target: Target) -> None:
-    """Give an unchanged file the configured mode and owner."""
+    """Set the configured mode and owner on an output file whose content is
+    unchanged.
+    """
     try:
         now = target.path.stat()
         if target.mode is not None and stat.S_IMODE(now.st_mode) != target.mode:
@@ -114,7 +116,12 @@ def stage(target: Target, content: bytes) -> Staged:
 def _create_temporary(
     target: Target, final: Path, previous: os.stat_result | None
 ) -> Staged:
-    """Create an empty temporary file, next to the target if possible."""
+    """Create an empty temporary file to hold the new content of an output file.
+
+    The file is created in the output file's directory. If that directory does not allow
+    new files but the existing output file is writable, the system's temporary directory
+    is used, unless ``atomic`` is ``require``.
+    """
     # Keep the file private until its owner and mode are set: it might hold secrets.
     try:
         descriptor, temporary = open_temp_file(str(final))

@@ -115,7 +115,11 @@ class Ledger:
         self._known: frozenset[Path] | None = None
 
     def known(self) -> frozenset[Path]:
-        """Return the listed files, or an empty set if the ledger cannot be read."""
+        """Return the files that the ``for_each`` template generated earlier.
+
+        Their names are read from a hidden file in the output directory. The result is
+        empty if that file cannot be read.
+        """
         if self._known is None:
             try:
                 with self.path.open("rb") as file:

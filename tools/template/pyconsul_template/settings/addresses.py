@@ -27,11 +27,12 @@ def normalize_address(address: str) -> str:
 
 
 def render_visibility(address: str, wanted: bool | None) -> str:
-    """Return which clients can read ``/render``: ``NO``, ``LOCAL`` or ``ALL``.
+    """Return which HTTP clients can read rendered files at the ``/render`` endpoint.
 
-    ``wanted`` is the user's setting, or ``None`` if it is not set. The output might
-    contain secrets, so by default it is served only if ``address`` is a loopback
-    address or a Unix socket.
+    ``wanted`` is the user's setting: ``True`` gives ``ALL``, and ``False`` gives
+    ``NO``. Rendered files might contain secrets, so the default (``None``) gives
+    ``LOCAL`` if the server's ``address`` is a loopback address or a Unix socket, and
+    ``NO`` otherwise.
     """
     if not address or wanted is False:
         return NO

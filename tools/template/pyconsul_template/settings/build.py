@@ -185,7 +185,11 @@ def _shared_files(
 
 
 def _blocking_connections(connections: int) -> int:
-    """Return how many of the allowed connections can be used for blocking queries."""
+    """Return how many connections to the agent can be used for blocking queries.
+
+    ``connections`` is the total limit. Up to ``RESERVED_CONNECTIONS`` of them are left
+    free for other requests.
+    """
     if connections <= 0:
         return 0
     return max(1, connections - RESERVED_CONNECTIONS, connections // 2)

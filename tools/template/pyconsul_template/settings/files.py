@@ -34,7 +34,11 @@ def load_files(paths: Sequence[str]) -> Values:
 def all_files(
     paths: Sequence[str], warn: Callable[[str], object] = lambda _: None
 ) -> list[str]:
-    """Return the files that ``-config`` names; raises ``ConfigError``."""
+    """Return the configuration files that the ``-config`` flags in ``paths`` select.
+
+    A directory is expanded to the configuration files in it. Raises ``ConfigError`` if
+    a file cannot be accessed.
+    """
     found = schema.expand(
         paths, KEYS, normalize_values, warn, walk=_walk, is_required=_is_required
     )

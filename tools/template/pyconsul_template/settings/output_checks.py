@@ -44,7 +44,12 @@ class OutputRules(Struct, frozen=True):
             raise OutputError(text) from error
 
     def rejection_reason(self, old: bytes | None, new: bytes) -> str:
-        """Return why ``new`` must not replace ``old``, or ``""`` if it can."""
+        """Return why the rendered output ``new`` must not replace the file content
+        ``old``.
+
+        The ``on_empty`` setting can reject blank output, and ``min_ratio`` rejects
+        output that has lost too many lines. Returns ``""`` if the output is acceptable.
+        """
         if self.on_empty != "render" and not new.strip():
             return "the new text is empty"
         if old is None or not self.min_ratio:

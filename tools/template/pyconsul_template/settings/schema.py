@@ -44,7 +44,10 @@ class Decimal(str):
 
 
 class DecimalMode(int):
-    """Permission bits that were given as a decimal number."""
+    """File permission bits from a numeric ``perms`` setting without a leading zero.
+
+    The separate type lets the tool warn that the zero is probably missing.
+    """
 
 
 def mode(value: object) -> int:
@@ -81,7 +84,7 @@ def group_id(value: object) -> int | None:
 
 
 def ratio(value: object) -> float:
-    """Read a number between 0 and 1."""
+    """Convert a configuration value, which must be a number from 0 to 1, to a float."""
     if isinstance(value, int | float) and 0 <= value <= 1:
         return float(value)
     raise ValueError(f"{value} is not from 0 to 1")

@@ -70,7 +70,10 @@ class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How many queries the templates use, and whether they block or are polled."""
+    """The part of the status report that counts the templates' queries.
+
+    It also tells whether all of them are blocking queries or some have to be polled.
+    """
 
     tier: str
     """``long polls`` if all queries block, or ``polls`` if some must be polled."""
@@ -288,7 +291,11 @@ def metrics(status: Status) -> list[Metric]:
 
 
 def explanation(status: Status) -> str:
-    """Format the dependencies as a table of name, index, age and templates."""
+    """Format a table of the queries that the templates depend on, for ``-explain``.
+
+    Each row shows a query, the Consul index and the age of its result, and the
+    templates that use it.
+    """
     rows = [("DEPENDENCY", "INDEX", "AGE", "TEMPLATES")]
     rows += [
         (
