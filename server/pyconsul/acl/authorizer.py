@@ -37,7 +37,10 @@ class Decision(NamedTuple):
 
 
 class MissingPermission(NamedTuple):
-    """A permission that a token was found to lack."""
+    """An ACL permission that a token lacked when a request was checked.
+
+    It consists of a resource type, the required access level and the resource's name.
+    """
 
     resource: str
     level: Level

@@ -82,7 +82,11 @@ def compile_selector(
 
 
 def interpolate(text: str, facts: IdentityAttributes) -> str:
-    """Interpolate the ``${...}`` variables in a bind name; raises ``ConsulError``."""
+    """Fill in the ``${...}`` variables in the ``BindName`` of an ACL binding rule.
+
+    ``text`` is the bind name, and ``facts`` holds the attributes of the client that is
+    logging in. Raises ``ConsulError`` for a malformed or unknown variable.
+    """
 
     def value(found: re.Match[str]) -> str:
         if found[0] == "$${":

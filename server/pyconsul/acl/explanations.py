@@ -46,7 +46,11 @@ def deciding_sources(
     resource: str,
     name: str,
 ) -> list[str]:
-    """Return descriptions of the policies and identities that produce ``decision``."""
+    """Return descriptions of the policies and identities behind an ACL decision.
+
+    ``sources`` pairs a description of each policy or identity with its rules. A source
+    is listed if its rules alone give the same ``decision`` for the resource.
+    """
     found: list[str] = []
     for what, holder in sources:
         own = holder.build_authorizer(default_allow=False).decide(resource, name)

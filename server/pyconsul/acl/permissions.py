@@ -67,8 +67,10 @@ def requires(
 ) -> Permission:
     """Return a declaration of the ACL permissions that an operation requires.
 
-    Each argument except ``note`` is a space-separated list, such as ``"node:read
-    service:read"``.
+    The permissions in ``required`` are always needed. The permissions in
+    ``conditional`` are needed only in the cases that ``note`` describes. The
+    permissions in ``filters`` decide which results the client sees. Each argument
+    except ``note`` is a space-separated list, such as ``"node:read service:read"``.
     """
     if not (required or conditional or filters):
         raise ValueError("no permission is given; use public()")
@@ -85,15 +87,19 @@ def requires(
 
 
 def filtered_by(filters: str, note: str = "") -> Permission:
-    """Declare an operation that any client can use without an ACL permission.
+    """Declare an operation that any client can call, but whose results ACLs filter.
 
-    ``reason`` explains why that is safe.
+    ``filters`` lists the permissions that a token needs to see a result, such as
+    ``"node:read service:read"``. ``note`` is an optional remark for the documentation.
     """
     return requires(filters=filters, note=note)
 
 
 def authenticated(credential: str) -> Permission:
-    """Declare an operation that requires a credential but no ACL rule."""
+    """Declare an operation that requires authentication but no ACL permission.
+
+    ``credential`` describes, for the documentation, what the client must present.
+    """
     return Permission(credential=credential)
 
 

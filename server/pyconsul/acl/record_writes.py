@@ -126,7 +126,10 @@ class RecordWrites:
     # -- nodes
 
     def node_exists(self, name: str) -> bool:
-        """Return whether a node is certain to exist when this request is applied."""
+        """Return whether a node is certain to exist when this write is applied.
+
+        The result is false if an uncommitted write might leave the node absent.
+        """
         return ABSENT not in self._owners(RecordKind.NODE, name)
 
     def _spellings(self, node: str) -> list[str]:
@@ -135,8 +138,8 @@ class RecordWrites:
     def node(self, name: str) -> bool:
         """Return whether the token has ``node:write`` for a node.
 
-        The permission is needed for ``name`` and for the stored name, which can differ
-        in case.
+        Node names are case-insensitive, so the catalog might spell the name differently
+        from ``name``. The token needs the permission for both spellings.
         """
         return all(map(self._authz.node_write, self._spellings(name)))
 
@@ -169,7 +172,11 @@ class RecordWrites:
     # -- services
 
     def service(self, node: str, service_id: str, *, must_exist: bool = True) -> bool:
-        """Return whether the token may change or delete a stored service instance."""
+        """Return whether the token may change or delete a stored service instance.
+
+        If the instance does not exist, the result is true only if ``must_exist`` is
+        false or the token has all permissions.
+        """
         names = self._owners(RecordKind.SERVICE, service_id, node)
         if must_exist and not names:
             return self._authz.allows_all
@@ -203,7 +210,11 @@ class RecordWrites:
         return self.service(node, service_id) if service_id else self.node(node)
 
     def check(self, node: str, check_id: str, *, must_exist: bool = True) -> bool:
-        """Return whether the token may update or delete a stored check."""
+        """Return whether the token may update or delete a stored check.
+
+        If the check does not exist, the result is true only if ``must_exist`` is false
+        or the token has all permissions.
+        """
         service_ids = self._owners(RecordKind.CHECK, check_id, node)
         if must_exist and not service_ids:
             return self._authz.allows_all

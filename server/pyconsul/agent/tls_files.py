@@ -126,7 +126,11 @@ class AgentTls:
             changed()
 
     def apply_received(self, given: ReceivedTls) -> None:
-        """Apply TLS material received from the servers; raises ``StartError``."""
+        """Start using the certificates and TLS settings that the servers have sent.
+
+        Nothing happens if they are unchanged. Raises ``StartError`` if they cannot be
+        loaded.
+        """
         if given != self._current.given:
             self.apply(load(self._current.config, given))
 
@@ -136,7 +140,7 @@ class AgentTls:
 
     @property
     def given(self) -> ReceivedTls:
-        """The TLS material that was received from the servers."""
+        """The certificates and TLS settings that the servers sent to this agent."""
         return self._current.given
 
     def paths(self) -> set[Path]:
@@ -184,7 +188,8 @@ class AgentTls:
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
         """Return the TLS context for inbound RPC connections.
 
-        With ``newcomers``, the context does not request a client certificate.
+        If ``newcomers`` is true, the context does not request a client certificate.
+        That context is for agents that do not have a certificate yet.
         """
         return self._current.newcomers if newcomers else self._current.incoming
 

@@ -88,10 +88,10 @@ class AclCacheSettings:
 
 
 class _RefreshedCell(TokenCell):
-    """A change notification for an ACL token that polls the token in the background.
+    """Notifies subscribers when an ACL token changes, by polling the servers.
 
-    It calls ``refresh`` after ``due_in_s()`` seconds, but only while it has
-    subscribers.
+    While the object has subscribers, a timer calls ``refresh`` to look up the token
+    again. The function ``due_in_s`` returns the timer's delay in seconds.
     """
 
     __slots__ = ("_due_in_s", "_refresh", "_refresh_timer")
@@ -109,9 +109,10 @@ class _RefreshedCell(TokenCell):
         self._refresh_timer: TimerHandle | None = None
 
     def schedule(self, at_least_s: float) -> None:
-        """Restart the refresh timer, with a delay of at least ``at_least_s`` seconds.
+        """Restart the timer for the next background lookup of the ACL token.
 
-        If nothing is subscribed to changes of the token, the timer is only cancelled.
+        The delay is at least ``at_least_s`` seconds. If nothing is subscribed to
+        changes of the token, the timer is cancelled and not restarted.
         """
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
@@ -434,7 +435,12 @@ class CachingAclResolver:
         return await await_call(self._caller, method, args)
 
     def _apply_down_policy(self, token: str) -> _Lookup:
-        """Cache and return the result that ``down_policy`` prescribes in an outage."""
+        """Decide an ACL token's permissions while no server responds; cache the result.
+
+        The ``down_policy`` setting decides. ``allow`` grants everything, and ``deny``
+        rejects the token. With any other value, the token's cached permissions are
+        kept, or the default ACL policy applies if the token is not cached.
+        """
         policy, entry = self.settings.down_policy, self._cache.get(token)
         expires_at = entry.lookup.expires_at if entry else math.inf
         # Backdate the result so that the lookup is retried after _RETRY_AFTER_S.

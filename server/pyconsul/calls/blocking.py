@@ -41,7 +41,7 @@ class LeaderGate(Protocol):
     """
 
     def can_serve(self) -> bool:
-        """Return whether this server may serve the query from its own state now."""
+        """Return whether this server may answer the blocking query as the leader."""
         ...
 
     def forward(self, min_index: int, left_s: float) -> Future[Reply]:

@@ -72,9 +72,9 @@ class Signal:
 class Version(Signal):
     """A one-shot notification that one cached result has become outdated.
 
-    It notifies its subscribers as soon as any data that the result depends on changes.
-    It lets a cache entry remain in the cache after its data has changed. The outdated
-    entry can then be refreshed, or served during an outage.
+    The object notifies its subscribers as soon as any data that the result depends on
+    changes. A cache entry uses this object to learn that it is outdated without being
+    removed from the cache. The entry can then be refreshed, or served during an outage.
     """
 
     __slots__ = ("_on_fire", "_sources")
@@ -96,16 +96,18 @@ class Version(Signal):
             cell.subscribe(self)
 
     def release(self) -> None:
-        """Mark the result as outdated without calling the ``on_fire`` callback.
+        """Mark a cached result as outdated, and stop watching the data behind it.
 
-        Subscribers are still notified, and this object stops watching for data changes.
+        Subscribers are notified. Unlike ``fire``, this method does not call the owner's
+        ``on_fire`` callback.
         """
         self._on_fire = None
         self.fire()
 
     def fire(self) -> None:
-        """Mark the result as outdated, notify subscribers and call ``on_fire`` once.
+        """Mark a cached result as outdated, because the data behind it has changed.
 
+        Subscribers are notified, and the owner's ``on_fire`` callback is called once.
         This object then stops watching for data changes.
         """
         sources, self._sources = self._sources, []

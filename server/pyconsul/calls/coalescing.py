@@ -41,7 +41,11 @@ _SECOND = 1_000_000_000
 
 
 class _RoundTrip:
-    """An in-flight read, and the identical reads that wait for the next round trip."""
+    """One RPC read that has been sent to a server, and the identical reads after it.
+
+    Identical reads that arrive while the request is in flight wait for it to finish,
+    and then share the next request.
+    """
 
     __slots__ = ("_args", "_key", "_method", "_owner", "next", "now")
 
@@ -170,10 +174,11 @@ class _Group:
         return self._owner.call(self._method, now)
 
     def leave(self, read: _JoinedRead) -> None:
-        """Remove a blocking read from the group.
+        """Remove a blocking read from a group of reads that share one request.
 
-        The shared request is cancelled if no read is left and the request had been
-        resent only on behalf of the joined reads.
+        The first request belongs to the read that created the group. After that request
+        times out, it is resent for the other reads. Such a resent request is cancelled
+        when the last read is removed.
         """
         self._owner.deadlines.remove(read, read.slot)
         self.joined.pop(read, None)

@@ -76,7 +76,10 @@ class Target(Protocol):
         ...
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Mark ``call.address`` unreachable; return whether another server is known."""
+        """Mark the server at ``call.address`` as unreachable.
+
+        Return whether another server is known to which the RPC call can be sent.
+        """
         ...
 
 
@@ -105,7 +108,11 @@ class RpcTimeouts:
         return min(wait, self.max_wait_s) if wait > 0 else self.default_wait_s
 
     def timeout_s(self, args: Any, hold_s: float) -> float:
-        """Return the seconds after which a call with these arguments times out."""
+        """Return the number of seconds after which an RPC call with ``args`` times out.
+
+        A non-blocking call times out after ``reply_s``. A blocking query gets its wait
+        time, plus the maximum jitter, plus the RPC hold timeout ``hold_s``.
+        """
         if not getattr(args, "min_query_index", 0):
             return self.reply_s
         wait = self.wait_s(args.max_query_time)
@@ -202,7 +209,11 @@ class ForwardedCall:
             self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """Fail the call, converting ``error`` to the text that clients expect."""
+        """Complete a forwarded RPC call with ``error``.
+
+        As in Consul, the message gets a prefix if the connection failed or if the call
+        was for another datacenter.
+        """
         error = _client_error(error)
         target_dc: str = getattr(self.args, "datacenter", "")
         if target_dc not in ("", self._owner.datacenter):
@@ -349,10 +360,10 @@ class ForwardedCalls:
         repeats: bool = False,
         first: Future[Reply] | None = None,
     ) -> Future[Reply]:
-        """Forward a call and return the future of its reply.
+        """Forward an RPC call to a server and return the future of its reply.
 
-        ``repeats`` marks the call as safe to retry. ``first`` is an attempt that is
-        already in flight.
+        ``repeats`` is true if the call is safe to retry. If the caller has already sent
+        the call once, ``first`` is the future of that attempt.
         """
         call = ForwardedCall(self, method, args, repeats or method in IDEMPOTENT_WRITES)
         if first is None:

@@ -86,7 +86,11 @@ class CacheResult(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether the reply is up to date and can be watched for changes."""
+        """Whether the cached reply is up to date.
+
+        If it is, a caller can subscribe to the reply to be notified when its data
+        changes.
+        """
         cells = self.reply.cells
         return bool(cells) and isinstance(cells[0], Version) and not cells[0].fired
 
@@ -424,9 +428,11 @@ class QueryCache(Cache[CachedQuery]):
     def _block(
         self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
     ) -> Lookup:
-        """Return the result of a blocking query, or a future of it if it must wait.
+        """Return a blocking query's result from the cache, or a future if it must wait.
 
-        ``first`` is the result of the same query without its blocking options.
+        ``first`` is the current result of the query. It is returned immediately if its
+        index exceeds the requested index, if no index was requested, or if the RPC
+        method cannot block.
         """
         index = args.min_query_index
         if not index or first.reply.index > index or method in _CANNOT_BLOCK:
@@ -483,9 +489,10 @@ def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -
 
 
 def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
-    """Return a copy of a reply that has ``cells`` as its change notifications.
+    """Return a copy of an RPC reply with its change notifications set to ``cells``.
 
-    The reply's original notifications are left out, because they might have reported a
+    A change notification tells subscribers when the data behind the reply changes. The
+    reply's original notifications are left out, because they might have reported a
     change already.
     """
     return Reply(

@@ -71,7 +71,10 @@ class ReadIndexBatcher:
         return future
 
     def cancel_check(self) -> None:
-        """Cancel the in-flight index check, because the leader has changed."""
+        """Cancel the pending RPC that asks the leader for its applied Raft index.
+
+        This method is called when the leader changes.
+        """
         if self._in_flight is not None:
             self._in_flight.cancel()
 

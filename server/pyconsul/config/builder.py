@@ -243,10 +243,11 @@ class _Builder:
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
 
     def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values of unimplemented configuration keys that need no warning.
+        """Return the values of unimplemented keys that cause no warning.
 
-        The result maps each such key to the one value for which the "not implemented"
-        warning is suppressed.
+        Setting a configuration key that pyconsul does not implement normally logs a
+        "not implemented" warning. The result maps some of these keys to the one value
+        that is accepted without the warning.
         """
         return {
             "acl.default_policy": "allow",

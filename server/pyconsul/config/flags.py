@@ -380,7 +380,12 @@ VALIDATE_FLAGS = _by_name(
 
 @dataclass(slots=True)
 class ParsedFlags:
-    """The command-line flags, grouped by how they are merged into the configuration."""
+    """The parsed command-line arguments of ``pyconsul agent`` or ``validate``.
+
+    Single-valued settings, list settings, configuration file paths and ``-hcl``
+    fragments are in separate fields, because each is merged into the configuration
+    differently.
+    """
 
     scalars: dict[str, Any] = field(default_factory=dict[str, Any])
     lists: dict[str, Any] = field(default_factory=dict[str, Any])

@@ -341,10 +341,11 @@ def _limit_addresses(answers: list[Record], limit: int) -> list[Record]:
 def _glue(
     kept: Sequence[Record], answer: Answer, first: dict[str | None, Record]
 ) -> list[Record]:
-    """Return one glue record for the target of each SRV record in ``kept``.
+    """Return the address record (glue) for the target of each SRV record in ``kept``.
 
-    ``first`` caches the first additional record of each name. Pass an empty dict, which
-    the first call fills.
+    The records come from the additional section of ``answer``. ``first`` is a cache
+    that maps each name to its first record in that section. The caller passes an empty
+    dict, and the first call fills it.
     """
     if not first:
         for record in answer.additional:

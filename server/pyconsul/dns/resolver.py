@@ -234,7 +234,10 @@ class Resolver:
         return resolved
 
     def _uses_wan(self, datacenter: str) -> bool:
-        """Return whether responses about a datacenter use WAN addresses."""
+        """Return whether DNS responses use WAN addresses for ``datacenter``.
+
+        This is true for a remote datacenter if ``translate_wan_addrs`` is enabled.
+        """
         o = self._options
         return o.translate_wan_addrs and datacenter not in ("", o.datacenter)
 

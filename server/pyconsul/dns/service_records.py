@@ -145,13 +145,16 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Return a service instance whose SRV record leads to its translated node address.
+    """Make a service instance's SRV record point to its node's translated address.
 
-    ``seen`` is ``instance`` after LAN or WAN address translation. If the service has no
-    address and translation changed the node's address, the result is ``seen`` with the
-    node's address as its service address. Otherwise ``seen`` is returned unchanged.
-    Without this step, the SRV target would be the node name, which resolves to the
-    untranslated address.
+    Address translation replaces a node's address with its tagged LAN or WAN address.
+    ``instance`` is the instance before translation, and ``seen`` is the instance after
+    translation.
+
+    If the service has no address of its own, the SRV target is normally the node name,
+    which resolves to the untranslated address. Therefore, if translation changed the
+    node's address, this function returns ``seen`` with the new node address as the
+    service address. In all other cases, it returns ``seen`` unchanged.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

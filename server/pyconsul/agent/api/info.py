@@ -47,7 +47,11 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 @dataclass(slots=True)
 class Process:
-    """The process-level components and operations that the agent API needs."""
+    """The parts of the running agent process that the ``/v1/agent`` endpoints use.
+
+    Examples are the gossip pools, the log, and the functions that reload the
+    configuration and leave the cluster.
+    """
 
     delegate: AgentDelegate
     resolver: Resolver
@@ -204,7 +208,11 @@ class FullAgent(Agent):
     def configured(
         self, service: NodeService
     ) -> NodeService | asyncio.Future[NodeService]:
-        """Return a local service with its central configuration merged in."""
+        """Return a local service with its central configuration merged in.
+
+        The central configuration comes from config entries such as ``proxy-defaults``.
+        The result is a future if the servers have not sent that configuration yet.
+        """
         if not self.config.central_service_config:
             return service
         return self.proxy_settings.configured(service, self.service_read_token(service))
@@ -212,16 +220,15 @@ class FullAgent(Agent):
     def configured_now(self, service: NodeService) -> NodeService:
         """Return a local service merged with its cached central configuration.
 
-        Unlike ``configured``, this never waits for the servers.
+        The central configuration comes from config entries such as ``proxy-defaults``.
+        Unlike the method ``configured``, this method never waits for the servers.
         """
         if not self.config.central_service_config:
             return service
         return self.proxy_settings.now(service, self.service_read_token(service))
 
     def service_read_token(self, service: NodeService) -> str:
-        """Return the ACL token that is used to read a service's central
-        configuration.
-        """
+        """Return the ACL token for reading the config entries of a service."""
         return self.local.service_token(service.id) or self.tokens.default
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:

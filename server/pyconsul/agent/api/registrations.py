@@ -449,7 +449,11 @@ class Registrations:
     def _start_runner(
         self, check_id: str, definition: CheckDefinition, remaining: float | None = None
     ) -> None:
-        """Start or restart the runner of a check."""
+        """Start running a health check, and stop any earlier runner of the same check.
+
+        For a TTL check, ``remaining`` is the number of seconds until the check expires.
+        ``None`` selects the full TTL.
+        """
         old = self._runners.pop(check_id, None)
         if old is not None:
             old.stop()
@@ -583,10 +587,11 @@ class Registrations:
     def _persist_and_apply(
         self, records: Sequence[StoredService | StoredCheck], apply: Callable[[], None]
     ) -> Done:
-        """Write a registration to disk, call ``apply``, then sync it to the catalog.
+        """Write a registration to disk, apply it in memory, and sync it to the catalog.
 
-        If the disk is full, the future fails and nothing changes. ``apply`` can reject
-        the change by raising ``ConsulError``.
+        ``records`` are the services and checks to write. The callback ``apply``
+        registers them in memory, and can reject the change by raising ``ConsulError``.
+        If the disk is full, the returned future fails and nothing changes.
         """
         if not self._store.enabled:
             apply()

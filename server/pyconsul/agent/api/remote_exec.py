@@ -288,10 +288,11 @@ async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
 async def _read(
     child: Child, exited: asyncio.Future[int], size: int, within: float
 ) -> bytes | None:
-    """Read up to ``size`` bytes of the command's output; return ``None`` on timeout.
+    """Read up to ``size`` bytes of a command's output; return ``None`` on timeout.
 
-    The timeout is ``within`` seconds, but at most ``QUIET_S`` once the command has
-    exited.
+    The timeout is ``within`` seconds. After the command has exited, the timeout is
+    limited to ``QUIET_S`` seconds, because a descendant process might keep the output
+    pipe open.
     """
     reading = asyncio.ensure_future(child.read(size))
     try:

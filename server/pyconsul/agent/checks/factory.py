@@ -49,7 +49,10 @@ class RunnerFactory:
     def make(
         self, check_id: str, definition: CheckDefinition, notify: Notify
     ) -> Runner | TtlRunner | None:
-        """Return a runner for a check, or ``None`` if its type does not need one."""
+        """Return an object that runs a health check and reports to ``notify``.
+
+        Return ``None`` if the check's type has nothing to run.
+        """
         kind = definition.kind
         limit = min(definition.output_max_size or self.output_max, self.output_max)
         _warn(check_id, definition)

@@ -54,7 +54,12 @@ def tail(data: bytes, limit: int) -> str:
 
 
 def captured(kept: bytes, total: int, limit: int) -> str:
-    """Return a command's output, with a truncation notice if it exceeded ``limit``."""
+    """Return the text to report as the output of a health check's command.
+
+    ``kept`` is the end of the command's output, and ``total`` is the size of the whole
+    output in bytes. If ``total`` exceeds ``limit``, the result is a truncation notice
+    followed by the last ``limit`` bytes.
+    """
     output = tail(kept, limit)
     if total > limit:
         return f"Captured {limit} of {total} bytes\n...\n{output}"

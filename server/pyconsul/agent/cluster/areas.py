@@ -143,7 +143,10 @@ class Areas:
         self._changed.set()
 
     def look_for_neighbours(self) -> None:
-        """Retry joining this datacenter's servers to each area, after a LAN join."""
+        """Try again to add this datacenter's servers to each network area.
+
+        This method is called after a server has joined the LAN pool.
+        """
         for area in self._open.values():
             area.again.set()
 
@@ -251,7 +254,10 @@ class Areas:
 
 
 def _ignore(area_id: str, event: MemberEvent) -> None:
-    """Discard an event from an area that is no longer used for routing."""
+    """Discard a gossip membership event of a network area.
+
+    This callback is for an area through which RPC calls are no longer routed.
+    """
 
 
 class _OpenArea:
@@ -351,7 +357,11 @@ class _OpenArea:
             self._on_members(self._id, event)
 
     async def join(self, address: str) -> AreaJoin:
-        """Join the first reachable server that an address resolves to."""
+        """Join this network area's gossip pool through the server at ``address``.
+
+        If the address resolves to several IP addresses, they are tried in order until a
+        join succeeds. The result reports the success or the last error.
+        """
         try:
             targets = await resolve(address, self.pool.options.port)
         except AddressError as error:

@@ -45,7 +45,11 @@ def _rate(config: AgentConfig) -> float:
 
 
 def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
-    """Return the TTL and policies for caching ACL tokens that are resolved by RPC."""
+    """Return the settings for an agent's cache of ACL tokens that it looks up by RPC.
+
+    The settings are the cache TTL, the default ACL policy, and the ``down_policy`` that
+    applies while no server responds.
+    """
     return AclCacheSettings(
         default_allow=config.acl_default_policy == "allow",
         down_policy=config.acl_down_policy,

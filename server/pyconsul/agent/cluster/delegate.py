@@ -62,8 +62,10 @@ class AgentDelegate(Protocol):
         ...
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
-        """Open the RPC port, before gossip announces this agent; raises
-        ``StartError``.
+        """Open the RPC port, or raise ``StartError`` if it cannot be opened.
+
+        This method is called before gossip starts, so that other agents can connect as
+        soon as they discover this agent.
         """
         ...
 

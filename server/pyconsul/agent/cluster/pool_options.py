@@ -73,7 +73,11 @@ def _within(cidrs: Sequence[str], name: str, check: MergeCheck) -> MergeCheck:
 
 
 def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
-    """Return the options of the agent's own LAN pool; raises ``StartError``."""
+    """Return the options of the LAN gossip pool that this agent belongs to.
+
+    Raises ``StartError`` if the options are invalid, for example because the network
+    segments do not fit in the gossip tags.
+    """
     if config.server:
         own = config.advertise_addr
         listeners = {
@@ -223,7 +227,12 @@ def _acls(config: AgentConfig) -> str:
 
 
 def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
-    """Return the memberlist settings ``preset`` with the configured overrides."""
+    """Return the gossip protocol settings for one pool.
+
+    ``preset`` holds the pool's defaults. The nonzero values in ``given``, the
+    ``gossip_lan`` or ``gossip_wan`` section, override the defaults. The encryption
+    verification settings come from ``config``.
+    """
     changes: dict[str, Any] = {
         "dead_node_reclaim_time": DEAD_NODE_RECLAIM_S,
         "verify_incoming": config.encrypt_verify_incoming,

@@ -219,7 +219,11 @@ class Pools:
             await asyncio.sleep(pause)
 
     async def flood(self) -> None:
-        """Periodically join every local server to the WAN and segment pools."""
+        """Keep adding this datacenter's servers to the WAN and network segment pools.
+
+        The servers are taken from the LAN gossip pool. The joins are attempted
+        periodically and whenever the set of servers changes.
+        """
         while self._shared:
             self.servers_changed.clear()
             for pool, find in self._shared:

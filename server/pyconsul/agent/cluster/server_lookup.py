@@ -20,10 +20,14 @@ the server is not supposed to be in that pool.
 async def join_neighbours(
     members: Sequence[Member], pool: GossipPool, find: Find
 ) -> dict[str, str]:
-    """Join to ``pool`` each live server in ``members`` that is not in it yet.
+    """Add the live servers among the LAN members ``members`` to another gossip pool.
 
-    Return the join errors by server name. Because of this function, an operator needs
-    to join only one server of a datacenter to another datacenter.
+    ``find`` returns a server's address in ``pool``. Servers that are already in
+    ``pool`` are skipped. The result maps the name of each server that could not be
+    added to the error.
+
+    Because of this function, an operator needs to join only one server of a datacenter
+    to another datacenter.
     """
     missing: dict[str, str] = {}
     for member in members:
@@ -48,7 +52,10 @@ def _has(pool: GossipPool, name: str) -> bool:
 
 
 def in_wan(member: Member, server: ServerInfo) -> JoinTarget | str:
-    """Return a server's WAN join target, or ``""`` if its WAN port is disabled."""
+    """Return the address and node name at which a server gossips in the WAN pool.
+
+    Return ``""`` if the server's WAN port is disabled.
+    """
     if server.wan_join_port <= 0:
         return ""
     name = wan_name(server.name, server.datacenter)

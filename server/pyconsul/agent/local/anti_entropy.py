@@ -428,10 +428,11 @@ class Pusher:
 
 
 class _Push:
-    """The state of one pending ``Pusher.push`` call.
+    """The state of one ``Pusher.push`` call that is waiting for a catalog sync.
 
-    It holds references to the service and check entries that are still being synced, so
-    that their ``id()`` values are not reused.
+    The services and checks that are still being synced are identified by the Python
+    ``id()`` of their entries. This object holds references to the entries, so that
+    Python cannot reuse those IDs.
     """
 
     __slots__ = ("done", "left", "ok")
@@ -452,7 +453,10 @@ class _Push:
             self.end(ok=self.ok)
 
     def end(self, *, ok: bool) -> None:
-        """Make the pending ``push`` call return ``ok``."""
+        """Finish waiting for the catalog sync, and make ``Pusher.push`` return ``ok``.
+
+        ``ok`` is true if all the sync RPCs succeeded.
+        """
         self.ok = ok
         succeed(self.done, None)
 

@@ -95,7 +95,7 @@ class Spellings:
 
 @dataclass(slots=True, frozen=True)
 class Step:
-    """One anti-entropy RPC, with the local services and checks that it syncs."""
+    """One RPC that syncs local services, checks or node information to the catalog."""
 
     method: str
     args: RegisterRequest | DeregisterRequest
@@ -106,9 +106,10 @@ class Step:
     node: bool = False
 
     def entries(self) -> list[ServiceEntry | CheckEntry | None]:
-        """Return the service and check entries that this RPC syncs.
+        """Return the local services and checks that this RPC syncs to the catalog.
 
-        The list includes ``None`` if the RPC syncs the node itself.
+        If the RPC also syncs the agent's node, the list starts with ``None``, which
+        stands for the node.
         """
         found: list[ServiceEntry | CheckEntry | None] = []
         if self.node:

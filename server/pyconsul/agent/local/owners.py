@@ -1,4 +1,7 @@
-"""Lookups that tell which ACL permission is needed to overwrite a local record."""
+"""Find the service or node whose ACL rules protect a record on this agent.
+
+A request needs write permission for that service or node to overwrite the record.
+"""
 
 from __future__ import annotations
 

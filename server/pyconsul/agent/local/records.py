@@ -140,7 +140,10 @@ def validate_completed_sidecar(sidecar: ServiceDefinition) -> None:
 
 
 def validate_check(check: CheckDefinition, prefix: str = "Invalid check") -> None:
-    """Raise ``BadRequestError`` for a check that cannot be run."""
+    """Raise ``BadRequestError`` if a health check definition is invalid.
+
+    The error message starts with ``prefix``.
+    """
     try:
         check.validate()
     except BadRequestError as error:

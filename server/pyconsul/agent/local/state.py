@@ -137,7 +137,11 @@ class LocalState:
     def replace_token(
         self, service_ids: Container[str], check_ids: Container[str], old: str, new: str
     ) -> None:
-        """Replace the token ``old`` with ``new`` in these services and checks."""
+        """Change the ACL token of local services and checks from ``old`` to ``new``.
+
+        Only the services in ``service_ids`` and the checks in ``check_ids`` are
+        changed, and only if their token is ``old``.
+        """
         for service_id, service in self._services.items():
             if service_id in service_ids and service.token == old:
                 service.token = new

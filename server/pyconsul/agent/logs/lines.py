@@ -56,7 +56,11 @@ def _template(text: str) -> _Template | None:
 
 
 def _parts(record: logging.LogRecord) -> tuple[str, list[tuple[str, bool, Any]]]:
-    """Split a record into its message and its ``(name, quoted, value)`` fields."""
+    """Split a log record into its message and its structured ``key=value`` fields.
+
+    Each field is a tuple of its name, a flag that is true if the message template puts
+    the value in quotes, and its value.
+    """
     args: tuple[Any, ...] = (
         cast("tuple[Any, ...]", record.args) if isinstance(record.args, tuple) else ()
     )

@@ -279,7 +279,11 @@ class LeafCertCache:
         return replace(issued, private_key_pem=private_key), roots.active_root_id
 
     async def _until_due(self, key: LeafKey, issued: IssuedCert, root: str) -> None:
-        """Wait until a certificate is due for renewal or the active root changes."""
+        """Wait until a leaf certificate must be renewed.
+
+        A renewal is due once most of the certificate's lifetime has passed, or when the
+        ID of the active CA root is no longer ``root``.
+        """
         life = issued.valid_before - issued.valid_after
         due = issued.valid_after + int(life * self._random.uniform(*_RENEW_FRACTION))
         roots = self._roots[key.datacenter]

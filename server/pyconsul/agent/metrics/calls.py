@@ -69,8 +69,10 @@ class MeteredCaller:
         return reply
 
     def ended(self, series: Series, started: float, done: Future[Reply]) -> None:
-        """Record the duration or the failure of a call that completed
-        asynchronously.
+        """Record the metrics of an RPC call after its future ``done`` has completed.
+
+        A failed or cancelled call is counted as a failure. For a successful call, the
+        duration in milliseconds is added to ``series``.
         """
         if done.cancelled() or done.exception() is not None:
             self._failed.add()

@@ -123,7 +123,10 @@ class RequestTimes:
         self.tally(request).add((self._clock() - began) * 1000)
 
     def tally(self, request: Request) -> Series:
-        """Return the ``api.http`` metric series for a request's method and route."""
+        """Return the metric series that records the durations of similar HTTP requests.
+
+        The metric ``api.http`` has one series for each combination of method and route.
+        """
         key = (request.method, request.route)
         series = self._series.get(key)
         return self._new(key, request) if series is None else series

@@ -88,7 +88,11 @@ def _open_files() -> int:
 
 
 def pool_gauges(name: str, pool: PoolView, streams_max: int) -> Collector:
-    """Return a collector for the gauges of the named gossip pool."""
+    """Return a function that sets the metrics of a gossip pool, such as its size.
+
+    ``name`` is the value of the metrics' ``network`` label. ``streams_max`` is the
+    pool's limit on inbound gossip streams, which is also reported.
+    """
     labels = (("network", name),)
 
     def collect(metrics: Metrics) -> None:

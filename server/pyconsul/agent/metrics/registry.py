@@ -133,7 +133,8 @@ class Filter:
     def allows(self, name: str) -> bool:
         """Return whether the metric with this name is reported.
 
-        ``name`` must not include the host name that gauge names can contain.
+        Gauge names can have the form ``prefix.host.name``. The caller must remove the
+        host name before passing such a name.
         """
         for prefix, verdict in self._rules:
             if name.startswith(prefix):
@@ -214,7 +215,11 @@ class Metrics:
         return not NAMES_MAX.is_full(len(self))
 
     def snapshot(self, number: int) -> Interval:
-        """Return a snapshot of the current, unfinished interval."""
+        """Return the metrics recorded so far in the current interval, without a reset.
+
+        ``number`` identifies the interval, which starts at Unix time ``number *
+        INTERVAL_S``.
+        """
         return Interval(
             number,
             sorted(self._gauges.items()),
@@ -238,11 +243,12 @@ class Metrics:
     def totals(
         self, since: int
     ) -> tuple[list[tuple[Key, float]], list[tuple[Key, int, float]]]:
-        """Return the cumulative totals of all recently updated counters and samples.
+        """Return the totals since startup of the recently updated counters and samples.
 
-        A series is included if it was updated in interval number ``since`` or later.
-        The result is two lists: (key, total) for each counter, and (key, count, sum)
-        for each sample series.
+        Metrics are aggregated in consecutively numbered ten-second intervals. A series
+        is included if it was updated in the interval with the number ``since`` or in a
+        later interval. The result is two lists: (key, total) for each counter, and
+        (key, count, sum) for each sample series.
         """
 
         def recent(table: dict[Key, Series]) -> list[Series]:

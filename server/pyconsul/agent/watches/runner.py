@@ -51,7 +51,11 @@ class WatchLogger:
         log.error(text, self._type, error, delay)
 
     def wrong(self, text: str) -> None:
-        """Log a watch error that is neither a handler failure nor a failed query."""
+        """Log the error message ``text`` together with the type of this watch.
+
+        Handler failures and failed queries are logged by ``handled`` and ``failed``
+        instead.
+        """
         log.error("watch: type=%s %s", self._type, text)
 
 

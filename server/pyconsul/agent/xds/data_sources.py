@@ -70,13 +70,14 @@ class ProxyAgent(Protocol):
         ...
 
     def configured(self, service: NodeService) -> NodeService | Future[NodeService]:
-        """Return a local service with its central configuration merged in."""
+        """Return a local service with its central configuration merged in.
+
+        The central configuration comes from config entries such as ``proxy-defaults``.
+        """
         ...
 
     def service_read_token(self, service: NodeService) -> str:
-        """Return the ACL token that is used to read a service's central
-        configuration.
-        """
+        """Return the ACL token for reading the config entries of a service."""
         ...
 
     @property
@@ -285,7 +286,11 @@ class DataSources:
         self.publish(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
-        """Apply a proxy's ``Expose.Checks`` setting and return the exposed paths."""
+        """Route a service's checks through its proxy if ``Expose.Checks`` is set.
+
+        Return the URL paths that the proxy must expose for the checks. If the setting
+        is off, any existing routing is removed and the result is empty.
+        """
         settings = proxy.proxy or {}
         owner = text(settings, "DestinationServiceID")
         if not (owner and nested(settings, "Expose").get("Checks")):

@@ -164,10 +164,14 @@ class Proxies:
     def _authorize(
         self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
     ) -> list[Stream]:
-        """Return the proxy's authorized xDS streams, and end its denied streams.
+        """Return the xDS streams whose ACL tokens may read this proxy's configuration.
 
-        For each stream, the key that identifies its ACL check is added to ``keys``. The
-        agent then keeps rechecking the stream's token.
+        Streams whose tokens were denied are ended. Streams whose ACL check has no
+        result yet stay open but are not returned.
+
+        ``keys`` is the set of data that the agent watches for this proxy. The key of
+        each stream's ACL check is added to the set, so that the agent keeps rechecking
+        the token.
         """
         allowed: list[Stream] = []
         for stream in list(one.streams):

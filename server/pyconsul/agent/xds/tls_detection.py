@@ -38,7 +38,7 @@ class GrpcTls(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TlsMode:
-    """The TLS policy of a gRPC port."""
+    """The TLS settings of a gRPC port, and whether loopback clients may skip TLS."""
 
     tls: GrpcTls
     allow_local_plaintext: bool
@@ -80,10 +80,11 @@ class TlsDetector(asyncio.Protocol):
         self._stop_waiting()
 
     def data_received(self, data: bytes) -> None:
-        """Detect from the first byte whether the client uses TLS, and hand over the
-        connection.
+        """Detect from the first byte whether the client uses TLS.
 
-        A plaintext connection is closed unless plaintext is allowed for this client.
+        The connection is then passed to the protocol object that handles TLS or
+        plaintext. A plaintext connection is closed unless plaintext is allowed for this
+        client.
         """
         if data[0] == _HANDSHAKE:
             inside = secured = TlsConnection(self._mode.tls.grpc_context(), self._make)

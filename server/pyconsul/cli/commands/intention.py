@@ -296,7 +296,11 @@ CREATE = Command(
 
 class _QueryCommand(Command):
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
-        """Reject invalid flags with exit status 2, because status 1 means "denied"."""
+        """Reject invalid command-line flags with exit status 2.
+
+        The usual status 1 is not used, because ``intention check`` exits with 1 when
+        the connection is denied.
+        """
         raise _QueryFlagError(text, ctx, hint)
 
 

@@ -96,9 +96,10 @@ def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int
 
 
 def _rows(nodes: Sequence[Record]) -> list[Row]:
-    """Convert the nodes' service instances to rows for the web UI's health models.
+    """Return one ``Row`` for each service instance on the given nodes.
 
-    The command reuses those models to build the topology.
+    A row holds the instance, its node and its health checks. The web UI's topology code
+    takes this format, and this command reuses that code.
     """
     from pyconsul.types.messages import Row
     from pyconsul.types.records import CheckServiceNode, Node, NodeService

@@ -91,5 +91,5 @@ class _ChangeWaiter:
         self.changed = asyncio.Event()
 
     def fire(self) -> None:
-        """Signal that the token table has changed."""
+        """Wake the task that is waiting for the ACL token table to change."""
         self.changed.set()

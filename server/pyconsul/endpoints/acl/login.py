@@ -83,7 +83,11 @@ def _issue_token(
     facts: IdentityAttributes,
     authz: Authorizer,
 ) -> Future[Reply]:
-    """Create and store the token for an authenticated identity."""
+    """Create and store the ACL token for a client that an auth method has verified.
+
+    ``facts`` holds the client's attributes, to which the binding rules are applied.
+    Raises ``PermissionDeniedError`` if the rules grant no role or identity.
+    """
     token = _apply_binding_rules(server, method, facts)
     if not (token.service_identities or token.node_identities or token.roles):
         raise PermissionDeniedError

@@ -21,7 +21,7 @@ from pyconsul.types.operator import ReplicatorStatus
 
 
 class ReplicatingContext(Context, Protocol):
-    """A server context that can replicate from the primary datacenter."""
+    """The server interface that is needed to report the status of ACL replication."""
 
     replication: Replication
 

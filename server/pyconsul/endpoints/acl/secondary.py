@@ -54,7 +54,10 @@ class SecondaryAclResolver:
         self._local.local_tokens = self._primary.local_tokens = known
 
     def expire_all(self) -> None:
-        """Mark the tokens cached from the primary datacenter as expired."""
+        """Mark the ACL tokens that were cached from the primary datacenter as stale.
+
+        Each token is looked up again the next time that it is used.
+        """
         self._primary.expire_all()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:

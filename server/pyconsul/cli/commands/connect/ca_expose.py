@@ -41,7 +41,11 @@ def _expose(flags: Flags) -> int:
 
 
 def _listen(client: AgentClient, gateway: str, service: str, flags: Flags) -> None:
-    """Add the service to the ingress gateway's listener, using check-and-set."""
+    """Add a service to a listener in an ingress gateway's config entry.
+
+    The entry is written with check-and-set. Raises ``CommandError`` if another client
+    changed the entry in the meantime.
+    """
     failing = "Error fetching existing ingress gateway configuration"
     path = f"/v1/config/ingress-gateway/{gateway}"
     response = client.get(path, failing=failing, absent_ok=True)

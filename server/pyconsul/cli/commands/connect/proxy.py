@@ -63,10 +63,11 @@ def _proxy(flags: Flags) -> int:
 
 
 def _plan(flags: Flags) -> Plan | str:
-    """Return the proxy's configuration, or the ID under which to fetch it.
+    """Return the built-in proxy's configuration, or the service ID of the proxy.
 
     With ``-service``, the configuration is built from the flags. Otherwise the result
-    is the service ID of a proxy that is registered with the agent.
+    is the ID of a proxy that is registered with the agent, and the caller fetches the
+    configuration from the agent.
     """
     sidecar_for = flags.text("sidecar-for") or os.environ.get("CONNECT_SIDECAR_FOR", "")
     proxy_id = flags.text("proxy-id") or os.environ.get("CONNECT_PROXY_ID", "")
