@@ -291,7 +291,7 @@ def metrics(status: Status) -> list[Metric]:
 
 
 def explanation(status: Status) -> str:
-    """Format a table of the queries that the templates depend on, for ``-explain``.
+    """Format a text table of the queries that the templates depend on.
 
     Each row shows a query, the Consul index and the age of its result, and the
     templates that use it.
