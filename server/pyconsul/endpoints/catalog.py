@@ -51,9 +51,10 @@ ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
 
 
 def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
-    """Remove the rows of ``read`` that do not match a ``?filter=`` expression.
+    """Remove the rows that do not match a ``?filter=`` expression from a query result.
 
-    Returns ``read``. Call this function after the rows were filtered by ACL.
+    ``read`` is the result of a state store query. It is changed in place and returned.
+    Call this function after the rows were filtered by ACL.
     """
     if expression:
         selects = compile_filter(expression, schema)
@@ -254,7 +255,12 @@ def _normalise_check(args: RegisterRequest, check: HealthCheck) -> HealthCheck:
 
 
 def check_type(definition: HealthCheckDefinition) -> str:
-    """Infer a check's type from its definition, or return an empty string."""
+    """Return a health check's type, such as ``http``, from the fields of its
+    definition.
+
+    For example, a definition with a TCP address has the type ``tcp``. The result is an
+    empty string if no field indicates a type.
+    """
     if definition.http:
         return "http"
     if definition.tcp:

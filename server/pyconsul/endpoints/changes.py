@@ -29,9 +29,10 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
 
 
 def _redacted(authz: Authorizer, change: Change) -> Change:
-    """Return the change, with a lock holder's node name removed if ACLs hide it.
+    """Return a change history entry without the node name that the token may not see.
 
-    The token needs ``session:read`` on that node to see the name.
+    Only an entry about a KV lock is affected. The token needs ``session:read`` on the
+    lock holder's node to see that node's name.
     """
     if change.kind == "lock" and not authz.session_read(change.node):
         return replace(change, node="")

@@ -94,9 +94,11 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
 def gateway_service_dump(
     server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
-    """``Internal.GatewayServiceDump``: return the instances behind a gateway.
+    """``Internal.GatewayServiceDump``: return the instances of a gateway's services.
 
-    A linked service without instances gets one entry that has only the gateway link.
+    If a service that is linked to the gateway has no instances, the result has one
+    entry for it. That entry describes only the link between the gateway and the
+    service.
     """
     if not args.service_name:
         raise ConsulError("Must provide gateway name")

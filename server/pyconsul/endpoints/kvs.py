@@ -90,9 +90,10 @@ def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
 
 
 def _filter_read(read: Read, predicate: Callable[[Any], bool]) -> None:
-    """Keep only the items of ``read.value`` that satisfy ``predicate``.
+    """Keep only the items of a KV query result that satisfy ``predicate``.
 
-    A long list is filtered incrementally, so that it does not block the event loop.
+    The list in ``read.value`` is replaced. A long list is filtered incrementally, so
+    that it does not block the event loop.
     """
     items: list[Any] | LazyValue[list[Any]] = read.value
     if not isinstance(items, LazyValue) and len(items) <= _BATCH:

@@ -77,14 +77,16 @@ class PendingWrites:
                 return query_owners(query) if query else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
-        """Include a Raft proposal's records in ACL checks until the proposal completes.
+        """Include an uncommitted write in the ACL checks of later writes until it
+        completes.
 
-        ``claims`` maps each written record to the names by which ACL rules will match
-        it. Returns ``proposal``, which the caller must not cancel.
+        ``proposal`` is the future of the write's Raft command. ``claims`` maps each
+        written record to the names, such as a service name, by which ACL rules will
+        match it. Returns ``proposal``, which the caller must not cancel.
 
         If the proposal fails with an unknown outcome, this server has lost leadership.
-        Tracking can then end, because the next leader applies all earlier entries
-        before it accepts a write.
+        The write no longer needs to be tracked in that case, because the next leader
+        applies all earlier log entries before it accepts a write.
         """
         if claims:
             for key, owners in claims.items():

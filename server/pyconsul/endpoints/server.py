@@ -487,8 +487,9 @@ class Server:
     ) -> Reply:
         """Run a read handler against this server's current state and build its reply.
 
-        If the reply can be cached or ``blocks`` is true, the reply also gets the change
-        notifications (``Cell`` objects) for the request's ACL token.
+        ``blocks`` is true for a blocking query. The reply to a blocking or cacheable
+        query also lists the objects (``Cell``) that signal changes to the request's ACL
+        token, so that the query is evaluated again if its permissions change.
         """
         token = args.token
         found = self._call_authorized(method, read, args, token)
@@ -583,9 +584,10 @@ class Server:
 
 
 def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
-    """Replace a reply's ``LazyValue`` with the computed value and return the reply.
+    """Compute the value of an RPC reply if it was deferred, and return the reply.
 
-    If the computation needs more time slices, a future of the reply is returned.
+    A deferred value is a ``LazyValue``. If computing it takes more than one event loop
+    iteration, a future of the reply is returned.
     """
     lazy = reply.value
     if not isinstance(lazy, LazyValue):
@@ -607,7 +609,9 @@ def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
 class _BlockingRead:
     """A blocking query that this server evaluates against its own state store.
 
-    As a ``LeaderGate``, it also forwards the query if this server loses leadership.
+    If this server loses leadership while the query waits, this object forwards the
+    query to the new leader. It implements the ``LeaderGate`` interface for that
+    purpose.
     """
 
     __slots__ = ("_args", "_method", "_read", "_server")

@@ -71,10 +71,11 @@ def apply(
 
 
 def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
-    """Return the future of an uncommitted write to a ``.pyconsul/`` key, or ``None``.
+    """Return the future of an uncommitted write to an internal key under ``prefix``.
 
-    Only a write under ``prefix`` counts. A recursive delete of ``prefix`` must wait for
-    this future, because the delete would otherwise undo the write.
+    Internal keys are the KV keys that start with ``.pyconsul/``. Returns ``None`` if
+    there is no such write. A recursive delete of ``prefix`` must wait for this future,
+    because the delete would otherwise undo the write.
     """
     proposal = server.pending.internal_key_write
     if proposal is None or proposal.done() or not HIDDEN_PREFIX.startswith(prefix):
@@ -83,10 +84,12 @@ def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
 
 
 def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
-    """Return the operations that rewrite the ``.pyconsul/`` keys under ``prefix``.
+    """Return transaction operations that keep internal KV keys through a recursive
+    delete.
 
-    They follow a recursive delete in the same transaction, so that these internal keys
-    survive it.
+    Each operation sets one ``.pyconsul/`` key under ``prefix`` to its current value.
+    The caller places the operations after the delete of ``prefix`` in the same
+    transaction.
     """
     return [
         TxnOp(kv=TxnKVOp(verb="set", dir_ent=entry))
@@ -105,9 +108,10 @@ def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
 def _normalise(op: TxnOp) -> TxnOp:
     """Return a transaction operation in the form that is written to the Raft log.
 
-    Services and checks get the same defaults as in ``Catalog.Register``. If the
-    operation has several fields set, only the field that ACLs are checked for is kept,
-    because a Consul server might apply a different field.
+    Services and checks get the same defaults as in ``Catalog.Register``. A request
+    might put several kinds of operation, such as KV and node, into one item. Only the
+    kind whose ACL permission is checked is kept, because a Consul server might
+    otherwise apply a kind that was not authorized.
     """
     if op.kv is not None:
         return TxnOp(kv=op.kv)

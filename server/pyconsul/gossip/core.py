@@ -67,7 +67,9 @@ _ERROR = MessageType.ERROR.value
 
 @dataclass(slots=True)
 class _Exchange:
-    """A push/pull exchange started by this node."""
+    """An exchange of full membership state (push/pull) that this node started with a
+    peer.
+    """
 
     address: Address
     node_name: str
@@ -233,7 +235,10 @@ class Memberlist:
             raise DecodeError(f"unexpected message type {kind} in a packet")
 
     def send_user(self, address: Address, payload: bytes) -> None:
-        """Send a delegate's payload to one node in its own UDP packet, best effort."""
+        """Send a message of the layer above memberlist (Serf) to one node.
+
+        The message gets its own UDP packet, and delivery is not guaranteed.
+        """
         self._outbox.packet(address, bytes((_USER,)) + payload)
 
     # Streams.

@@ -161,7 +161,10 @@ LOCAL = Settings(
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Node:
-    """Memberlist's record of a node; the core updates it in place."""
+    """The address, metadata and liveness state of one node in a gossip pool.
+
+    ``Memberlist`` updates this record in place when it learns of a change.
+    """
 
     name: str
     host: str
@@ -203,7 +206,10 @@ class Delegate(Protocol):
         ...
 
     def on_message(self, payload: bytes) -> None:
-        """Handle a user message; ``payload`` excludes the type byte."""
+        """Handle a message that another node's Serf layer sent through memberlist.
+
+        ``payload`` excludes memberlist's message type byte.
+        """
         ...
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
@@ -247,7 +253,7 @@ class Delegate(Protocol):
         ...
 
     def ack_payload(self) -> bytes:
-        """Return the payload to include in ping acks."""
+        """Return the bytes that this node attaches when it acknowledges a ping."""
         ...
 
     def on_ping(self, node: Node, rtt_s: float, payload: bytes) -> None:
@@ -383,7 +389,11 @@ class RemoteNode(msgspec.Struct, frozen=True, gc=False):
 
 
 class PushPull(msgspec.Struct, frozen=True):
-    """A peer's complete state: all the nodes that it knows, and its user state."""
+    """The complete state that a peer sends in a push/pull exchange.
+
+    It consists of all the nodes that the peer knows, and the state of the peer's Serf
+    layer.
+    """
 
     join: bool
     nodes: list[RemoteNode]

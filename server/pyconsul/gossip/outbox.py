@@ -97,7 +97,11 @@ class Outbox:
     def stream(
         self, address: Address, message: bytes, deadline: float, *, wants_reply: bool
     ) -> int:
-        """Request an outbound stream that sends ``message``; return the stream's ID."""
+        """Ask the I/O layer to send ``message`` over a new TCP connection to
+        ``address``.
+
+        Return the ID with which the I/O layer reports the result.
+        """
         self._streams += 1
         data = seal_stream(message, self._keyring, self._settings, dialing=True)
         self.outputs.append(

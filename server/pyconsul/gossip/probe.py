@@ -69,7 +69,10 @@ class Probe:
 
 @dataclass(slots=True, eq=False)
 class _Relay:
-    """A ping sent on behalf of another node."""
+    """The state of a ping that this node sent because another node asked for it.
+
+    The record says where to forward the target's ack.
+    """
 
     requester: Address
     seq: int

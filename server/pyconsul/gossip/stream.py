@@ -37,7 +37,10 @@ _ONE_VALUE = frozenset(
 
 
 class StreamError(DecodeError):
-    """A stream was rejected; ``answer`` holds the bytes to send back, if any."""
+    """A memberlist message on a TCP connection was rejected.
+
+    ``answer`` holds the bytes to send back to the peer, if any.
+    """
 
     def __init__(self, text: str, answer: bytes = b"") -> None:
         super().__init__(text)

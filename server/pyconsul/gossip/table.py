@@ -105,7 +105,12 @@ class NodeTable:
         ring[other], ring[-1] = ring[-1], ring[other]
 
     def set_state(self, node: Node, state: NodeState, now: float) -> None:
-        """Change a node's state and update the ``alive`` and ``gossip`` sets."""
+        """Change a node's liveness state, and update the sets from which peers are
+        picked.
+
+        The ``alive`` set holds the other nodes that are alive. The ``gossip`` set holds
+        the other nodes that have not left.
+        """
         if node.state is not state:
             node.state = state
             node.changed_at = now

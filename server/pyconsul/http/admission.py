@@ -1,9 +1,9 @@
 """Check a request's ACL token before a large request body is read or decoded.
 
 A handler must decode the body before it can authorize a write, because the body names
-the keys, services or nodes to write. This earlier check only tests whether the token
-can write any resource through the route. Anonymous requests can therefore be rejected
-cheaply.
+the keys, services or nodes to write. The check in this module runs before the handler,
+and only tests whether the token may write at least one resource through the requested
+route. Anonymous requests can therefore be rejected cheaply.
 """
 
 from __future__ import annotations

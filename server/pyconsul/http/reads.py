@@ -317,8 +317,8 @@ def _indexed_error_response(error: ConsulError) -> Response:
 def _allow_coalescing(request: Request, args: QueryOptions) -> None:
     """Mark a blocking query so that identical requests can share its response.
 
-    They can do so until the query times out. Only queries in the default consistency
-    mode are marked.
+    The response can be shared until the query times out. Queries with the ``stale`` or
+    ``consistent`` mode are not marked.
     """
     if not (args.allow_stale or args.require_consistent):
         options = request.app.options
@@ -408,8 +408,9 @@ def read_cached(
 def by_datacenter(near: View, far: View) -> View:
     """Return a response builder that chooses between LAN and WAN addresses.
 
-    It calls ``far`` if ``translate_wan_addrs`` is set and ``?dc`` names another
-    datacenter. Otherwise it calls ``near``.
+    ``far`` builds the response with WAN addresses. It is used if
+    ``translate_wan_addrs`` is set and ``?dc`` names another datacenter. Otherwise
+    ``near`` builds the response with LAN addresses.
     """
 
     def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:

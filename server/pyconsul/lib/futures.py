@@ -164,11 +164,12 @@ def then_shielded(
     function: Callable[[Any], R | Future[R]],
     refusal: str = "",
 ) -> Future[R]:
-    """Apply ``function`` to the result of ``proposed``, even if the caller cancels.
+    """Return a future of ``function`` applied to the result of a Raft proposal.
 
-    Returns a future of the function's result. Raft commands commit whether or not their
+    ``proposed`` is the proposal's future. Raft commands commit whether or not their
     client is still waiting, so cancelling the returned future does not cancel
-    ``proposed``. ``refusal`` is prefixed to the message of a ``CommandError``.
+    ``proposed``, and ``function`` still runs. If the proposal fails with a
+    ``CommandError``, the text ``refusal`` is prefixed to the error message.
     """
     failed = partial(_prefix_error, refusal) if refusal else None
     return _Chain(proposed, function, failed, cancels=False)

@@ -91,7 +91,11 @@ class Chain:
 
     @property
     def entries(self) -> list[str]:
-        """Return the config entries used, as ``KIND/NAME``, in order of use."""
+        """Return the config entries from which the discovery chain was compiled.
+
+        Each entry is given as ``KIND/NAME``, in the order in which the compiler read
+        it.
+        """
         return [f"{kind}/{name}" for (kind, name), found in self.seen.items() if found]
 
 
@@ -376,7 +380,10 @@ class _Compiler:
         return found
 
     def _add_target(self, target: _Target, resolver: Fields | None) -> int:
-        """Add a target to the chain and return its connect timeout."""
+        """Add a target (a service or subset in one datacenter) to the discovery chain.
+
+        Return the connect timeout for the target in nanoseconds.
+        """
         request = self._request
         timeout: int = (resolver or {}).get("ConnectTimeout") or _CONNECT_TIMEOUT
         wanted = request.connect_timeout or timeout
@@ -425,10 +432,11 @@ def _redirected(target: _Target, onward: Fields) -> _Target:
 
 
 class _Splitting(NamedTuple):
-    """The progress of flattening one nested splitter.
+    """The state of one nested ``service-splitter`` while splitters are merged into one
+    list.
 
-    ``share`` is the splitter's share of all traffic, and ``left`` yields its unvisited
-    splits.
+    ``share`` is the share of all traffic that reaches this splitter, and ``left``
+    yields the splits that have not been processed yet.
     """
 
     share: int

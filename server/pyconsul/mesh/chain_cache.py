@@ -25,7 +25,11 @@ class ChainCache:
         self._parts = 0
 
     def get(self, question: CompileRequest) -> Chain:
-        """Return the cached chain or compile it; raises ``ChainError``."""
+        """Return the discovery chain for the compile request ``question``.
+
+        A cached chain is returned if its config entries are unchanged. Otherwise the
+        chain is compiled, which can raise ``ChainError``.
+        """
         chain = self._chains.get(question)
         if chain is not None:
             if self._is_current(chain):

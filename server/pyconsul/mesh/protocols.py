@@ -171,8 +171,10 @@ class Protocols:
 
 
 def _redirected(end: _Target, onward: Fields) -> _Target:
-    """Return the target that a redirect or failover leads to from the target ``end``.
+    """Return the (service, subset) pair that a resolver's redirect or failover leads
+    to.
 
+    ``end`` is the current pair, and ``onward`` holds the redirect or failover settings.
     The current subset is not carried over to a different service.
     """
     service = onward["Service"] or end[0]

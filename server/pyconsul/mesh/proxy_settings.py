@@ -96,9 +96,10 @@ def _with_settings(upstream: Plain, central: Plain) -> Plain:
 
 
 def _implied(upstreams: list[Plain], settings: dict[str, Plain]) -> list[Plain]:
-    """Return the centrally configured upstreams that a proxy's registration lacks.
+    """Return the upstreams that config entries define but a proxy's registration does
+    not.
 
-    Only transparent proxies get these additional upstreams.
+    Only transparent proxies get these upstreams.
     """
     named = {one["DestinationName"] for one in upstreams if _is_service(one)}
     return [

@@ -139,9 +139,11 @@ class CAManager:
         return next((root for root in self.roots() if root.active), None)
 
     def _state_of(self, active: CARoot) -> CAProviderState | None:
-        """Return the provider state that holds a root's signing key, or ``None``.
+        """Return the stored record that holds the CA signing key for the root
+        ``active``.
 
-        After a migration from Consul, the key may exist only in Vault.
+        Returns ``None`` if no such key is stored. After a migration from Consul, the
+        key may exist only in Vault.
         """
         known = active.root_cert, *(active.intermediate_certs or ())
         for state in self.provider_states():
@@ -480,7 +482,11 @@ def settings_of(config: CAConfiguration) -> Settings:
 
 
 def _provider_id(settings: Settings) -> str:
-    """Return the ID under which Consul looks up the built-in provider's state."""
+    """Return the ID of the stored record that holds the built-in CA's signing key.
+
+    The ID is a hash of the configured private key and root certificate. Consul looks up
+    the record under the same ID.
+    """
     text = f"{settings.private_key},{settings.root_cert},true"
     return hashlib.sha256(text.encode()).hexdigest()
 

@@ -138,7 +138,9 @@ class LeafSigner:
         return name
 
     def _allocate_index(self) -> Future[int]:
-        """Write a Raft entry to obtain a ``CreateIndex`` for a new leaf certificate."""
+        """Write a Raft entry and return a future of a new leaf certificate's
+        ``CreateIndex``.
+        """
         body = {"Datacenter": self._server.options.datacenter, "Op": "increment-index"}
         done = self._server.log.propose(commands.encode_plain(_LEAF_COMMAND, body))
         return then(done, lambda index: int(str(index)))

@@ -188,8 +188,8 @@ def _propose(
 def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None:
     """Log a warning if a crafted URL path can bypass an L7 intention's deny rule.
 
-    This runs after a change to the config entry ``name``. A change to the ``mesh``
-    entry checks all intentions.
+    This function runs after a change to the config entry that ``kind`` and ``name``
+    identify. After a change to the ``mesh`` config entry, it checks all intentions.
     """
     state = server.state
     mesh = state.config_entry("mesh", "mesh").value
@@ -208,9 +208,9 @@ def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None
 def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:
     """Raise ``PermissionDeniedError`` unless the token may change a config entry.
 
-    Returns the write's ``Claims``, which identify the entry and its name. The caller
-    passes them to ``PendingWrites.track``, so that later ACL checks take the
-    uncommitted write into account.
+    Returns a ``Claims`` object, which identifies the entry and the name by which ACL
+    rules match it. The caller passes that object to ``PendingWrites.track``, so that
+    the ACL checks of later writes take this write into account before it is committed.
     """
     writes = RecordWrites(authz, server.pending)
     if not writes.config_entry(kind, name):
@@ -297,7 +297,11 @@ class ConfigEntryReplicator:
 async def _hidden_entries(
     entries: list[ConfigEntry], ask: PrimaryCall
 ) -> list[ConfigEntry]:
-    """Return the entries that the replication token may not read in the primary."""
+    """Return the config entries that the replication token may not read in the primary.
+
+    Each item of ``entries`` is requested by name from the primary datacenter, and is
+    included in the result if the request is denied.
+    """
 
     async def is_hidden(entry: ConfigEntry) -> bool:
         query = ConfigEntryQuery(kind=entry.kind, name=entry.name)

@@ -75,7 +75,11 @@ def _plan(stored: Entries, wanted: Entries) -> SlicedWork[list[bytes]]:
 
 
 class _Trial:
-    """Tries config entry writes on a scratch state store and records the valid ones."""
+    """Finds a valid order for config entry writes by trying them on a temporary store.
+
+    The temporary state store is separate from the server's real state. Each write that
+    it accepts is recorded.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[Key, ConfigEntry] = {}
@@ -84,7 +88,9 @@ class _Trial:
         self._index = 1
 
     def load(self, stored: Entries) -> SlicedWork[None]:
-        """Load the initial config entries into the scratch state store."""
+        """Copy the ``stored`` config entries into the temporary store that tests
+        writes.
+        """
         for key, entry in stored.items():
             self.entries[key] = entry
             self._store.insert_config_entry(entry)
@@ -92,10 +98,11 @@ class _Trial:
             yield
 
     def approach(self, target: Entries) -> SlicedWork[set[Key]]:
-        """Apply every valid write that brings the scratch store closer to ``target``.
+        """Write config entries to a temporary state store until it matches ``target``.
 
-        Rejected writes are retried until no more succeed. Returns the keys of the
-        entries that still differ from ``target``.
+        ``target`` is the desired set of config entries. Writes that the store rejects
+        are retried until no more succeed. Returns the keys of the entries that still
+        differ from ``target``.
         """
         keys = _differences(self.entries, target)
         while True:
@@ -109,10 +116,11 @@ class _Trial:
             keys = rejected
 
     def with_remaining(self, target: Entries) -> list[bytes]:
-        """Return all Raft commands that are needed to reach the entries in ``target``.
+        """Return the Raft commands that change the stored config entries to ``target``.
 
-        The list starts with the commands that the scratch store has accepted. The
-        writes that are still outstanding follow them.
+        ``target`` is the desired set of config entries. The list starts with the
+        commands that passed validation in a trial on a temporary state store. The
+        remaining writes follow them.
         """
         keys = _differences(self.entries, target)
         return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]
@@ -131,9 +139,11 @@ class _Trial:
 
 
 def _differences(current: Entries, target: Entries) -> list[Key]:
-    """Return the keys of the config entries that differ between the two sets.
+    """Return the keys of the config entries that differ between ``current`` and
+    ``target``.
 
-    Writes come before deletions, and both are in dependency order by kind.
+    The keys of entries that must be written come before the keys of entries that must
+    be deleted. Both groups are sorted by config entry kind, in dependency order.
     """
     writes = [
         key
@@ -157,10 +167,13 @@ def _command(key: Key, current: Entries, target: Entries) -> bytes:
 def _with_bridging_resolvers(
     current: Entries, wanted: Entries, *, keep_targets: bool
 ) -> Entries:
-    """Return a temporary version of ``wanted`` whose resolvers keep their old subsets.
+    """Return the desired config entries, with resolvers that also keep their old
+    subsets.
 
-    Each resolver that differs from ``current`` gets both its old and its new subsets.
-    Unless ``keep_targets`` is true, its failover and redirect are removed.
+    The result is an intermediate step from the ``current`` entries to the ``wanted``
+    entries. Each ``service-resolver`` entry that differs between them gets both its old
+    and its new subsets. Unless ``keep_targets`` is true, that resolver's failover and
+    redirect are removed.
     """
     bridged = dict(wanted)
     for key in _differences(current, wanted):
@@ -178,11 +191,12 @@ def _with_bridging_resolvers(
 
 
 def _without_dependent_routing(current: Entries, wanted: Entries) -> Entries:
-    """Return a temporary version of ``wanted`` without the routing of changed services.
+    """Return the desired config entries without the routing rules of changed services.
 
-    This affects each service with an entry that differs from ``current``, and all
-    services that route to it. Their routers, splitters, redirects and failovers are
-    removed.
+    The result is an intermediate step from the ``current`` entries to the ``wanted``
+    entries. A service is affected if one of its entries differs between them, or if it
+    routes to such a service. The routers, splitters, redirects and failovers of the
+    affected services are removed.
     """
     blocked = _differences(current, wanted)
     routing = {key: entry for key, entry in current.items() if key[0] in _ROUTING_KINDS}

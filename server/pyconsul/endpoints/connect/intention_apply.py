@@ -158,7 +158,10 @@ def _check(given: Intention) -> None:
 
 
 def _complete(given: Intention) -> Intention:
-    """Return the intention with its server-assigned fields filled in."""
+    """Return a copy of an intention with the fields that the server assigns filled in.
+
+    These fields include the namespaces, the precedence, the update time and the hash.
+    """
     new = replace(
         given,
         source_ns=NAMESPACE,
@@ -239,9 +242,12 @@ def _by_names(server: IntentionContext, like: Intention) -> Intention | None:
 def _validated_source(
     server: IntentionContext, destination: str, value: SourceIntention
 ) -> SourceIntention:
-    """Validate and normalize an intention for its destination's ``Sources`` list.
+    """Validate and normalize one source of the intentions for the service
+    ``destination``.
 
-    Error messages give the intention's position in that list.
+    ``value`` is an item for the ``Sources`` list of that service's
+    ``service-intentions`` config entry. Error messages give the item's position in the
+    list.
     """
     row = server.state.config_entry(KIND, destination).value
     sources: list[Any] = row.record.fields["Sources"] or [] if row is not None else []

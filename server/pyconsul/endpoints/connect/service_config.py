@@ -139,15 +139,20 @@ class _Upstreams:
 
     @property
     def names(self) -> set[str]:
-        """The names of the upstreams that were requested or have overrides."""
+        """The names of the upstreams whose settings must be resolved.
+
+        An upstream is included if the proxy requested it, or if the service's
+        ``service-defaults`` entry has an override for it.
+        """
         return {*self._requested(), *self._overrides}
 
     def resolved(self, transparent: bool) -> dict[str, Plain]:
-        """Return a map from each upstream's name to its merged settings.
+        """Return a map from each upstream's name to its merged config entry settings.
 
         The map is sorted by name and omits upstreams without settings. It covers the
-        upstreams that the proxy requested and the upstreams that have overrides. It is
-        empty if a non-transparent proxy requests no upstreams.
+        upstreams that the proxy requested and the upstreams that have an override in
+        ``service-defaults``. ``transparent`` says whether the proxy is in transparent
+        mode. The map is empty if a non-transparent proxy requests no upstreams.
         """
         requested = set(self._requested())
         if not requested and not transparent:

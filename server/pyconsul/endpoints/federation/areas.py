@@ -212,7 +212,11 @@ def _check_operator(authz: Authorizer, *, changes: bool = False) -> None:
 def _task(
     work: Callable[[Any, Any], Coroutine[Any, Any, Reply]], *, changes: bool = False
 ) -> Callable[[Any, Any, Authorizer], Future[Reply]]:
-    """Wrap a coroutine function as an RPC handler that checks operator permission."""
+    """Return an RPC handler that checks operator permission and runs ``work`` as a
+    task.
+
+    ``changes`` is true if the coroutine function ``work`` needs write permission.
+    """
 
     def method(server: Any, args: Any, authz: Authorizer) -> Future[Reply]:
         _check_operator(authz, changes=changes)

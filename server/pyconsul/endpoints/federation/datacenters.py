@@ -40,7 +40,11 @@ def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str
 
 
 def _datacenters(pool: Pool, start: str) -> dict[str, float]:
-    """Return the median RTT in seconds from ``start`` to each datacenter in a pool."""
+    """Return the median RTT in seconds to each datacenter in a gossip pool.
+
+    The RTTs are estimated from the member named ``start`` to the servers of each
+    datacenter.
+    """
     trips: dict[str, list[float]] = {}
     for member in pool.members():
         datacenter = member.tags.get("dc", "")

@@ -74,7 +74,8 @@ class Replicator(Protocol):
         """Return the Raft commands that make the local records match the primary's.
 
         ``remote`` is the primary datacenter's list of records. If that list has only
-        stubs, an implementation calls ``ask`` to fetch the changed records. Raises
+        summaries of the records, an implementation fetches the changed records in full
+        with ``ask``, a function that makes an RPC call to the primary. Raises
         ``FilteredByAclError`` if ACLs removed records from the list.
         """
         ...
@@ -195,7 +196,9 @@ class Replication:
                 behind.cancel()
 
     def _record_behind(self, name: str) -> None:
-        """Mark a replicator as not up to date, because applying changes takes too
+        """Set the status of the replicator ``name`` to "not up to date".
+
+        This method is called when applying the primary datacenter's changes takes too
         long.
         """
         before = self.progress.get(name)
@@ -218,7 +221,12 @@ class Replication:
         self._record_status(name, before.index, text)
 
     async def _replicate(self, replicator: Replicator, remote: Any) -> None:
-        """Make the local records match ``remote``, the primary's list."""
+        """Make this datacenter's records of one type match the primary datacenter's
+        records.
+
+        ``replicator`` handles that record type, and ``remote`` is the primary's list of
+        records.
+        """
         server = self._server
 
         async def ask(method: str, args: QueryOptions | WriteOptions) -> Any:

@@ -179,11 +179,11 @@ class Autopilot:
         return True
 
     def _check_newcomer(self, server: ServerMember, remote: Remote) -> None:
-        """Add a new server to Raft, unless it belongs to another cluster.
+        """Add a new server to Raft, unless the server belongs to another cluster.
 
-        A server that was started with ``-bootstrap`` by mistake has log entries that
-        look like this cluster's entries. If it were added, two leaders would share the
-        same followers.
+        A server that was started with ``-bootstrap`` by mistake leads its own cluster,
+        and its log entries look like this cluster's entries. If that server were added,
+        two leaders would share the same followers.
         """
         if server.id in self._newcomers:
             return

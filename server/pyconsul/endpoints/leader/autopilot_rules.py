@@ -142,9 +142,11 @@ def duplicate_of(configuration: Configuration, server: ServerMember) -> Peer | N
 
 
 def may_replace(configuration: Configuration, peer: Peer) -> bool:
-    """Return whether a Raft peer can be removed without endangering the quorum.
+    """Return whether a Raft peer can be removed to make way for a server with its
+    address.
 
-    The caller wants to replace the peer with a new server that has the same address.
+    A non-voter can always be removed. A voter can be removed only if the cluster has at
+    least three voters, so that the quorum is not endangered.
     """
     return peer.suffrage != VOTER or (len(configuration.voters()) - 1) // 2 >= 1
 

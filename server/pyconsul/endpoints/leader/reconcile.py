@@ -171,7 +171,9 @@ class MemberReconciler:
         )
 
     def _join(self, info: ServerMember) -> None:
-        """Add a server as a Raft peer, unless two servers are in bootstrap mode."""
+        """Add a server as a Raft peer, unless both it and another server have
+        ``-bootstrap``.
+        """
         if info.bootstrap:
             for other in self._servers():
                 if other.bootstrap and other.name != info.name:

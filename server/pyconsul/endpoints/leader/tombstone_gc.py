@@ -56,9 +56,9 @@ class TombstoneReaper:
 
 
 def _ignore_failure(done: Future[object]) -> None:
-    """Ignore the failure of a tombstone ``reap`` command.
+    """Ignore the failure of a Raft command that deletes old KV tombstones.
 
-    The next leader removes the same tombstones again.
+    The failure is harmless, because the next leader deletes those tombstones.
     """
     if not done.cancelled():
         done.exception()

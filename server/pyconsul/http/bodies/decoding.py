@@ -167,7 +167,8 @@ def TIME(value: Any, where: str) -> int:
 def LOCK_DELAY(value: Any, where: str) -> int:
     """Convert a session's lock delay to nanoseconds.
 
-    A number below 1000 is interpreted as seconds.
+    The value is a duration string or a number. A number below 1000 is interpreted as
+    seconds, and any other number as nanoseconds.
     """
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         number = _to_nanoseconds(value, where)

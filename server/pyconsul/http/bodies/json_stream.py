@@ -115,10 +115,11 @@ class JsonStream(Generic[T]):
         return response
 
     def _make(self, style: _Style) -> SlicedWork[None]:
-        """Encode the whole JSON document in batches, and cache it in ``_whole``.
+        """Encode the whole JSON document in batches, and cache the bytes for later
+        requests.
 
-        If it exceeds ``MAX_SINGLE_BODY``, cache ``None``, which means that it must be
-        streamed.
+        If the document is larger than ``MAX_SINGLE_BODY`` bytes, ``None`` is cached
+        instead, which tells later requests to stream the document.
         """
         parts: list[bytes] = []
         size = 0
@@ -258,7 +259,10 @@ def _gzip_chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _next(pieces: Iterator[bytes]) -> SlicedWork[bytes]:
-    """Return the next non-empty chunk, or ``b""`` at the end."""
+    """Return the next non-empty chunk from the iterator ``pieces``.
+
+    Return ``b""`` if the iterator is exhausted.
+    """
     for piece in pieces:
         if piece:
             return piece

@@ -256,7 +256,10 @@ def _stub_view(policy: ACLPolicyListStub) -> dict[str, Any]:
 
 
 def bootstrap(request: Request) -> HandlerResult:
-    """Create the bootstrap token. The response repeats its secret as ``ID``."""
+    """Create the ACL bootstrap token and return it.
+
+    The response has the token's secret in both the ``SecretID`` and ``ID`` fields.
+    """
     args = DCSpecificRequest(**write_options(request))
 
     def view(token: ACLToken) -> dict[str, Any]:

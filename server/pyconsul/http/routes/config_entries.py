@@ -232,9 +232,9 @@ def _value(field: Field, value: Any) -> Any:
 
 
 def _number(value: Any) -> Any:
-    """Return a JSON value with whole floats as integers and maps sorted by key.
+    """Prepare a value so that its JSON encoding is the same as Go's.
 
-    The result is then encoded in the same way as in Go.
+    Floats without a fractional part become integers, and maps are sorted by key.
     """
     if isinstance(value, float):
         return int(value) if value.is_integer() and abs(value) < 1e21 else value
@@ -247,7 +247,9 @@ def _number(value: Any) -> Any:
 
 
 def _shortest(value: float) -> float:
-    """Return the shortest decimal that rounds to the same 32-bit float."""
+    """Return the number with the fewest digits that equals ``value`` as a 32-bit
+    float.
+    """
     single = struct.pack("<f", value)
     for digits in range(1, 10):
         short = float(f"{value:.{digits}g}")

@@ -97,7 +97,11 @@ def _entries_header(entries: Iterable[str]) -> str:
 
 
 def _view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
-    """Return the chain, with a header that lists the config entries it came from."""
+    """Return a compiled discovery chain as a JSON response.
+
+    The ``X-Consul-Config-Entries`` header lists the config entries from which the chain
+    was compiled.
+    """
     found: DiscoveryChain = reply.value
     if found.entries:
         headers += (

@@ -317,8 +317,9 @@ def _body(request: Request, prefix: str) -> Intention:
 
 
 def _by_names(request: Request, like: Intention) -> Intention:
-    """Return a copy of the intention ``like`` with ``?source`` and ``?destination``
-    set.
+    """Return a copy of the intention ``like`` with a new source and destination.
+
+    The names come from the request's ``?source`` and ``?destination`` parameters.
     """
     source, destination = _source_and_destination(request)
     return replace(

@@ -69,7 +69,10 @@ def _neighbours(
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
 ) -> list[dict[str, Any]]:
-    """Summarize each upstream or downstream service with its intention decision."""
+    """Return a summary of each upstream or downstream service for the topology view.
+
+    Each summary also says whether intentions allow the connection.
+    """
     instances, sources, decisions = instances or (), sources or {}, decisions or {}
     transparent = {
         (one.service.proxy or {}).get("DestinationServiceName")

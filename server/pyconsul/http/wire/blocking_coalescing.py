@@ -37,30 +37,41 @@ class Subscriber(Protocol):
     """The coalesced read that the connection is waiting for, or ``None``."""
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Send this client ``answer``, the response to the byte-identical
-        ``request``.
+        """Send this client the response that was produced for another, identical
+        request.
+
+        ``request`` is that other request, and ``answer`` is its response.
         """
         ...
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run the raw request ``data``, which had been waiting on an identical request.
+        """Run a request that has stopped waiting to share an identical request's
+        response.
 
-        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
-        request's whole ``wait``.
+        ``data`` holds the raw bytes of the request. ``left_s`` is the number of seconds
+        for which it may still block. If ``left_s`` is 0, its full ``?wait`` timeout
+        applies.
         """
         ...
 
 
 class ReadRegistry(Protocol):
-    """The registry in which coalesced reads are looked up by request bytes."""
+    """The collection of running reads whose responses identical requests can share.
+
+    Each read is looked up by the raw bytes of its request.
+    """
 
     def remove(self, flight: CoalescedBlockingRead) -> None:
-        """Unregister a read so that no more requests can subscribe to it."""
+        """Unregister the running read ``flight``, so that no new request can share its
+        response.
+        """
         ...
 
 
 class CoalescedBlockingRead:
-    """A blocking query in progress and the identical requests subscribed to it."""
+    """A running blocking query and the identical requests that wait to share its
+    response.
+    """
 
     __slots__ = (
         "_deadline",
@@ -105,11 +116,12 @@ class CoalescedBlockingRead:
         )
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Subscribe a request to the active query's response, and return ``True``.
+        """Make a request wait for the response of the identical, running blocking
+        query.
 
-        Return ``False`` if there is no active query. Also return ``False`` if that
-        query has already read the state store, because its response could then miss a
-        recent write.
+        Return ``True`` on success. Return ``False`` if no such query is running. Also
+        return ``False`` if the running query has already read the state store, because
+        its response could miss a recent write.
         """
         request = self._request
         if request is None or not request.coalesce_s:
@@ -193,10 +205,11 @@ class CoalescedBlockingRead:
         run_sliced(self._expire_subscribers())
 
     def _expire_subscribers(self) -> SlicedWork[None]:
-        """Run each subscribed request whose ``wait`` timeout has elapsed.
+        """Stop sharing a response with the requests whose ``?wait`` timeout has
+        elapsed.
 
-        Each of these requests blocks for only a short random time, so that they do not
-        all finish together.
+        Each such request is run separately. It blocks for only a short random time, so
+        that the requests do not all finish together.
         """
         now = self._loop.time()
         while self.subscribers:

@@ -23,11 +23,12 @@ _NOT_SHARED = ("index", "near", "cached")
 
 
 class CoalescedRead:
-    """A non-blocking read in progress, and the identical requests that wait on it.
+    """A running non-blocking read, and the identical requests that wait to share a
+    response.
 
-    A round is one execution of the request. The subscribers in ``now`` share this
-    round's response. The subscribers in ``next`` arrived after it started, and share
-    the response of the next round.
+    The read can be executed several times. The requests in ``now`` share the response
+    of the current execution. The requests in ``next`` arrived after that execution
+    started, so they share the response of the next execution.
     """
 
     __slots__ = ("_flights", "began", "key", "next", "now")
@@ -115,9 +116,10 @@ class CoalescedRead:
 
 
 class RequestCoalescer:
-    """The coalesced reads in progress, keyed by their request bytes.
+    """Tracks the running reads whose responses identical requests can share.
 
-    ``len()`` counts only the non-blocking reads.
+    The reads are keyed by the raw bytes of their requests. ``len()`` counts only the
+    non-blocking reads.
     """
 
     def __init__(self) -> None:
@@ -131,7 +133,9 @@ class RequestCoalescer:
 
     @property
     def subscribers(self) -> int:
-        """The number of requests that are subscribed to a blocking query."""
+        """The number of requests that wait to share the response of an identical
+        blocking query.
+        """
         waits = (
             one
             for one in self._by_key.values()
@@ -157,10 +161,10 @@ class RequestCoalescer:
         return found
 
     def release_waits(self) -> None:
-        """Stop coalescing blocking queries, and run each subscriber's request
+        """Stop sharing the responses of blocking queries, and run each waiting request
         separately.
 
-        This is called after the response cache is invalidated.
+        This method is called after the response cache is invalidated.
         """
         for flight in list(self._by_key.values()):
             if isinstance(flight, CoalescedBlockingRead):
@@ -182,7 +186,9 @@ class RequestCoalescer:
         return flight
 
     def remove(self, flight: CoalescedRead | CoalescedBlockingRead) -> None:
-        """Unregister a read so that no more requests can subscribe to it."""
+        """Unregister the running read ``flight``, so that no new request can share its
+        response.
+        """
         if self._by_key.get(flight.key) is flight:
             del self._by_key[flight.key]
             self._non_blocking.pop(flight.key, None)

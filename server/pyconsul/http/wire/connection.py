@@ -66,7 +66,9 @@ _TOO_MANY = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n"
 
 
 class RequestMetrics(Protocol):
-    """Counts and times requests."""
+    """The interface that records the number and duration of HTTP requests as
+    metrics.
+    """
 
     def __call__(self, request: Request, began: float) -> None:
         """Record a finished request that started at ``perf_counter`` time ``began``."""
@@ -122,8 +124,9 @@ class ServerContext(Protocol):
     def begin_coalescing(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
-        """Register a pending request so that identical requests can share its
-        response.
+        """Register a running request so that identical requests can share its response.
+
+        ``key`` holds the raw bytes by which identical requests are recognized.
         """
         ...
 
@@ -309,10 +312,12 @@ class Connection(asyncio.Protocol):
         self._feed(data, idle)
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run the raw request ``data``, which had been waiting on an identical request.
+        """Run a request that has stopped waiting to share an identical request's
+        response.
 
-        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
-        request's whole ``wait``.
+        ``data`` holds the raw bytes of the request. ``left_s`` is the number of seconds
+        for which it may still block. If ``left_s`` is 0, its full ``?wait`` timeout
+        applies.
         """
         if self._close_after or self._final:
             return
@@ -333,9 +338,12 @@ class Connection(asyncio.Protocol):
             self._write(b"", answer)
 
     def _handle_without_parser(self, data: bytes) -> bool:
-        """Handle a raw request without the HTTP parser; return whether that worked.
+        """Handle a raw request without the HTTP parser, and return whether it was
+        handled.
 
-        This is possible if the same header block has been parsed and cached before.
+        The parser can be skipped only if an earlier request had the same headers, so
+        that their parsed form is cached. If the result is false, the caller must parse
+        the request.
         """
         found = self._server.header_cache.find(data)
         if found is None:
@@ -520,10 +528,11 @@ class Connection(asyncio.Protocol):
         return None
 
     def _check_expect(self, request: Request) -> Response | None:
-        """Check the ``Expect`` header before the client sends the body.
+        """Check the ``Expect`` header before the client sends the request body.
 
-        Return the response that rejects the request, or ``None`` to send ``100
-        Continue``.
+        Return an error response if the header is not ``100-continue``, the request has
+        no route, or the declared body is too large. Otherwise return ``None``, and the
+        caller sends ``100 Continue``.
         """
         if self._headers[b"expect"].lower() != b"100-continue":
             return Response(417)
@@ -743,8 +752,8 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Write a response to the client, and cache it if it is cacheable.
 
-        If ``flight`` is given, the identical requests that wait on it also get the
-        response.
+        ``flight``, if given, holds the identical requests that wait for this response.
+        They receive it too.
         """
         transport = self._transport
         if transport.is_closing():

@@ -435,8 +435,8 @@ class Http2Connection(asyncio.Protocol):
 class Exchange:
     """One HTTP/2 stream: a request and the state of its unfinished response.
 
-    It implements ``Subscriber`` for request coalescing and ``StreamTransport`` for
-    streamed responses.
+    As a ``Subscriber``, it can wait to share the response of an identical request. As a
+    ``StreamTransport``, it sends the chunks of a streamed response.
     """
 
     __slots__ = (
@@ -478,10 +478,12 @@ class Exchange:
             self._connection.respond_shared(self, answer)
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run the raw request ``data``, which had been waiting on an identical request.
+        """Run a request that has stopped waiting to share an identical request's
+        response.
 
-        ``left_s`` is the remaining blocking query timeout in seconds. 0 means the
-        request's whole ``wait``.
+        ``data`` holds the raw bytes of the request. ``left_s`` is the number of seconds
+        for which it may still block. If ``left_s`` is 0, its full ``?wait`` timeout
+        applies.
         """
         self.request.remaining_wait_s = left_s
         self._connection.dispatch(self, data)

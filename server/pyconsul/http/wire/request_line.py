@@ -14,10 +14,12 @@ _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) ([^ \r\n]+) HTTP/1\.[01
 
 
 def normalize_request_line(data: bytes) -> tuple[str, bytes] | None:
-    """Rewrite a request line for the parser, and return ``(method, data)``.
+    """Rewrite an HTTP request line that the httptools parser would reject.
 
-    ``method`` is the original method if it was replaced by ``GET``, or else ``""``.
-    Return ``None`` if rewriting cannot help.
+    An unknown method is replaced by ``GET``, and non-ASCII bytes in the target are
+    percent-encoded. Return the original method (``""`` if it was not replaced) and the
+    rewritten request bytes. Return ``None`` if the line is malformed or needs neither
+    change.
     """
     match = _LINE.match(data)
     if match is None:

@@ -205,8 +205,9 @@ class HttpServer:
     def begin_coalescing(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
-        """Register a pending request so that identical requests can share its
-        response.
+        """Register a running request so that identical requests can share its response.
+
+        ``key`` holds the raw bytes by which identical requests are recognized.
         """
         if request.coalesce_s:
             # Another server's reply could predate requests that subscribe later.

@@ -65,8 +65,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the inner protocol, or fail ``ready`` if the handshake is
-        unfinished.
+        """Notify the protocol that runs over TLS that the connection has closed.
+
+        If the handshake is unfinished, the ``ready`` future, which waits for the
+        handshake, fails.
         """
         if self._protocol is not None:
             self._protocol.connection_lost(exc)

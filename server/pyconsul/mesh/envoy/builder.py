@@ -265,11 +265,15 @@ def _cluster_names(content: Plain) -> Iterator[str]:
 def _patched(
     before: Configuration, built: list[tuple[Fragment, BuiltFragment]]
 ) -> Configuration | None:
-    """Return a copy of the configuration ``before`` with the resources from ``built``.
+    """Update a proxy's xDS configuration by replacing only the changed resources.
 
-    This is a fast path for changes that affect only the contents of existing resources,
-    such as health changes, which affect many proxies. Resource types without changes
-    keep their dict objects. Return ``None`` if a full rebuild is needed.
+    ``before`` is the previous configuration, and ``built`` holds the current results of
+    the functions that build its resources. This is a fast path for changes that affect
+    only the contents of existing resources, such as health changes, which affect many
+    proxies. Resource types without changes keep their dict objects.
+
+    Return the updated copy, or ``None`` if a full rebuild is needed, for example
+    because a resource was added or removed.
     """
     resources = dict(before.resources)
     for (_, old), (_, new) in zip(before.parts, built, strict=True):

@@ -68,7 +68,9 @@ def targets(
 
 
 def is_direct(chain: CompiledDiscoveryChain) -> bool:
-    """Return whether a chain consists only of a default resolver."""
+    """Return whether a discovery chain consists of only one node, a default
+    resolver.
+    """
     nodes = list((chain.nodes or {}).values())
     only = nodes[0].resolver if len(nodes) == 1 else None
     return only is not None and only.default

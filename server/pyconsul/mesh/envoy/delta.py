@@ -80,10 +80,12 @@ class _Subscription:
         self.incomplete.discard(name)
 
     def may_replace(self, resource: Resource) -> bool:
-        """Return whether a resource may be sent in place of the version that Envoy has.
+        """Return whether an xDS resource may be sent in place of the version that Envoy
+        has.
 
-        A placeholder, which is built when data is unavailable, must not replace a
-        complete resource.
+        When the data for a resource cannot be fetched, a placeholder that serves no
+        traffic is built instead. Such a placeholder must not replace a complete
+        resource.
         """
         return (
             resource.completeness is not Completeness.PLACEHOLDER
@@ -226,7 +228,11 @@ class DeltaStream:
         return changed
 
     def _has_needs(self, resource: Resource) -> bool:
-        """Return whether everything that a resource depends on is available."""
+        """Return whether the xDS resources that ``resource`` depends on are ready.
+
+        A cluster depends on its endpoints. Other resources depend on the clusters that
+        they refer to.
+        """
         if resource.kind == CLUSTER:
             return all(map(self._can_send_endpoints, resource.needs))
         return all(map(self._is_cluster_ready, resource.needs))

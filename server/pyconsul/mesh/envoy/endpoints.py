@@ -109,7 +109,12 @@ def lb_endpoints(
 
 
 def assignment(name: str, groups: Sequence[Group]) -> Plain:
-    """Return a cluster's load assignment; ``groups`` are in failover order."""
+    """Return the EDS load assignment that lists the endpoints of the Envoy cluster
+    ``name``.
+
+    Each item of ``groups`` is a list of endpoints with one priority. The first group is
+    preferred, and the later groups are used for failover.
+    """
     found: Plain = {
         "@type": _ENDPOINTS,
         "cluster_name": name,

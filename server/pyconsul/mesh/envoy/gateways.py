@@ -194,7 +194,12 @@ class _HashableService:
 
 
 class _Group:
-    """The cluster name and instance filter of a service or service subset."""
+    """Describes the Envoy cluster that a gateway uses for a service or a service
+    subset.
+
+    It holds the cluster's name, its connect timeout and the filter that selects its
+    instances.
+    """
 
     def __init__(
         self, inputs: Inputs, service: str, subset: str, resolver: Plain
@@ -278,8 +283,10 @@ def _has_host_name(endpoint: Plain) -> bool:
 def _terminating(
     inputs: Inputs, served: tuple[_HashableService, ...], bound: Bound
 ) -> list[Plain]:
-    """Return a terminating gateway's routes and listeners, with a filter chain per
-    SNI.
+    """Return a terminating gateway's Envoy listeners and routes.
+
+    A listener has one filter chain for each linked service or subset, which it selects
+    by the connection's SNI.
     """
     chains: dict[str, Plain] = {}
     found: list[Plain] = []

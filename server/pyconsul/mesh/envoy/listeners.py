@@ -29,7 +29,10 @@ def custom_listener(given: Plain) -> Plain:
 
 
 def listener_filters(*names: str) -> list[Plain]:
-    """Return the named listener filters, which run before a filter chain is chosen."""
+    """Return the configuration of each Envoy listener filter in ``names``.
+
+    Envoy runs listener filters on a new connection before it chooses a filter chain.
+    """
     return [_typed(name, _TYPES[name]) for name in names]
 
 

@@ -64,7 +64,12 @@ def secure_requests(inputs: Inputs, service: str, manager: Plain) -> Plain:
 
 
 def _rules(inputs: Inputs, service: str, *, http: bool) -> Plain:
-    """Return RBAC rules that list the exceptions to the default intention action."""
+    """Return the Envoy RBAC rules that enforce the intentions for a destination
+    service.
+
+    If connections are allowed by default, the rules list the sources to deny. Otherwise
+    they list the sources to allow. ``http`` says whether the proxy sees HTTP requests.
+    """
     allows = inputs.settings.default_allows
     found = exceptions(inputs.intentions(service), default_allows=allows, http=http)
     policies: Plain = {}

@@ -283,7 +283,11 @@ def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
 
 
 def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
-    """Return an upstream's RDS route configuration, if it needs one."""
+    """Return the Envoy route configuration (RDS) for the upstream ``to``, in a list.
+
+    The list is empty if the upstream's protocol is not HTTP-based, or if an inline
+    route in the listener is sufficient.
+    """
     chain = upstream_chain(inputs, to)
     if not (is_http(chain.protocol) and routes.needs_routes(chain)):
         return []
@@ -378,11 +382,13 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
 def _claim(
     inputs: Inputs, owners: dict[str, str], to: Upstream, hosts: Iterable[str]
 ) -> list[str]:
-    """Return the addresses in ``hosts`` that can be routed to the upstream ``to``.
+    """Assign the IP addresses in ``hosts`` to the upstream ``to`` of a transparent
+    proxy.
 
-    ``owners`` maps each IP address to the upstream that uses it, and is updated.
-    Invalid and already used addresses are skipped, because Envoy rejects the whole
-    listener if a filter chain match is repeated or is not an IP address.
+    Return the addresses that were assigned. ``owners`` maps each IP address to its
+    upstream, and is updated. Invalid and already assigned addresses are skipped,
+    because Envoy rejects the whole listener if a filter chain match is repeated or is
+    not an IP address.
     """
     claimed: list[str] = []
     for host in sorted(set(hosts)):

@@ -77,11 +77,12 @@ class LogSegments:
         self._has_partial_write = False
 
     def open(self, found: RecoveredState) -> None:
-        """Open and verify the log segments, and store what they contain in ``found``.
+        """Open and verify the Raft log's segment files at startup.
 
-        An incomplete write at the end of the log is truncated. The caller must first
-        set ``found.snapshot`` to the newest valid snapshot. Raise ``CorruptLogError``
-        if the log is damaged.
+        ``found`` is the record in which the caller collects what is on disk, and this
+        method adds the contents of the log to it. The caller must first set
+        ``found.snapshot`` to the newest valid snapshot. An incomplete write at the end
+        of the log is truncated. Raise ``CorruptLogError`` if the log is damaged.
         """
         self._log_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._log_dir_fd = os.open(self._log_dir, os.O_RDONLY | os.O_DIRECTORY)
@@ -251,8 +252,9 @@ class LogSegments:
     def _open_segment(
         self, path: Path, later: list[Path], found: RecoveredState
     ) -> None:
-        """Load a segment file's records and add their indexes and terms to ``found``.
+        """Load the records of one Raft log segment file at startup.
 
+        Their indexes and terms are added to ``found``, which collects what is on disk.
         If the file is damaged, only the records after the damage are loaded. ``later``
         lists the segment files that follow this file.
         """

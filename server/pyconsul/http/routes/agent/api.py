@@ -123,7 +123,11 @@ class AgentApi(Protocol):
     def planned_records(
         self, definition: ServiceDefinition
     ) -> Iterable[NodeService | HealthCheck]:
-        """Return the services and checks that ``register_service`` would write."""
+        """Return the services and checks that registering a service definition would
+        write.
+
+        Nothing is registered.
+        """
         ...
 
     def register_service(
@@ -330,9 +334,10 @@ def require(allowed: bool, missing: str = "") -> None:
 def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
     """Raise ``PermissionDeniedError`` for a write unless ``allowed`` is true.
 
-    As in Consul, the error message shows the permission that the authorizer ``authz``
-    most recently denied. If ``name`` is given, the message shows it in place of the
-    denied service or node name.
+    As in Consul, the error message names the missing permission, such as
+    ``service:write on web``. The resource comes from the most recent check that the
+    authorizer ``authz`` denied. A non-empty ``name`` replaces the service or node name
+    in the message.
     """
     if not allowed:
         denied = authz.last_denied

@@ -331,7 +331,11 @@ def _health_response(
 
 
 def _wait_seconds(request: Request) -> float:
-    """Return the blocking timeout in seconds, with jitter. Also validate ``?index``."""
+    """Return how many seconds a blocking query may wait, from ``?wait`` plus random
+    jitter.
+
+    Raise ``BadRequestError`` if ``?wait`` or ``?index`` is invalid.
+    """
     given: int = wait_options(request).get("max_query_time", 0)
     seconds = min(given / SECOND or DEFAULT_WAIT_S, MAX_WAIT_S)
     return seconds + random.random() * seconds / 16
