@@ -48,7 +48,8 @@ class IncomingTls(Protocol):
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
         """Return the TLS context for inbound connections; can raise ``OSError``.
 
-        With ``newcomers``, the context does not request a client certificate.
+        If ``newcomers`` is true, the context is for agents that have no certificate
+        yet, and it does not request a client certificate.
         """
         ...
 
@@ -113,7 +114,8 @@ class TlsFiles:
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
         """Return the TLS context for inbound RPC connections; can raise ``OSError``.
 
-        With ``newcomers``, the context does not request a client certificate.
+        If ``newcomers`` is true, the context is for agents that have no certificate
+        yet, and it does not request a client certificate.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if newcomers:

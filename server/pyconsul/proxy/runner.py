@@ -108,9 +108,9 @@ class Proxy:
             await asyncio.wait([asyncio.ensure_future(asyncio.sleep(_RETRY_S))])
 
     async def _apply(self, plan: Plan) -> bool:
-        """Open and close listeners to match a configuration.
+        """Open and close the proxy's listeners to match the configuration ``plan``.
 
-        Return whether all its listeners are open.
+        Return whether all the listeners in ``plan`` are open.
         """
         identity, authorizer = await self._load_identity(plan.service)
         is_done = await self._listen(plan.public, identity, authorizer)

@@ -90,8 +90,10 @@ class Raft(Node):
         return 0 if self.installing else self.log.applied
 
     def wants_snapshot(self, message: SnapshotRequest) -> bool:
-        """Return whether Raft accepted this snapshot request and will install it
+        """Return whether the snapshot in ``message`` is the one that Raft will install
         next.
+
+        ``message`` is a snapshot request from the leader.
         """
         return self.install is message
 
@@ -220,10 +222,11 @@ class Raft(Node):
         self.become_follower(self.term, "")
 
     def stall(self) -> None:
-        """Stop campaigning while the disk is full, until the driver clears ``stalled``.
+        """Stop starting elections, because this server's disk is full.
 
-        A leader steps down so that the other voters can elect a new leader. A leader
-        that is the only voter stays, because it can still serve reads.
+        Elections resume when the caller sets the ``stalled`` attribute to false. A
+        leader steps down so that the other voters can elect a new leader. A leader that
+        is the only voter remains the leader, because it can still serve reads.
         """
         self.stalled = True
         if self.leadership is None or not self.leadership.is_only_voter():
@@ -343,7 +346,13 @@ class Raft(Node):
         )
 
     def _report_soft_state(self, ready: Ready) -> None:
-        """Add leadership changes, and any lost proposals, to ``ready``."""
+        """Record leadership changes in ``ready``, the next batch of work for the
+        driver.
+
+        ``ready.standing`` is set if the leader has changed. If this server has lost
+        leadership, ``ready.lost_after`` is set to the last log index that is certain to
+        survive.
+        """
         known = self._soft_state
         if self.lost_term:
             last, _ = self.log.last_at_most(self.log.committed, self.lost_term)
@@ -392,7 +401,10 @@ class Raft(Node):
             ready.reads, self.reads = self.reads, []
 
     def persisted(self, ready: Ready) -> None:
-        """Record that the snapshot, hard state and entries of ``ready`` are durable."""
+        """Record that the driver has written the batch of work ``ready`` to disk.
+
+        This covers the batch's snapshot, term, vote and log entries.
+        """
         state = ready.hard_state
         if state is not None:
             self.durable_term = state.term
@@ -440,11 +452,11 @@ class Raft(Node):
         self.log.compact(min(first_kept, meta.index + 1), meta.index, meta.term)
 
     def hold(self) -> None:
-        """Pause the leader so that the driver can restore a snapshot over the log and
-        state.
+        """Pause the leader, so that a user's snapshot can replace its log and state.
 
-        The driver must set ``held`` to false afterwards, even if the restore fails.
-        Raises ``NotLeaderError`` if this server is not the leader or is already paused.
+        The caller must set the ``held`` attribute to false afterwards, even if the
+        restore fails. Raises ``NotLeaderError`` if this server is not the leader or is
+        already paused.
         """
         if self.leadership is None or self.held:
             raise NotLeaderError

@@ -14,7 +14,12 @@ from pyconsul.raft.replication import Leadership
 
 
 def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
-    """Start an election for the next term; with ``pre``, only run the pre-vote."""
+    """Start a Raft election for the next term.
+
+    If ``pre`` is true, only run a pre-vote, which asks whether the voters would grant
+    their votes and does not change the term. ``transfer`` marks an election that a
+    leadership transfer requested.
+    """
     node.reset_election_timer()
     node.leader_id = ""
     node.votes = {}
@@ -68,7 +73,12 @@ def _become_leader(node: Node) -> None:
 
 
 def has_live_leader(node: Node) -> bool:
-    """Return whether vote requests must be rejected because a leader is live."""
+    """Return whether this server assumes that the cluster has a working leader.
+
+    This is true if it is the leader, if it has heard from the leader within the
+    election timeout, or if ``node.promised_until`` has not passed yet. Vote requests
+    are rejected during that time.
+    """
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True
     contact = node.last_leader_contact

@@ -46,7 +46,11 @@ def _respond(
 
 
 def on_append(node: Node, message: AppendRequest) -> None:
-    """Append the request's entries if the log matches at ``prev_index``."""
+    """Handle a leader's AppendEntries request on a follower.
+
+    The entries are appended only if the follower's log matches the leader's log at the
+    request's ``prev_index``.
+    """
     log = node.log
     entries = message.entries
     last_new = message.prev_index + len(entries)

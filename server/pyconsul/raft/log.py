@@ -109,9 +109,10 @@ class RaftLog:
         return len(entries)
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Find the last entry up to ``index`` whose term is at most ``term``.
+        """Find the last log entry up to ``index`` whose term is at most ``term``.
 
-        Return its ``(index, term)``. A term of 0 means that the entry was compacted.
+        Return the entry's ``(index, term)``. The returned term is 0 if the search
+        reaches an entry that log compaction has deleted.
         """
         index = min(index, self.last_index)
         while True:
@@ -142,7 +143,9 @@ class RaftLog:
         return found
 
     def take_unsubmitted(self) -> list[Entry]:
-        """Return the entries not yet given to the store, and advance ``submitted``."""
+        """Return the new entries that must be written to disk, and mark them as
+        submitted.
+        """
         if self.submitted == self.last_index:
             return []
         found = self._entries[self.submitted + 1 - self._cache_first :]

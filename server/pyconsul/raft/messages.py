@@ -144,7 +144,11 @@ class HeartbeatResponse(Message, frozen=True, kw_only=True):
 
 
 class VoteRequest(Message, frozen=True, kw_only=True):
-    """Requests a vote in ``term``. A pre-vote (``pre``) changes no state."""
+    """A candidate's request for a vote in ``term``.
+
+    If ``pre`` is true, it is a pre-vote: it only asks whether the receiver would grant
+    the vote, and does not change the receiver's term or vote.
+    """
 
     last_index: int
     last_term: int
@@ -177,14 +181,19 @@ class TimeoutNowResponse(Message, frozen=True, kw_only=True):
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """A read confirmed by a quorum, which can be served once ``index`` is applied."""
+    """A consistent read for which a quorum has confirmed this server's leadership.
+
+    The read can be served once the log is applied up to ``index``.
+    """
 
     context: int
     index: int
 
 
 class SoftState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """This server's volatile view of the current term and leader."""
+    """This server's view of the current Raft term and leader; it is not stored on
+    disk.
+    """
 
     term: int = 0
     leads: bool = False
@@ -269,7 +278,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotLeaderError(Exception):
-    """This server is not the leader, or cannot accept the operation as leader now."""
+    """This server is not the leader, or is a leader that temporarily rejects
+    operations.
+    """
 
 
 class ConfigurationError(Exception):

@@ -99,7 +99,11 @@ class Leadership:
     # --- rounds: heartbeats, lease, reads -------------------------------
 
     def begin_round(self, now: float) -> Iterable[Message]:
-        """Start a new heartbeat round and yield its heartbeats."""
+        """Yield one heartbeat for each follower, all with the next round number.
+
+        The responses repeat the round number, which shows which heartbeat they
+        acknowledge.
+        """
         self.round += 1
         self._rounds.append((self.round, now))
         for context in self._unsent_reads:
@@ -116,11 +120,16 @@ class Leadership:
             )
 
     def want_read(self, context: int) -> None:
-        """Queue a read to be confirmed by the next heartbeat round."""
+        """Queue a consistent read until the next heartbeats confirm this leadership.
+
+        ``context`` identifies the read.
+        """
         self._unsent_reads.append(context)
 
     def has_unsent_reads(self) -> bool:
-        """Return whether a read is waiting for the next heartbeat round."""
+        """Return whether a consistent read needs heartbeats that have not been sent
+        yet.
+        """
         return bool(self._unsent_reads)
 
     def confirmed_reads(self) -> list[ReadState]:

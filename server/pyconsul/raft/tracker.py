@@ -52,7 +52,9 @@ class Progress:
         self.snapshot_sent_at = 0.0
 
     def paused(self) -> bool:
-        """Return whether sending to the follower must wait for a response."""
+        """Return whether the leader must wait for a response before it sends more
+        entries.
+        """
         if self.flow is ReplicationMode.PROBE:
             return self.probe_sent
         if self.flow is ReplicationMode.REPLICATE:
@@ -86,10 +88,12 @@ class Progress:
         return moved
 
     def rejected(self, prev_index: int, retry_after: int) -> bool:
-        """Record a rejected append; the logs might match at index ``retry_after``.
+        """Record that the follower rejected the entries that follow ``prev_index``.
 
-        Return ``False`` if the rejection is stale. ``match`` can decrease, because a
-        follower that lost its disk no longer has the entries it acknowledged.
+        ``retry_after`` is the last index at which the two logs might match, so the
+        leader resends the entries after it. Return ``False``, and change nothing, if
+        the rejection is outdated. The follower's ``match`` index can decrease, because
+        a follower that lost its disk no longer has the entries it acknowledged.
         """
         if self.flow is ReplicationMode.SNAPSHOT:
             return False
@@ -105,10 +109,11 @@ class Progress:
         return True
 
     def lost(self, *, retry: bool) -> None:
-        """Switch to the ``PROBE`` mode after appends were lost.
+        """Start searching for the follower's log position (``PROBE`` mode) after a
+        loss.
 
-        With ``retry``, the next append is sent immediately instead of after a heartbeat
-        response.
+        Call this when AppendEntries requests were lost. With ``retry``, the next
+        request is sent immediately instead of after a heartbeat response.
         """
         if self.flow is not ReplicationMode.SNAPSHOT:
             self._enter(ReplicationMode.PROBE)
@@ -122,7 +127,11 @@ class Progress:
         self.snapshot_sent_at = now
 
     def begin_probe(self) -> None:
-        """Switch to the ``PROBE`` mode, for example after sending a snapshot failed."""
+        """Switch to the ``PROBE`` mode, in which the leader seeks the follower's log
+        position.
+
+        This happens, for example, after sending a snapshot has failed.
+        """
         self._enter(ReplicationMode.PROBE)
         self.next = self.match + 1
 

@@ -24,7 +24,7 @@ class LamportClock:
         self.time = time
 
     def increment(self) -> int:
-        """Advance the clock by one and return its previous value."""
+        """Advance the Lamport clock by one and return its previous value."""
         before = self.time
         self.time = before + 1
         return before

@@ -303,7 +303,10 @@ class Serf:
         return self.delegate.coordinate_of(name)
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return the recent RTTs to a member, if ``settings.round_trips`` is set."""
+        """Return the recent round-trip times to a member, in seconds.
+
+        They are recorded only if ``settings.round_trips`` is set.
+        """
         return self.delegate.round_trips.of(name)
 
     @property
@@ -333,7 +336,9 @@ class Serf:
     # The ``host.Host`` interface for Serf's components.
 
     def emit(self, output: SerfOutput | MemberEvent | UserEvent) -> None:
-        """Queue an output for the I/O layer."""
+        """Queue an action or event, which the caller later collects with
+        ``take_outputs``.
+        """
         self._outputs.append(output)
 
     def at(self, when: float, callback: Callable[[], None]) -> None:
@@ -359,15 +364,19 @@ class Serf:
     def queue_intent(
         self, payload: bytes, done: Callable[[], None] | None = None
     ) -> None:
-        """Queue a join or leave intent for broadcast; ``done`` runs once it is sent."""
+        """Queue the announcement that a node is joining or leaving, for broadcast.
+
+        The callback ``done`` runs once the message is sent.
+        """
         self.delegate.intents.add(payload, done)
 
     def join_quietly(
         self, name: str, address: gossip.Address, done: Callable[[str], None]
     ) -> None:
-        """Start joining a node without producing a ``Joined`` output.
+        """Start joining the node at ``address``, and report the result to a callback.
 
-        Instead, ``done`` is called with the error message, or with ``""`` on success.
+        ``done`` is called with the error message, or with ``""`` on success. Unlike
+        ``join``, this method does not add a ``Joined`` event to the outputs.
         """
         join_id = self.memberlist.join(address, self.now, node_name=name)
         self._internal_joins[join_id] = done
@@ -395,7 +404,11 @@ class Serf:
         self._outputs.append(output)
 
     def _broadcast_join(self) -> None:
-        """Broadcast a join intent that is newer than any known leave intent."""
+        """Announce to the pool that this node has joined.
+
+        The announcement has a later Lamport time than any known leave announcement, so
+        it overrides them.
+        """
         intent = JoinIntent(ltime=self._table.clock.time, node=self.name)
         self._table.join_intent(intent, self.now)
         self.delegate.intents.add(codec.encode(intent))

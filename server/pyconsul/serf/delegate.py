@@ -205,11 +205,11 @@ class PoolDelegate:
                 )
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
-        """Give a member the chance to refute a leave intent that was learned by
-        push/pull.
+        """Give a member the chance to deny a report that it is leaving the pool.
 
-        If memberlist still considers the member alive, the intent is sent to it and
-        broadcast. The member might have rejoined since it left. Without a refutation,
+        The report (a leave intent) was learned in a push/pull state exchange. If
+        memberlist still considers the member alive, the intent is sent to the member
+        and broadcast. The member might have rejoined since it left. Without its denial,
         its status on this node would stay *leaving* indefinitely.
         """
         member = self._table.get(intent.node)

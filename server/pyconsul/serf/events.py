@@ -13,7 +13,11 @@ class EventBuffer:
     """
 
     def __init__(self, slots: int) -> None:
-        """Create a buffer for events up to ``slots`` Lamport times behind the clock."""
+        """Create a buffer that remembers recent user events, to detect duplicates.
+
+        An event is too old once its Lamport time is more than ``slots`` ticks behind
+        the clock.
+        """
         self.minimum = 0
         """The lowest Lamport time that is accepted; earlier events are rejected."""
         self._slots = slots
@@ -55,7 +59,9 @@ class QueryBuffer:
     """Deduplicates the queries of the last ``slots`` Lamport times by their IDs."""
 
     def __init__(self, slots: int) -> None:
-        """Create a buffer for queries up to ``slots`` Lamport times behind the
+        """Create a buffer that remembers recent Serf queries, to detect duplicates.
+
+        A query is too old once its Lamport time is more than ``slots`` ticks behind the
         clock.
         """
         self.minimum = 0

@@ -27,7 +27,7 @@ class Host(Protocol):
     keyring: Keyring
 
     def emit(self, output: SerfOutput | MemberEvent | UserEvent) -> None:
-        """Queue an output for the I/O layer."""
+        """Queue an action or event, which ``Serf.take_outputs`` later returns."""
         ...
 
     def at(self, when: float, callback: Callable[[], None]) -> None:
@@ -49,14 +49,18 @@ class Host(Protocol):
     def queue_intent(
         self, payload: bytes, done: Callable[[], None] | None = None
     ) -> None:
-        """Queue a join or leave intent for broadcast; ``done`` runs once it is sent."""
+        """Queue the announcement that a node is joining or leaving, for broadcast.
+
+        The callback ``done`` runs once the message is sent.
+        """
         ...
 
     def join_quietly(
         self, name: str, address: tuple[str, int], done: Callable[[str], None]
     ) -> None:
-        """Start joining a node without producing a ``Joined`` output.
+        """Start joining the node at ``address``, and report the result to a callback.
 
-        Instead, ``done`` is called with the error message, or with ``""`` on success.
+        ``done`` is called with the error message, or with ``""`` on success. Unlike
+        ``Serf.join``, this method does not add a ``Joined`` event to the outputs.
         """
         ...

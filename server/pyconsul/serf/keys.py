@@ -82,7 +82,10 @@ def decode_key(text: str) -> bytes:
 def apply_key_query(
     operation: Operation, payload: bytes, keyring: Keyring
 ) -> NodeKeyResponse:
-    """Execute a key query on the local keyring and return the response."""
+    """List, install, use or remove a gossip encryption key in this node's keyring.
+
+    ``payload`` is the encoded request of the Serf query. Return this node's response.
+    """
     if operation == "list":
         return _listing(keyring)
     if not keyring:

@@ -1,8 +1,9 @@
-"""The member table, which derives each status from memberlist events and intents.
+"""The table of a Serf pool's members and their statuses.
 
-Intents carry a Lamport time, and the newest intent for a member wins regardless of
-arrival order. A graceful leave, whose intent precedes the dead message, therefore
-results in *left*, and a crash results in *failed*.
+A status is derived from memberlist's events and from *intents*, the messages by which
+nodes announce a join or a leave. Intents carry a Lamport time, and the newest intent
+for a member wins regardless of arrival order. A member that announced a leave before
+memberlist reports it dead becomes *left*. A member that crashed becomes *failed*.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _RECENT_INTENTS_MAX: Final = 8192
 
 @dataclass(slots=True)
 class MemberState:
-    """A member and the Lamport time of its latest intent."""
+    """A pool member and the Lamport time of its latest join or leave announcement."""
 
     member: Member
     status_ltime: int = 0
@@ -38,7 +39,9 @@ class MemberState:
 
 @dataclass(slots=True, frozen=True)
 class RecentIntent:
-    """A buffered join or leave intent for a member that is not known yet."""
+    """A buffered join or leave announcement of a node that is not a known member
+    yet.
+    """
 
     is_join: bool
     ltime: int
@@ -145,7 +148,11 @@ class MemberTable:
     # Intents.
 
     def join_intent(self, intent: JoinIntent, now: float) -> bool:
-        """Apply a join intent; return whether to rebroadcast it."""
+        """Apply a node's announcement that it has joined the pool.
+
+        Return whether the announcement is new, and so must be gossiped to other
+        members.
+        """
         self.clock.witness(intent.ltime)
         state = self.states.get(intent.node)
         if state is None:
@@ -158,7 +165,10 @@ class MemberTable:
         return True
 
     def leave_intent(self, intent: LeaveIntent, now: float) -> bool:
-        """Apply a leave or force-leave intent; return whether to rebroadcast it."""
+        """Apply the announcement that a node is leaving or was forced to leave.
+
+        Return whether the announcement must be gossiped to other members.
+        """
         self.clock.witness(intent.ltime)
         state = self.states.get(intent.node)
         if state is None:
@@ -191,7 +201,11 @@ class MemberTable:
         return True
 
     def is_newer(self, name: str, ltime: int) -> bool:
-        """Return whether a join intent at ``ltime`` would change the member's state."""
+        """Return whether the Lamport time ``ltime`` is later than a member's last
+        status change.
+
+        The result is also true if the member ``name`` is unknown.
+        """
         state = self.states.get(name)
         return state is None or ltime > state.status_ltime
 
@@ -229,7 +243,9 @@ class MemberTable:
         self._emit(MemberEvent(kind="reap", members=[state.member]))
 
     def forget_unless_alive(self, name: str) -> None:
-        """Remove a pruned member, unless it has become alive again."""
+        """Remove a member for ``force-leave -prune``, unless the member is alive
+        again.
+        """
         state = self.states.get(name)
         if state is not None and state.member.status is not Status.ALIVE:
             self.forget(name)

@@ -57,7 +57,9 @@ class ConflictTally:
     """
 
     def __init__(self, address: tuple[str, int]) -> None:
-        """Create a tally for this node's own ``address``."""
+        """Start counting how many members map this node's name to its own
+        ``address``.
+        """
         self._address = address
         self._responses = 0
         self._matching = 0
@@ -74,7 +76,11 @@ class ConflictTally:
 
     @property
     def is_won(self) -> bool:
-        """Whether a majority of the responses reported this node's address."""
+        """Whether this node keeps its name after a conflict with another node.
+
+        It does if a majority of the responding members map the name to this node's
+        address.
+        """
         return self._matching >= self._responses // 2 + 1
 
 

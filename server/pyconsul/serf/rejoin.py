@@ -13,9 +13,9 @@ class Rejoiner:
     """Writes the Serf snapshot, rejoins from it, and reconnects to failed members."""
 
     def __init__(self, host: Host, table: MemberTable, *, writes: bool) -> None:
-        """Create the rejoiner.
+        """Create the object that rejoins the pool and reconnects to failed members.
 
-        It outputs Serf snapshot lines only if ``writes`` is true.
+        If ``writes`` is true, it also produces the lines of the Serf snapshot file.
         """
         self._host = host
         self._table = table

@@ -73,7 +73,9 @@ def _write(
 ) -> None:
     """Store a record, given as a dict, with ``CreateIndex`` and ``ModifyIndex`` set.
 
-    ``stored`` is the record's previous version, if the caller already has it.
+    ``index`` is the Raft index of the write. ``modified``, if it is not 0, is stored as
+    ``ModifyIndex`` instead. ``stored`` is the record's previous version, if the caller
+    already has it.
     """
     created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
     indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
@@ -129,7 +131,11 @@ def _delete_batch(number: int, field: str) -> Apply:
 def _delete_method_records(
     tables: Tables, index: int, method: str, *, keep_global: bool
 ) -> None:
-    """Delete an auth method's binding rules and the tokens that it issued."""
+    """Delete an auth method's binding rules and the tokens that it issued.
+
+    If ``keep_global`` is true, global tokens are kept and only local tokens are
+    deleted.
+    """
     for kind in (TOKENS, BINDING_RULES):
         table = tables.declared[kind.number]
         for record in table.where("AuthMethod", method):

@@ -322,7 +322,8 @@ class StateStore:
     def insert_config_entry(self, entry: ConfigEntry) -> None:
         """Insert a config entry directly, without a Raft command or validation.
 
-        This sets up a scratch store in which config entry writes can be tried out.
+        Callers use this to fill a temporary state store, on which they test a config
+        entry write without changing the cluster's state.
         """
         self._config.insert(entry, 1)
 
@@ -396,7 +397,11 @@ class StateStore:
     def _add_gateways(
         self, read: Read, service: str, instances: Callable[[str], Read]
     ) -> None:
-        """Add the instances of the service's terminating gateways to ``read``."""
+        """Add the instances of a service's terminating gateways to the query result
+        ``read``.
+
+        The function ``instances`` reads the instances of one gateway by name.
+        """
         gateways = self._config.terminating_gateways(service)
         read.index = max(read.index, gateways.index)
         read.cells += gateways.cells
@@ -643,7 +648,9 @@ class StateStore:
         return self._kv.newest_tombstone()
 
     def table_index(self, *tables: str) -> int:
-        """Return the Raft index of the latest write to these tables, at least 1."""
+        """Return the Raft index of the latest write to any of the named tables, at
+        least 1.
+        """
         return self._journal.index(*tables)
 
 

@@ -145,7 +145,11 @@ class ForkServer:
 
 
 def _wake(_signal: int, _frame: FrameType | None) -> None:
-    """Do nothing; Python writes a signal to the wakeup fd only if it has a handler."""
+    """Handle a signal by doing nothing.
+
+    The handler must exist, because Python wakes the server's loop (through
+    ``signal.set_wakeup_fd``) only for signals that have a handler.
+    """
 
 
 def _write_status(status_fd: int, number: int) -> None:

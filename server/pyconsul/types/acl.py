@@ -374,7 +374,11 @@ class ACLSpecificRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ACLAuthorizationRequest(Record, frozen=True, kw_only=True):
-    """One permission to check: a resource type, a resource name and an access level."""
+    """An ACL permission to check for a token.
+
+    ``resource`` is the resource type, ``segment`` is the resource's name, and
+    ``access`` is the access level.
+    """
 
     resource: str = ""
     segment: str = ""
@@ -382,7 +386,7 @@ class ACLAuthorizationRequest(Record, frozen=True, kw_only=True):
 
 
 class ACLAuthorizationResponse(Record, frozen=True, kw_only=True):
-    """A checked permission, and whether the token has it."""
+    """The result of one ACL check: the permission, and whether the token has it."""
 
     resource: str = ""
     segment: str = ""

@@ -149,7 +149,7 @@ class DiscoverySplit(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryFailover(Record, frozen=True, kw_only=True):
-    """The failover target IDs, in order, for when the primary target has no
+    """The IDs of the targets to try, in order, if the primary target has no
     instance.
     """
 
@@ -157,9 +157,9 @@ class DiscoveryFailover(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryResolver(Record, frozen=True, kw_only=True):
-    """A resolver in a discovery chain.
+    """The step of a discovery chain that selects the instances of a service.
 
-    ``default`` is true if no ``service-resolver`` config entry defines it.
+    ``default`` is true if no ``service-resolver`` config entry defines the step.
     """
 
     default: bool = False

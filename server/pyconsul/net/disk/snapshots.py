@@ -42,7 +42,10 @@ class SnapshotWriter(Protocol):
         ...
 
     def sync(self) -> None:
-        """Make the written data durable. No later step needs more disk space."""
+        """Sync the snapshot's written data to disk.
+
+        After this call, ``commit`` needs no more disk space for the data.
+        """
         ...
 
     def commit(self) -> None:

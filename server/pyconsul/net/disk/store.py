@@ -57,12 +57,13 @@ class LogStore(Protocol):
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
-        """Persist the hard state and entries in submission order, then call ``done``.
+        """Persist the Raft term, vote and log entries in submission order.
 
-        ``done(error)`` is called from the writer thread. An entry with an existing
-        index replaces that entry and all later entries. After an error, every later
-        submission fails with the same error. The ``TEMPORARY_ERRORS`` are retried until
-        the store is closed.
+        The writer thread then calls ``done`` with the error, or with ``None`` on
+        success. An entry with an existing index replaces that entry and all later
+        entries. A write that fails for lack of disk space or file descriptors
+        (``TEMPORARY_ERRORS``) is retried until the store is closed. After any other
+        error, every later submission fails with the same error.
         """
         ...
 

@@ -161,10 +161,12 @@ class DiskStore:
                 self._files.prepare_spare()
 
     def _write_with_retry(self, work: list[_Job], closing: bool) -> bool:
-        """Write the jobs, retrying after temporary errors.
+        """Write the queued log writes in ``work`` to disk, retrying while the disk is
+        full.
 
-        Jobs submitted during the wait are added to ``work`` and also written. Return
-        ``False`` if the store was closed before the write succeeded.
+        A lack of file descriptors is retried in the same way. Writes that are submitted
+        between attempts are added to ``work`` and also written. Return ``False`` if the
+        store was closed before the write succeeded.
         """
         left = [*work]
         reported = False
@@ -192,10 +194,11 @@ class DiskStore:
         return True
 
     def _wait_for_space(self, work: list[_Job], left: list[_Job]) -> bool:
-        """Wait ``RETRY_S`` seconds to retry; return ``False`` if the store is closed.
+        """Wait ``RETRY_S`` seconds before a failed disk write is retried.
 
-        Write jobs that arrive during the wait are appended to both ``work`` and
-        ``left``. Compactions run immediately, because they free disk space.
+        Writes that are submitted during the wait are appended to both ``work`` (the
+        whole batch) and ``left`` (its unwritten part). Log compactions run immediately,
+        because they free disk space. Return ``False`` if the store is closed.
         """
         end = time.monotonic() + RETRY_S
         while (pause := end - time.monotonic()) > 0:

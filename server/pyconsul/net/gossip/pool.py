@@ -180,9 +180,12 @@ class GossipPool:
     # -- calls ------------------------------------------------------------
 
     async def join(self, addresses: Sequence[str], ignore_old: bool = False) -> int:
-        """Join each address with a push/pull exchange; return the number joined.
+        """Join the gossip pool through each address, and return the number of hosts
+        joined.
 
-        If none succeeds, raise ``ConsulError`` with one line per failure.
+        Each join is a push/pull (full state) exchange. With ``ignore_old``, user events
+        from before the join are ignored. If no join succeeds, raise ``ConsulError``
+        with one line per failure.
         """
         # Join in sequence, so each node learns about the nodes joined before it.
         outcomes: list[str] = []

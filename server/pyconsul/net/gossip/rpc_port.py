@@ -108,7 +108,7 @@ class RpcPortTransport:
 
     @property
     def outgoing(self) -> int:
-        """The number of outbound packet connections."""
+        """The number of outbound TCP connections that carry gossip packets."""
         return len(self._links)
 
     def bind(self) -> int:
@@ -148,9 +148,7 @@ class RpcPortTransport:
         link.send(data)
 
     def forget(self, link: _Link) -> None:
-        """Remove a closed connection from the transport's outbound packet
-        connections.
-        """
+        """Remove a closed connection from the table of outbound gossip connections."""
         if self._links.get(link.address) is link:
             del self._links[link.address]
 

@@ -61,11 +61,19 @@ class Receiver(Protocol):
     async def receive_snapshot(
         self, message: SnapshotRequest, address: str, size: int, read: Read
     ) -> None:
-        """Receive a snapshot of ``size`` bytes; raise ``ConsulError`` on failure."""
+        """Receive a Raft snapshot of ``size`` bytes from the leader at ``address``.
+
+        Raise ``ConsulError`` if the snapshot cannot be accepted.
+        """
         ...
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:
-        """Handle the loss of AppendEntries requests that were sent to a server."""
+        """Make the leader resend the AppendEntries requests that a broken connection
+        lost.
+
+        If ``retry`` is true, the leader contacts the follower ``server_id``
+        immediately. Otherwise it waits for that follower's next heartbeat response.
+        """
         ...
 
     def id_of(self, address: str) -> str:
@@ -74,7 +82,7 @@ class Receiver(Protocol):
 
 
 class ConnectionOwner(Protocol):
-    """The part of the Raft transport that its connections use."""
+    """The methods of the Raft transport that its connection objects call."""
 
     encoder: wire.Encoder
     tls: OutgoingTls | None
@@ -90,7 +98,7 @@ class ConnectionOwner(Protocol):
     def schedule_flush(
         self, connection: OutboundConnection | InboundConnection
     ) -> None:
-        """Schedule a connection to be flushed after this event loop iteration."""
+        """Schedule writing a connection's queued messages after this loop iteration."""
         ...
 
     def deliver(self, message: Message, address: str) -> None:
@@ -163,7 +171,11 @@ class OutboundConnection:
             self._connection.write(data)
 
     def on_response(self, error: str, plain: object) -> None:
-        """Handle the response to the oldest request; can raise ``WireError``."""
+        """Handle a peer's response to the oldest unanswered Raft request.
+
+        ``error`` is the response's error string, and ``plain`` is its msgpack map.
+        Raises ``WireError`` if the response is invalid.
+        """
         if not self._pending:
             raise wire.WireError("received a response without a pending request")
         _, context = self._pending.popleft()
@@ -237,7 +249,9 @@ class OutboundConnection:
         self._report_lost(retry=retry)
 
     def close(self) -> None:
-        """Close the connection without reporting lost appends to the Raft driver."""
+        """Close the connection without asking the Raft driver to resend pending
+        entries.
+        """
         self._stop_timer()
         if self._dial is not None:
             self._dial.cancel()
@@ -348,7 +362,9 @@ class ResponseSlot:
         self.data: bytes | None = None
 
     def set_response(self, data: bytes) -> None:
-        """Store the encoded response and schedule a flush of the connection."""
+        """Store the encoded Raft response, and schedule writing it to the
+        connection.
+        """
         self.data = data
         self.connection.ready()
 
@@ -370,7 +386,9 @@ class InboundConnection:
         return slot
 
     def ready(self) -> None:
-        """Schedule a flush because a response has become available."""
+        """Schedule writing the queued Raft responses, because one has become
+        available.
+        """
         if not self._marked:
             self._marked = True
             self._owner.schedule_flush(self)

@@ -94,7 +94,12 @@ class RaftDriver(RaftPump):
     def limit_snapshots(
         self, *, threshold: int, interval: float, trailing_logs: int
     ) -> None:
-        """Apply new snapshot limits after a reload; ``interval`` is in seconds."""
+        """Apply new Raft snapshot settings after a configuration reload.
+
+        ``threshold`` is the number of applied log entries that triggers a snapshot, and
+        ``interval`` is the minimum number of seconds between such snapshots.
+        ``trailing_logs`` is the number of log entries to keep after a snapshot.
+        """
         self._snapshots.limits = msgspec.structs.replace(
             self._snapshots.limits,
             threshold=threshold,

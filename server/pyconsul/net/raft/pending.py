@@ -53,8 +53,9 @@ class Batch:
         """For each original command, the position of its last chunk in ``commands``."""
 
     def split_large(self, first: int) -> None:
-        """Split large commands into chunks; ``first`` is the batch's first log
-        index.
+        """Split the batch's commands that are too large for one log entry into chunks.
+
+        ``first`` is the log index of the batch's first entry.
         """
         whole: list[bytes] = self.commands
         parts: list[bytes] = []
@@ -89,7 +90,9 @@ class Batch:
 
 
 class PendingFutures:
-    """The unresolved proposal and read futures of one Raft driver."""
+    """The futures of a server's Raft proposals and consistent reads that are in
+    progress.
+    """
 
     def __init__(self, *, in_chunks: bool = False) -> None:
         self._in_chunks = in_chunks
@@ -124,10 +127,10 @@ class PendingFutures:
             self._flushed.append((first, time.perf_counter()))
 
     def applied(self, last: int) -> None:
-        """Report to ``on_commit`` how long the newly applied batches took to commit.
+        """Report the commit latency of the newly applied batches of Raft proposals.
 
-        ``last`` is the last applied log index. A batch is reported once its first entry
-        is applied.
+        Each latency is passed to the ``on_commit`` callback. ``last`` is the last
+        applied log index. A batch is reported once its first entry is applied.
         """
         flushed = self._flushed
         while flushed and flushed[0][0] <= last:
@@ -149,13 +152,21 @@ class PendingFutures:
         self._reads[self._read_context] = future
 
     def confirm(self, reads: Iterable[ReadState]) -> None:
-        """Record that a quorum has confirmed these reads."""
+        """Record that a quorum has confirmed this server's leadership for the given
+        reads.
+
+        Each read's future resolves later, in ``release_reads``.
+        """
         for read in reads:
             if (waiter := self._reads.pop(read.context, None)) is not None:
                 self._confirmed.append((read.index, waiter))
 
     def release_reads(self, applied: int) -> None:
-        """Resolve the confirmed reads whose read index is at most ``applied``."""
+        """Resolve the futures of the consistent reads that can now be served.
+
+        A read can be served once a quorum has confirmed leadership for it, and the last
+        applied log index (``applied``) has reached the read's index.
+        """
         if not self._confirmed:
             return
         later: list[tuple[int, asyncio.Future[None]]] = []

@@ -218,7 +218,9 @@ class RaftPump:
             self._crashed(error)
 
     def _crashed(self, error: Exception) -> None:
-        """Stop Raft after an exception that left the core in an unknown state."""
+        """Stop Raft after an exception that left the Raft algorithm in an unknown
+        state.
+        """
         if isinstance(error, CorruptLogError):
             self.fail(error)
         elif isinstance(error, OSError):
@@ -248,8 +250,9 @@ class RaftPump:
         self._arm_timer(core)
 
     def _handle(self, ready: Ready) -> None:
-        """Persist, send and apply one batch of Raft output, in the order that safety
-        requires.
+        """Persist, send and apply one batch of Raft output (a ``Ready``).
+
+        The steps run in the order that the ``Ready`` class documents.
         """
         if ready.lost_after is not None:
             lost = ConsulError("leadership lost while committing log")
@@ -305,7 +308,9 @@ class RaftPump:
             self._pump()
 
     def watch_disk_space(self) -> None:
-        """Subscribe to the store's notifications about a full disk."""
+        """Ask the log store to report when the disk becomes full and when it
+        recovers.
+        """
         self.store.on_full(partial(self._call_on_loop, self._on_full))
 
     def _on_full(self, error: OSError | None) -> None:
@@ -438,7 +443,9 @@ class RaftPump:
         self._applying, self._apply_at = [], 0
 
     def fail(self, error: ConsulError) -> None:
-        """Stop Raft after an unrecoverable error, and notify ``on_failure``."""
+        """Stop Raft after an unrecoverable error, and run the ``on_failure``
+        callbacks.
+        """
         if self._failed is None:
             _log.error("raft: stopped: error=%s", error)
             for callback in list(self.on_failure):

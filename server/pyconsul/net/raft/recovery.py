@@ -96,7 +96,11 @@ def read_peers_file(path: Path, known: Configuration) -> Configuration | None:
 
 
 def _id_of(address: str, ids: Mapping[str, str]) -> str:
-    """Return the ID of the server at ``address``, which is needed to count its vote."""
+    """Return the ID of a server that ``peers.json`` lists only by address.
+
+    ``ids`` maps the known addresses to server IDs. Raft needs the ID to count the
+    server's vote, so an unknown address raises ``StartError``.
+    """
     if address not in ids:
         raise StartError(
             f"recovery failed: peers.json: no server was known at {address!r}: "

@@ -114,11 +114,16 @@ class Host(Protocol):
 
     @property
     def core(self) -> Raft | None:
-        """The Raft core, or ``None`` before the driver has started."""
+        """The Raft algorithm's state machine, or ``None`` before the driver has
+        started.
+        """
         ...
 
     def step(self, message: Message, address: str) -> None:
-        """Pass a message to the Raft core; can raise ``ConsulError``."""
+        """Pass a message from the server at ``address`` to the Raft algorithm.
+
+        Raises ``ConsulError`` if the message cannot be processed.
+        """
         ...
 
     async def durably(
@@ -148,7 +153,7 @@ class Host(Protocol):
         ...
 
     def schedule(self) -> None:
-        """Schedule the processing of the core's pending output."""
+        """Schedule the disk writes, sends and FSM updates that Raft has requested."""
         ...
 
 
@@ -202,7 +207,13 @@ class RaftSnapshots:
     # --- local snapshots ---
 
     def maybe_take(self, core: Raft) -> None:
-        """Start a snapshot if the applied entries or bytes reach the threshold."""
+        """Start a Raft snapshot if enough of the log was applied since the last
+        snapshot.
+
+        The entry count must reach ``limits.threshold``, with ``limits.interval_s``
+        seconds elapsed. Alternatively, the size of the entries must reach
+        ``limits.threshold_bytes``.
+        """
         limits = self.limits
         if self._taking is not None or core.held:
             return
@@ -276,7 +287,9 @@ class RaftSnapshots:
     async def send(
         self, sender: SnapshotSender, address: str, message: SnapshotRequest
     ) -> None:
-        """Stream a snapshot to a follower and report the outcome to the core."""
+        """Stream a snapshot to a follower and report the outcome to the Raft
+        algorithm.
+        """
         peer = message.target
         if peer in self._sending:
             return  # A transfer to this peer is in progress and will report.
@@ -464,9 +477,10 @@ async def _with_retry(step: Callable[[], T]) -> T:
 
 
 async def write_slices(write: Callable[[bytes], object], view: FsmSnapshot) -> None:
-    """Serialize an FSM snapshot and pass the bytes to ``write``, called in a thread.
+    """Serialize the FSM snapshot ``view`` and pass the bytes to the function ``write``.
 
-    Serialization yields to the event loop every few milliseconds.
+    ``write`` runs in a worker thread. Serialization yields to the event loop every few
+    milliseconds.
     """
     pieces: list[bytes] = []
     size = 0

@@ -118,7 +118,9 @@ def _reject_consul_log(directory: Path) -> None:
 def make_core(
     store: LogStore, found: RecoveredState, startup: StartupState, now: float
 ) -> Raft:
-    """Create the Raft core from the state recovered from the store."""
+    """Create the ``Raft`` object from ``found``, the state that was loaded from
+    disk.
+    """
     meta = found.snapshot
     configurations = [
         (index, decode_configuration(data)) for index, data in found.configurations
@@ -179,7 +181,7 @@ async def _write_configuration(
     found: RecoveredState,
     configuration: Configuration,
 ) -> None:
-    """Append a configuration entry in a new term."""
+    """Append a Raft membership entry to the stored log, in a new term."""
     data = encode_configuration(configuration)
     state = HardState(term=found.hard_state.term + 1)
     index = found.last_index + 1

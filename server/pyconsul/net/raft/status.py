@@ -10,7 +10,11 @@ _SUFFRAGES = {VOTER: "Voter", NONVOTER: "Nonvoter", STAGING: "Staging"}
 
 
 def last_contact_text(core: Raft, contact_ms: int) -> str:
-    """Format the last leader contact: ``0`` on the leader, ``never``, or a duration."""
+    """Format the time since the last leader contact, for ``consul info``.
+
+    The result is ``0`` on the leader, ``never`` if there was no contact, and otherwise
+    ``contact_ms`` followed by ``ms``.
+    """
     if core.leadership is not None:
         return "0"
     return "never" if core.last_leader_contact is None else f"{contact_ms}ms"

@@ -195,7 +195,7 @@ class RaftTransport:
     def schedule_flush(
         self, connection: OutboundConnection | InboundConnection
     ) -> None:
-        """Schedule a connection to be flushed after this event loop iteration."""
+        """Schedule writing a connection's queued messages after this loop iteration."""
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
         self._dirty.append(connection)

@@ -123,7 +123,7 @@ class ServerLink(YamuxLink):
         return not self.session.pending(stream)
 
     def consumed(self, stream: int, size: int) -> None:
-        """Return ``size`` bytes to the stream's receive window."""
+        """Let the client send ``size`` more bytes on a yamux stream (flow control)."""
         self.session.consumed(stream, size)
 
     def finish(self, stream: int) -> None:
@@ -155,9 +155,11 @@ class SingleLink(asyncio.Protocol):
         self._paused = False
 
     def data_received(self, data: bytes) -> None:
-        """Pass received bytes to the dispatcher.
+        """Pass received bytes to the ``RpcDispatcher``, which serves the requests in
+        them.
 
-        Reading pauses if more than ``max_held`` bytes arrive while a call is running.
+        Reading from the socket pauses if a call is running and the unprocessed bytes
+        exceed the server's ``max_held`` limit.
         """
         self._held += len(data)
         try:

@@ -149,7 +149,9 @@ class RpcDispatcher:
         self._serve_all(self._reader.feed(data))
 
     def _serve_buffered(self) -> None:
-        """Serve the buffered requests until a call has to wait."""
+        """Serve the buffered RPC requests in order, until one cannot complete
+        immediately.
+        """
         self._serve_all(self._reader.next())
         while self._held and not self.busy and not self._ended:
             self._feed(self._held.popleft())
@@ -248,7 +250,11 @@ class RpcDispatcher:
     def _on_encoded(
         self, name: str, seq: int, chunks: asyncio.Future[list[bytes]]
     ) -> None:
-        """Send a large reply once it is encoded."""
+        """Send a large RPC reply after its incremental encoding has finished.
+
+        ``chunks`` is the future of the encoded bytes. If encoding failed, send the
+        error instead.
+        """
         if self._encoding is not chunks:
             return
         self._encoding = None

@@ -24,7 +24,11 @@ _BATCH = 100  # Items encoded or decoded between time checks.
 
 
 def is_large(method: RpcMethod, items: object) -> bool:
-    """Return whether a reply has too many items to be processed in one step."""
+    """Return whether an RPC reply is a list of more than ``LARGE_REPLY_ITEMS`` items.
+
+    Such a reply is encoded and decoded in steps, so that it does not block the event
+    loop.
+    """
     return (
         bool(method.many)
         and isinstance(items, list)
@@ -83,7 +87,11 @@ def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
 
 
 class _Items(list[Any]):
-    """A large list that frees its items gradually to avoid blocking the event loop."""
+    """The items of a large RPC reply.
+
+    When the list is discarded, its items are freed a few at a time, so that freeing
+    them does not block the event loop.
+    """
 
     def __del__(self) -> None:
         run_sliced(_free(self[:]))

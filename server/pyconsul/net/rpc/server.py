@@ -352,7 +352,11 @@ class RpcServer:
         writer: asyncio.StreamWriter,
         serving: Coroutine[Any, Any, None],
     ) -> None:
-        """Run a connection's handler in a task and close the connection afterwards."""
+        """Run the coroutine ``serving``, which handles a connection, in a new task.
+
+        The connection's ``writer`` is closed afterwards. ``what`` names the type of
+        connection in log messages.
+        """
 
         async def whole() -> None:
             try:

@@ -220,7 +220,11 @@ async def serve_snapshots(
     writer: asyncio.StreamWriter,
     plain: Any,
 ) -> None:
-    """Serve one snapshot connection; this is the ``snapshot`` hook of ``RpcServer``."""
+    """Serve one snapshot save or restore request that arrived on the RPC port.
+
+    ``plain`` is the decoded msgpack request, and ``port`` is the service that executes
+    it. This function is the ``snapshot`` handler of ``RpcServer``.
+    """
     try:
         request = from_plain(plain, SnapshotRequest)
         if request.op == SAVE:

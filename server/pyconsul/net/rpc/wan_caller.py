@@ -147,7 +147,10 @@ class WanCaller:
             self._leave(address)
 
     def _leave(self, address: str) -> None:
-        """Stop using an address, unless another known server still has it."""
+        """Stop pinging an address and sending RPCs to it, after its server was removed.
+
+        This does nothing if another known server has the same address.
+        """
         if self._knows(address):
             return
         if silent := self._unresponsive.pop(address, None):
@@ -291,7 +294,7 @@ class _UnresponsiveServer:
         self.task: Task[None] = loop.create_task(reviving)
 
     def lose(self, address: str, error: ConsulError) -> None:
-        """Record that the connection to the server has failed."""
+        """Record that the RPC connection to the unresponsive server has failed."""
         if self.error is None:
             text = 'wan: server is not responding: server=%s error="%s"'
             log.warning(text, address, error)

@@ -74,7 +74,10 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.transport.resume_reading()
 
     def handle(self, events: list[Event]) -> None:
-        """Pass session events to the subclass; drop the connection on a failure."""
+        """Pass yamux session events to ``on_event``, which subclasses implement.
+
+        The connection is closed if the session reports a failure.
+        """
         for event in events:
             if event.__class__ is SessionFailed:
                 self.drop(cast(SessionFailed, event).reason)
@@ -106,7 +109,9 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write the session's output now, unless the transport is full."""
+        """Write the yamux session's output now, unless the socket's write buffer is
+        full.
+        """
         self._scheduled = False
         if self._paused or self.transport is None:
             return

@@ -57,7 +57,9 @@ class Journal:
         """
 
     def index(self, *tables: str) -> int:
-        """Return the Raft index of the latest write to these tables, at least 1."""
+        """Return the Raft index of the latest write to any of the named tables, at
+        least 1.
+        """
         indexes = self.indexes
         return max(1, *[indexes.get(table, 0) for table in tables])
 
@@ -84,7 +86,8 @@ class Journal:
         self.watch.touch(self.watch.tables, table)
 
     def raise_index(self, name: str, index: int) -> None:
-        """Increase the Raft index that is recorded for ``name`` to at least ``index``.
+        """Increase the last-write Raft index of the table ``name`` to at least
+        ``index``.
 
         This is used while a snapshot is restored.
         """
@@ -92,18 +95,21 @@ class Journal:
             self.indexes[name] = index
 
     def set_index(self, name: str, index: int) -> None:
-        """Record ``index`` as the Raft index of the last write to ``name``.
+        """Record ``index`` as the Raft index of the last write to the data called
+        ``name``.
 
-        A rollback undoes this change.
+        ``name`` is a table name or a finer key, such as ``service.NAME``. A rollback
+        undoes this change.
         """
         if self.undo is not None:
             self.undo.append(_undo_step(self.indexes, name))
         self.indexes[name] = index
 
     def drop_index(self, name: str) -> None:
-        """Remove the Raft index that is recorded for ``name``.
+        """Forget the Raft index of the last write to the data called ``name``.
 
-        A rollback undoes this change.
+        ``name`` is a table name or a finer key, such as ``service.NAME``. A rollback
+        undoes this change.
         """
         if name in self.indexes:
             if self.undo is not None:

@@ -188,10 +188,10 @@ class OrderedTable(Generic[V]):
         self._count += sum(len(chunk.keys) for chunk in taken)
 
     def sweep(self, up_to: int) -> Generator[None, None, None]:
-        """Remove the values with an index of at most ``up_to``, yielding after each
-        chunk.
+        """Remove the values whose Raft index is at most ``up_to``.
 
-        The table can be read and written between the steps.
+        The generator pauses after each chunk of keys. The table can be read and written
+        during the pauses.
         """
         at = 0
         while at < len(self._chunks):
@@ -318,7 +318,10 @@ def finish_truncated_list(
 def _truncate_keys(
     found: list[str], keys: list[str], start: int, separator: str
 ) -> Generator[None, None, None]:
-    """Append ``keys`` to ``found``, truncated at the first separator past ``start``."""
+    """Append ``keys`` to the list ``found``, each cut off after a ``separator``.
+
+    The search for the separator begins at the character position ``start``.
+    """
     at, last_prefix = 0, found[-1] if found else ""
     while at < len(keys):
         key = keys[at]

@@ -138,11 +138,14 @@ class Table(Generic[R]):
         return [self.rows[key].record for key in sorted(keys)] if keys else []
 
     def list(self) -> Read:
-        """Return a ``Read`` of all records, sorted by key."""
+        """Return all records, sorted by key, as a query result (``Read``)."""
         return self.as_read(self.all())
 
     def get(self, key: Any) -> Read:
-        """Return a ``Read`` of the record with this key; its value may be ``None``."""
+        """Return the record with this key as a query result (``Read``).
+
+        The result's value is ``None`` if the record does not exist.
+        """
         return self.as_read(self.find(key))
 
     def as_read(self, value: Any) -> Read:
@@ -275,7 +278,11 @@ class Table(Generic[R]):
 
 
 def with_default_indexes(record: R, index: int) -> R:
-    """Return a restored record with missing Raft indexes set to ``index``."""
+    """Return a record from a snapshot, with its Raft indexes filled in.
+
+    If the record has no modify index, it is set to ``index``, and so is a missing
+    create index.
+    """
     found = cast(Any, record)
     if getattr(found, "modify_index", True):
         return record

@@ -83,7 +83,11 @@ class CellIndex:
         return self.waiting.pop(name, ())
 
     def matches(self, name: str, key: str) -> bool:
-        """Return whether a change to a KV key affects the subscribers of ``name``."""
+        """Return whether a write to the KV key ``key`` affects the watched key
+        ``name``.
+
+        This class watches single keys, so the two must be equal.
+        """
         return name == key
 
 
@@ -144,7 +148,10 @@ class Cell:
         self.space.add(self.name, waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
-        """Unsubscribe ``waiter``; nothing stays stored after the last one leaves."""
+        """Stop notifying ``waiter`` of changes to the watched state.
+
+        Once the last subscriber is removed, the subscription uses no memory.
+        """
         self.space.remove(self.name, waiter)
 
     def __repr__(self) -> str:
@@ -206,7 +213,11 @@ class WatchSet:
                     self.touched.append((space, name))
 
     def touch(self, space: CellIndex, name: str) -> None:
-        """Mark the item ``name`` as changed, to notify its subscribers at commit."""
+        """Mark a watched item as changed, so that ``commit`` notifies its subscribers.
+
+        ``name`` identifies the item within ``space``, which holds the subscriptions for
+        one type of data.
+        """
         if name in space.waiting:
             self.touched.append((space, name))
 

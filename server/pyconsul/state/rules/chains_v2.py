@@ -41,7 +41,9 @@ def check_chains(
     old: ConfigEntry | None,
     datacenter: str,
 ) -> None:
-    """Raise ``CommandError`` if the write to the table has broken a discovery chain."""
+    """Raise ``CommandError`` if writing the config entry has broken a discovery
+    chain.
+    """
     if entry.kind == _INTENTIONS:
         _check_permissions(_Chains(table, datacenter), entry.name)
     elif entry.kind in _CHECKED_KINDS:

@@ -253,7 +253,14 @@ class Catalog:
         entry.invalidate_rows()
 
     def _check_name(self, node: Node, known: NodeEntry | None) -> None:
-        """Reject a node name that belongs to a live node with a different ID."""
+        """Raise ``CommandError`` if the name of ``node`` belongs to a node with another
+        ID.
+
+        ``known`` is the registered node that has the ID of ``node``, if any. A new node
+        can take the name of a dead node, whose ``serfHealth`` check is missing or
+        critical. A renamed node can do so only if ``rules.renames_replace_dead_nodes``
+        is set.
+        """
         holder = self.nodes.get(node.node.lower())
         if holder is None or not holder.node.id or holder is known:
             return
@@ -390,7 +397,11 @@ class Catalog:
                 watch.touch(watch.connect, dest)
 
     def _on_instance_removed(self, index: int, name: str) -> None:
-        """Update the Raft index and watches of a service that lost an instance."""
+        """Record that the service ``name`` lost an instance at Raft index ``index``.
+
+        This updates the service's Raft index and wakes the blocking queries on the
+        service.
+        """
         journal = self.journal
         if name in self.groups:
             journal.set_index(f"service.{name}", index)
@@ -598,9 +609,10 @@ class Catalog:
     def _drop_older(
         self, entry: NodeEntry, *records: NodeService | HealthCheck
     ) -> NodeService | HealthCheck:
-        """Return the older of two snapshot records with colliding IDs.
+        """Return the older of two restored services or checks whose IDs collide.
 
-        If the IDs differ by case, the older record is also added to ``dropped``.
+        The older record has the lower modify index. If the IDs differ by case, it is
+        also added to ``dropped``, the list of records that the restore skipped.
         """
         older, newer = sorted(records, key=lambda record: record.modify_index)
         first, second = (

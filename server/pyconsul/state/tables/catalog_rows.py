@@ -69,7 +69,11 @@ class NodeEntry:
         return row.record if row is not None else None
 
     def invalidate_rows(self) -> None:
-        """Drop the cached rows of all instances, after the node record changed."""
+        """Discard the cached query results of this node's service instances.
+
+        Those results include the node record, so call this after the record has
+        changed.
+        """
         for instance in self.instances.values():
             instance.catalog_row = instance.health_row = None
 
@@ -122,9 +126,9 @@ class NodeEntry:
         return own + self.checks_of(service_id)
 
     def containers(self) -> list[dict[str, Any]]:
-        """Return this node's internal dicts.
+        """Return the dicts in which this node holds its service instances and checks.
 
-        After the node is deleted, the dicts must be cleared to break reference cycles.
+        After the node is deleted, the caller must clear them to break reference cycles.
         """
         return [self.instances, self.checks, self._checks_of]
 
@@ -138,7 +142,7 @@ class NodeEntry:
 
 
 class Instance:
-    """A service instance in the catalog, with its node and its cached result rows."""
+    """A service instance in the catalog, with its node and its cached query results."""
 
     __slots__ = ("_passing", "catalog_row", "health_row", "key", "node_entry", "svc")
 

@@ -173,7 +173,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return True
 
     def check_change(self, entry: ConfigEntry, datacenter: str, *, gone: bool) -> None:
-        """Raise ``CommandError`` if a proposed write would invalidate other entries."""
+        """Raise ``CommandError`` if writing ``entry`` would make a config entry
+        invalid.
+
+        If ``gone`` is true, this method checks the deletion of ``entry`` instead.
+        """
         check_change(self, entry, datacenter, gone=gone)
 
     def _changed(self, index: int, key: Any, record: ConfigEntry) -> None:
@@ -183,7 +187,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
             watch.touch(watch.tables, _ROUTING_OF + record.name.lower())
 
     def insert(self, record: ConfigEntry, last_index: int) -> None:
-        """Insert a restored entry, keeping the newer one if two have the same key."""
+        """Insert a config entry from a snapshot.
+
+        If an entry with the same kind and name already exists, the newer entry is kept.
+        """
         key = self.schema.key(record)
         known = super().find(key)
         if known is not None:
@@ -242,9 +249,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(value, index, cells, cacheable=False)
 
     def gateway_services(self, gateway: str) -> Read:
-        """Read a gateway's ``GatewayService`` links, sorted by service and port.
+        """Read the services that a gateway serves, as ``GatewayService`` records.
 
-        With a wildcard link, the result also watches the services table.
+        They are sorted by service and port. If the gateway's config entry has the
+        wildcard ``*``, a blocking query on the result also wakes when the catalog's
+        services change.
         """
         tables = [GATEWAYS]
         services: list[GatewayService] = []

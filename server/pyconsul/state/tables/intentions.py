@@ -110,7 +110,12 @@ def check_unique_sources(sources: Iterable[Plain]) -> None:
 def _check_legacy_allowed(
     new: Plain, sources: Iterable[Plain], destination: str
 ) -> None:
-    """Reject a legacy intention if the entry already has sources without legacy IDs."""
+    """Reject a write through the pre-1.9 intention API that conflicts with newer data.
+
+    ``new`` is the intention to write. If it has a ``LegacyID``, all existing
+    ``sources`` of the destination must also have one. Otherwise ``CommandError`` is
+    raised.
+    """
     if new.get("LegacyID") and not all(one.get("LegacyID") for one in sources):
         raise CommandError(
             "cannot use legacy intention API to edit intentions with a destination of"
@@ -134,7 +139,10 @@ def _destination_of(config: ConfigEntryTable, intention_id: str) -> str:
 
 
 def _source(mutation: Plain, destination: str) -> Plain:
-    """Return the ``Sources`` item that a mutation writes, with its precedence set."""
+    """Return the intention that a Raft command writes, with its precedence set.
+
+    The result is an item for the ``Sources`` list of a ``service-intentions`` entry.
+    """
     source = plain_map(mutation.get("Value"))
     if source.get("Precedence"):
         return source

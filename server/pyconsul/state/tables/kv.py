@@ -208,7 +208,10 @@ class KVTable:
     # -- writes ----------------------------------------------------------
 
     def set(self, index: int, entry: DirEntry) -> DirEntry:
-        """Write a key, keeping its lock holder, and return the stored entry."""
+        """Write a KV entry and return the stored entry.
+
+        If a session holds the key's lock, the session keeps it.
+        """
         row = self.find(entry.key)
         return self._write(index, entry, row, row.record.session if row else "")
 
@@ -373,9 +376,10 @@ class KVTable:
         session: str,
         lock_index: int | None = None,
     ) -> DirEntry:
-        """Store a KV entry, mark its watches as changed and return the stored entry.
+        """Store a KV entry and return the stored entry.
 
-        Nothing is written if the entry is unchanged. ``row`` is the key's current row.
+        ``row`` is the key's current row. If the entry is unchanged, nothing is written.
+        Otherwise the blocking queries on the key wake at the next commit.
         """
         key = entry.key
         name = to_byte_key(key)

@@ -35,7 +35,10 @@ from pyconsul.types.gomsgpack import from_plain, to_plain
 
 
 def _optional_record(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the format of a reply with an optional record and ``QueryMeta``."""
+    """Return the wire format of an RPC reply whose field ``member`` is a record or nil.
+
+    The record has the type ``kind``. The reply also has the ``QueryMeta`` fields.
+    """
     return indexed(
         member,
         lambda value: None if value is None else to_plain(value),

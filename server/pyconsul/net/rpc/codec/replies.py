@@ -1,7 +1,8 @@
 """Encode and decode RPC replies.
 
-A reply on the wire does not state its consistency mode and is not limited to passing
-instances (``?passing``). The decoders apply both from the request.
+A reply on the wire does not state its consistency mode, so the decoders copy the mode
+from the request. A reply also includes unhealthy instances, which the decoders remove
+if the request asked only for passing instances (``?passing``).
 """
 
 from __future__ import annotations

@@ -79,7 +79,11 @@ def with_meta(reply: Reply, **members: Any) -> Plain:
 
 
 def reply_from_meta(value: Any, plain: Plain, args: Any) -> Reply:
-    """Build a ``Reply`` from a value, its ``QueryMeta`` and the request."""
+    """Build a ``Reply`` that holds the decoded result ``value`` of a read RPC.
+
+    Its query metadata comes from the reply's msgpack map ``plain`` and from the request
+    ``args``.
+    """
     get = plain.get
     reply = Reply(value, as_uint(get("Index"), "Index"))
     if get("KnownLeader") is not True:
@@ -174,7 +178,10 @@ def meta_record(kind: type[Any]) -> ReplyFormat:
 
 
 def bare(write: Callable[[Any], Any], read: Callable[[Any], Any]) -> ReplyFormat:
-    """Return the format of a reply that is a single value without ``QueryMeta``."""
+    """Return the wire format of an RPC reply that is one value without ``QueryMeta``.
+
+    ``write`` encodes the value and ``read`` decodes it.
+    """
     return ReplyFormat(
         lambda reply, args: write(reply.value), lambda plain, args: Reply(read(plain))
     )

@@ -124,7 +124,11 @@ _KIND = re.compile(r"[a-z-]*")
 
 
 def _service_dump_from_plain(plain: Any) -> DCSpecificRequest:
-    """Decode a ``ServiceDumpRequest``, converting its service kind to a filter."""
+    """Decode a ``ServiceDumpRequest`` to a ``DCSpecificRequest``.
+
+    If the request selects a service kind, the condition ``Service.Kind == "KIND"`` is
+    added to the result's filter expression.
+    """
     held = as_map(plain, "ServiceDumpRequest")
     args = from_plain(held, DCSpecificRequest)
     if not held.get("UseServiceKind"):

@@ -375,19 +375,26 @@ def time_from_plain(value: Any) -> int:
 
 
 def raw_parts(value: Any, what: str) -> list[Any]:
-    """Decode the concatenated msgpack values inside a raw value."""
+    """Decode a msgpack string whose bytes are themselves a series of msgpack values.
+
+    ``what`` names the field in error messages.
+    """
     if not isinstance(value, str | bytes):
         raise wrong_type_error(what, value, "raw")
     return list(unpack_stream([raw_bytes(value)], RAW_LIMIT))
 
 
 def pack_parts(*parts: Any, single_floats: bool = False) -> bytes:
-    """Encode values as concatenated msgpack, to be sent as one raw value."""
+    """Encode several values as msgpack and concatenate the results.
+
+    The caller sends the bytes as one msgpack string. With ``single_floats``, floats are
+    encoded in 32 bits.
+    """
     return b"".join([pack(part, single_floats=single_floats) for part in parts])
 
 
 def config_entry_from_plain(kind: str, value: Any) -> ConfigEntry:
-    """Decode a config entry, which can be nested in a raw value.
+    """Decode a config entry from a msgpack map, or from a string that holds such a map.
 
     If ``kind`` is empty, the entry's ``Kind`` field is used.
     """
@@ -401,5 +408,8 @@ def config_entry_from_plain(kind: str, value: Any) -> ConfigEntry:
 
 
 def single_floats(entry: ConfigEntry) -> bool:
-    """Return whether a config entry uses 32-bit floats, as splitter weights do."""
+    """Return whether a config entry's floats are encoded in 32 bits on the wire.
+
+    This is true only for ``service-splitter`` entries, whose weights are 32-bit floats.
+    """
     return entry.kind == "service-splitter"
