@@ -192,10 +192,10 @@ class Flag(click.Option):
         return "true" if default is True else str(default)
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
-        """Return the flag's default value without click's type conversion.
+        """Override click's type conversion so that a flag's default is used as it is.
 
-        click sees only default values, because :class:`Command` parses the arguments
-        itself.
+        click calls this only for default values, because :class:`Command` parses the
+        values on the command line itself.
         """
         return () if self.multiple and value is None else value
 

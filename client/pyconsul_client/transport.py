@@ -401,9 +401,10 @@ class HttpTransport:
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
         """Return the exception for a request that hit the agent's connection limit.
 
-        If this transport's own blocking queries used up the limit, some of their
-        connections are closed and the error is harmless. Otherwise, other programs hold
-        the connections, and the error must be reported.
+        If this transport has two or more blocking-query connections open, it lowers its
+        own limit for them and returns ``ConnectionRefusedByLimitError``, which callers
+        treat as harmless. Otherwise, other programs hold the agent's connections, and
+        the result is a plain ``TransportError``, which callers report.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))

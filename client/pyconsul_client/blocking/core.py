@@ -261,7 +261,11 @@ class ViewCore:
         return delay
 
     def unanswered(self) -> None:
-        """Discard the pending request without counting it as a failure."""
+        """Forget the last planned request, without a backoff or a reset of the index.
+
+        The caller uses this instead of ``failed`` when the agent rejected the
+        connection because of its connection limit.
+        """
         self._pending = None
 
     def _too_old(self, freshness: Freshness, mode: Mode) -> bool:

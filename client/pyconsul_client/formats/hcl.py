@@ -328,7 +328,12 @@ class _Parser:
     def _same_labels(
         self, found: dict[str, Any], name: str, labelled: bool, path: str
     ) -> None:
-        """Reject a mix of labelled and unlabelled blocks with the same name."""
+        """Raise ``HclError`` if HCL blocks called ``name`` occur with and without
+        labels.
+
+        For example, ``a "x" {}`` cannot be mixed with ``a {}``, unless the parser was
+        created with ``mixed``.
+        """
         seen = self._labelled.setdefault((id(found), name), [])
         seen.append(labelled)
         if not self._mixed and True in seen and False in seen:

@@ -197,8 +197,10 @@ class Connection:
 
     @property
     def can_open(self) -> bool:
-        """Whether new streams can be opened, not considering the concurrent stream
-        limit.
+        """Whether the connection is not closing and has unused stream IDs left.
+
+        Both are needed to open a stream. The caller must check the peer's limit of
+        concurrent streams separately.
         """
         return not self.is_closing and self._last_stream_id < MAX_31_BITS
 

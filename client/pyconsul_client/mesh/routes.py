@@ -98,10 +98,11 @@ class Target:
         return Query(path, tuple(params), Kind.SERVICE)
 
     def search(self, here: str) -> Query:
-        """Return a query that finds mesh gateways by service kind, not by name.
+        """Return a query that finds mesh gateways whatever their service name is.
 
-        ``here`` is the local datacenter. The query scans the whole catalog, so use it
-        only as a fallback.
+        It selects services of the kind ``mesh-gateway``. ``here`` is the local
+        datacenter. The query scans the whole catalog, so use it only if no gateway is
+        found by name.
         """
         params = (
             ("dc", self._gateway_datacenter(here)),

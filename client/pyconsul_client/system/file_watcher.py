@@ -49,7 +49,11 @@ def files_in(path: Path) -> Iterable[Path]:
 
 
 class WatchedFiles:
-    """Tracks a set of paths for changes; ``files_of`` expands a path to its files."""
+    """Detects when watched files are created, modified or deleted.
+
+    A watched path can be a directory. The function ``files_of`` returns the files that
+    each watched path stands for.
+    """
 
     def __init__(self, files_of: Callable[[Path], Iterable[Path]] = files_in) -> None:
         self._files_of = files_of

@@ -51,11 +51,12 @@ def select(
     is_valid: Callable[[str], bool],
     warn: Callable[[str], object],
 ) -> list[str]:
-    """Return the configuration files to read among the files ``found`` in a directory.
+    """Choose which of the files ``found`` in a configuration directory to read.
 
-    A file that passes ``is_required`` is always read. Any other file is read only if
-    its name suggests configuration and it passes ``is_valid``. ``warn`` gets a message
-    for each skipped file, except for hidden files and duplicates.
+    A file is always chosen if the caller's test ``is_required`` accepts its path. Any
+    other file is chosen only if its name looks like that of a configuration file and
+    the test ``is_valid`` accepts it. ``warn`` is called with a message for each skipped
+    file, except for hidden files and duplicates.
     """
     paths = list(found)
     # A Kubernetes volume has each file twice: in a hidden directory, and as a link.

@@ -36,8 +36,10 @@ class Context:
     random: Random = field(default_factory=Random)
 
     def backoff(self) -> Backoff:
-        """Return a new backoff without a retry limit; each tool decides when to give
-        up.
+        """Return a new ``Backoff`` that computes the delays between retries to Vault.
+
+        It uses the ``vault { retry }`` delays but allows unlimited retries, because
+        each tool decides for itself when to give up.
         """
         retry = self.settings.retry
         return Backoff(

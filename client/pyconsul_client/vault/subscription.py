@@ -121,12 +121,12 @@ class Subscription:
                 self._wake.set()
 
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
-        """Update the subscription after the tool's configuration has been reloaded.
+        """Reschedule this secret's next request after a configuration reload.
 
-        If the last request failed, it is retried immediately. The secret is read again
-        unless reading it would issue a new credential. ``has_moved`` means that Vault's
-        address has changed, so the lease is checked by renewing it. ``replaces`` forces
-        a new secret to be fetched.
+        A pending retry no longer waits for its backoff. The secret is fetched again if
+        it is one that is kept up to date by periodic reads, or if ``replaces`` is true.
+        Otherwise, a renewable lease is renewed immediately if the last request failed
+        or if Vault's address has changed (``has_moved``).
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"

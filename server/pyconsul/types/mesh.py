@@ -201,10 +201,12 @@ class ServiceID(Record, frozen=True, kw_only=True):
 
 
 class ServiceConfigRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``ConfigEntry.ResolveServiceConfig``.
+    """Request for ``ConfigEntry.ResolveServiceConfig``: a proxy's central
+    configuration.
 
-    ``mesh_gateway`` and ``mode`` are the proxy's own settings. Upstreams are listed in
-    ``upstream_ids``, or in ``upstreams`` by pre-1.9 agents.
+    ``mesh_gateway`` and ``mode`` are the mesh gateway mode and the proxy mode from the
+    proxy's own registration. Agents list the proxy's upstreams in ``upstream_ids``,
+    except that agents older than Consul 1.9 list them in ``upstreams``.
     """
 
     name: str = ""

@@ -258,9 +258,11 @@ class Row(msgspec.Struct, eq=False, gc=False):
         return cached
 
     def plain(self, write: Any) -> dict[str, Any]:
-        """Return the row's wire map, calling ``write(record)`` only the first time.
+        """Return the stored record as a dict for RPC messages, keyed by wire field
+        names.
 
-        The map is shared, so callers must not modify it.
+        The function ``write`` converts the record on the first call, and the result is
+        cached. Callers share the dict, so they must not modify it.
         """
         cached = self._plain
         if cached is None:

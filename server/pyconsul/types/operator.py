@@ -136,7 +136,8 @@ class ReplicationStatus(Record, frozen=True, kw_only=True):
 class AutopilotConfig(Record, frozen=True, kw_only=True):
     """The autopilot settings that ``Operator.AutopilotGetConfiguration`` returns.
 
-    The field defaults are zero values. A new cluster uses ``DEFAULT_AUTOPILOT``.
+    The fields of this class default to 0, false or an empty string. The settings with
+    which a new cluster starts are in ``DEFAULT_AUTOPILOT`` instead.
     """
 
     cleanup_dead_servers: bool = False

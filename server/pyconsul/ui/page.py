@@ -226,9 +226,11 @@ class PageRequest:
         return address + query_text(values) if values else address
 
     def here(self, **values: object) -> str:
-        """Return the current page's URL with some query parameters changed.
+        """Return the current page's URL, with the keyword arguments as query
+        parameters.
 
-        The ``page`` and ``index`` parameters are dropped unless given.
+        The request's other query parameters are kept, except for ``page`` (the page
+        number) and ``index`` (the long-poll hash).
         """
         params = {name: self.query.get(name) for name in self.query.names()}
         for name in ("index", "page"):

@@ -145,10 +145,11 @@ class Site:
         version: Version | None = None,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
     ) -> tuple[PageRequest, PageContent]:
-        """Run the page handler ``view``, render its result, and return ``(visit,
-        content)``.
+        """Produce the response to a UI request by running its handler and template.
 
-        If the handler raises ``ConsulError``, the content is an error page.
+        The handler is ``view`` if given, and otherwise ``page.view``. Return the
+        request ``visit`` together with the resulting content. If the handler raises
+        ``ConsulError``, the content is an error page.
         """
         visit.replies = []
         visit.version = version

@@ -44,13 +44,16 @@ def table(
     meta: Callable[[T], Iterable[tuple[str, str]]] | None = None,
     state: Callable[[T], str] | None = None,
 ) -> Table[T]:
-    """Filter, sort and paginate rows by ``?state``, ``?q``, ``?sort`` and ``?page``.
+    """Filter, sort and paginate a UI table's rows as the URL's query parameters ask.
 
-    Each word of ``?q`` must occur in one of the strings that ``names(row)`` returns. A
-    word like ``tag:http`` is instead matched against ``facts["tag"](row)``. Any other
-    pair, like ``zone:a``, can also match ``meta(row)``. ``sorts`` maps the values of
-    ``?sort`` to key functions, and its first item is the default. A leading ``-`` in
-    ``?sort`` reverses the order.
+    - ``?state`` keeps the rows for which ``state(row)`` returns that health state.
+    - ``?q`` is a search text. Each word must occur in one of the strings that
+      ``names(row)`` returns. A word like ``tag:http`` is instead matched against
+      ``facts["tag"](row)``. If the part before the colon is not in ``facts``, as in
+      ``zone:a``, the word can also match the row's metadata, ``meta(row)``.
+    - ``?sort`` selects a key function from ``sorts``, whose first item is the default.
+      A leading ``-`` reverses the order.
+    - ``?page`` is the page number.
     """
     everything = list(rows)
     text, wanted = query.get("q"), query.get("state")

@@ -146,9 +146,9 @@ class SearchResult:
 def search(entries: Sequence[DirEntry], text: str, below: int) -> SearchResult:
     """Search KV entries for ``text`` in their keys and values, ignoring case.
 
-    Key names are searched before values, and the first ``below`` characters of each
-    name are skipped. The search stops after ``MAX_RESULTS`` matches or ``SEARCH_S``
-    seconds of CPU time. Return the matches as a ``SearchResult``.
+    Key names are searched before values. ``below`` is the length of the prefix that the
+    keys share, which is not searched. The search stops after ``MAX_RESULTS`` matches or
+    ``SEARCH_S`` seconds of CPU time. Return the matches as a ``SearchResult``.
     """
     until = thread_time() + SEARCH_S
     wanted = text.casefold()

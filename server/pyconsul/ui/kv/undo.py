@@ -41,7 +41,11 @@ class UndoStore:
         self._entries: dict[str, UndoEntry] = {}
 
     def put(self, visit: PageRequest, said: str, back: Sequence[Edit] = ()) -> str:
-        """Store an operation's message and undo edits, and return the entry's ID."""
+        """Store how to undo a completed KV operation, and return the new entry's ID.
+
+        ``said`` is the message that describes the operation to the user, and ``back``
+        holds the edits that would undo it.
+        """
         self._expire()
         size = sum(100 + len(one.after.value) for one in back if one.after)
         if UNDO_BYTES.is_below(size):

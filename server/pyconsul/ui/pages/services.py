@@ -167,7 +167,10 @@ async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
 
 
 def _decide(rules: Sequence[Intention], source: str) -> Intention | None:
-    """Return the first intention that matches a source service."""
+    """Return the first intention in ``rules`` whose source is ``source`` or ``*``.
+
+    Return ``None`` if there is no such intention.
+    """
     return next((one for one in rules if one.source_name in (source, WILDCARD)), None)
 
 
