@@ -340,10 +340,10 @@ def _sort_origin(
 def _sorted(
     server: Context, source: QuerySource, nodes: list[CheckServiceNode]
 ) -> list[CheckServiceNode]:
-    """Return the instances sorted by RTT from the source node.
+    """Return service instances sorted by their RTT from the node that ``source`` names.
 
-    An instance that runs on the source node itself moves to the front if it is among
-    the ``_NEAREST`` first results.
+    If an instance on that node is among the first ``_NEAREST`` results, it is moved to
+    the front.
     """
     if not source.node or source.datacenter not in ("", server.options.datacenter):
         return nodes

@@ -40,11 +40,11 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 
 
 def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
-    """``Status.LogRules``: report how this server applies Raft commands.
+    """``Status.LogRules``: report which version of the state machine this server runs.
 
-    The effect of each Raft command is defined by a numbered set of rules. The reply has
-    three version numbers: the version at the start of this server's log, the version in
-    use, and the newest version that the server supports.
+    The version determines the effect that each Raft command has on the state store. The
+    reply has three version numbers: the version at the start of this server's log, the
+    version in use, and the newest version that the server supports.
     """
     initial = server.state.initial_rules
     return Reply(

@@ -62,8 +62,8 @@ def intention_upstreams(
 class _TopologyBuilder:
     """Builds the upstream and downstream topology of one service.
 
-    For blocking queries, it collects the Raft index and the change notifications
-    (``Cell`` objects) of every state store read.
+    The builder tracks all the state store data that it reads, so that a blocking query
+    wakes when any of that data changes.
     """
 
     def __init__(self, server: Context, authz: Authorizer, service: str) -> None:

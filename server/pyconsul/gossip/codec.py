@@ -408,7 +408,11 @@ def encode_push_pull(
 
 
 class StreamHeader(msgspec.Struct, rename="pascal", gc=False):
-    """Header of a push/pull or of a user message in a stream."""
+    """The header of a memberlist message on a TCP connection.
+
+    It gives the size of the content that follows: either a node's membership state
+    (push/pull) or a Serf message.
+    """
 
     nodes: Annotated[int, msgspec.Meta(ge=0, le=_NODES_MAX)] = 0
     user_state_len: UInt32 = 0

@@ -101,7 +101,12 @@ class StateRules:
         self._accept(node, alive, now)
 
     def is_stale(self, name: str, incarnation: int, host: str, port: int) -> bool:
-        """Return whether an alive message about another node would change nothing."""
+        """Return whether an alive message repeats what is already known about another
+        node.
+
+        This is the case if the node's address is unchanged and the message's
+        incarnation number is not higher than the known number.
+        """
         node = self._table.nodes.get(name)
         return (
             node is not None

@@ -427,8 +427,8 @@ def by_datacenter(near: View, far: View) -> View:
 def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
     """Return a response builder that encodes a large RPC result incrementally.
 
-    ``make`` converts the result to a ``JsonStream``. Blocking queries that receive the
-    same reply share that stream.
+    ``make`` converts the result to a ``JsonStream``, which encodes JSON in small
+    batches. Blocking queries that receive the same RPC reply share that stream.
     """
 
     def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:

@@ -400,9 +400,10 @@ class Routes:
 
 
 def _group_key(path: str) -> str:
-    """Return the path segment under which prefix routes are indexed for lookup.
+    """Return the part of a URL path that is used to look up candidate prefix routes.
 
-    For example, it is ``kv`` for ``/v1/kv/a``.
+    For an API path, it is the first segment after ``/v1/``, such as ``kv`` for
+    ``/v1/kv/a``.
     """
     if not path.startswith("/v1/"):
         return path[: path.find("/", 1) + 1]

@@ -218,8 +218,10 @@ class _Chain(EagerFuture):
         return True
 
     def _convert(self, done: Future[Any]) -> None:
-        """Call the function on the source future's result, and complete with its
-        outcome.
+        """Apply the chained function to the result of ``done``, the future being waited
+        for.
+
+        This future completes with the function's return value or exception.
         """
         self._awaited = None
         if done.cancelled() or (self._cancels and self.done()):

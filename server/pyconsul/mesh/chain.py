@@ -267,10 +267,11 @@ class _Compiler:
         return found
 
     def _nested_splitter(self, service: str, split: Fields) -> str:
-        """Return the name of a split's destination service if that service splits
-        traffic again.
+        """Return the service to which a split sends traffic, if that service has its
+        own splitter.
 
-        Return ``""`` if the split leads directly to a resolver.
+        A split is one weighted destination in a ``service-splitter`` entry. Return
+        ``""`` if the split leads directly to a resolver.
         """
         onward = split["Service"]
         if onward in ("", service) or split["ServiceSubset"]:

@@ -418,9 +418,12 @@ class CAManager:
     async def _correct_signing_key_id(
         self, state: CAProviderState, config: CAConfiguration
     ) -> None:
-        """Set the active root's ``SigningKeyID`` to the intermediate's key ID.
+        """Correct the active CA root's ``SigningKeyID`` if it is not the intermediate's
+        key ID.
 
-        Earlier versions stored the key ID of the root certificate there.
+        The field must identify the intermediate certificate that signs leaf
+        certificates. Earlier pyconsul versions stored the root certificate's key ID in
+        it.
         """
         key_id = await asyncio.to_thread(key_id_of, state.intermediate_cert)
         if self.active_root().signing_key_id != key_id:

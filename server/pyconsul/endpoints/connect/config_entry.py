@@ -127,9 +127,10 @@ def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
 
 
 class IntentionFormatContext(Context, Protocol):
-    """A server context with access to the migration of legacy intentions.
+    """A server context that knows how intentions are currently stored.
 
-    The migration decides whether intentions can be stored as config entries yet.
+    Endpoints use it to check whether legacy intention records have been migrated, so
+    that intentions can be written as config entries.
     """
 
     intentions: IntentionMigration

@@ -153,7 +153,10 @@ class Replication:
         )
 
     def _record_status(self, name: str, index: int, error: str = "") -> None:
-        """Store the outcome of one replication attempt in ``self.progress``."""
+        """Update the status of the replicator ``name`` after one replication attempt.
+
+        An empty ``error`` means that the attempt succeeded.
+        """
         before = self.progress[name]
         unchanged = before.up_to_date == (not error)
         now = time.time_ns()

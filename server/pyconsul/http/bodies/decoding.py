@@ -192,9 +192,10 @@ _PLAIN: Mapping[Kind, str] = {
 
 
 class Named:
-    """A validator that delegates to another validator but changes its error messages.
+    """A JSON value validator that reports a different type name in its error messages.
 
-    The messages show ``go_type`` as the name of the expected Go type.
+    The validator ``kind`` does the validation. Its messages are changed to show
+    ``go_type`` as the expected Go type.
     """
 
     def __init__(self, kind: Kind, go_type: str) -> None:

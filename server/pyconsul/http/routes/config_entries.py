@@ -309,10 +309,11 @@ def read_fields(
 
 
 def _is_empty(value: Any) -> bool:
-    """Return whether an unknown key's value is empty, so that it can be ignored.
+    """Return whether a JSON value is ``null`` or ``{}``.
 
-    Newer Go clients send unused structs as ``{}``. Nomad does so in ingress gateway
-    entries.
+    An unknown config entry key with such a value is ignored instead of rejected,
+    because newer Go clients send unused structs as ``{}``. Nomad does so in ingress
+    gateway entries.
     """
     return value is None or value == {}
 

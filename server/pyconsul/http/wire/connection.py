@@ -75,8 +75,10 @@ class RequestMetrics(Protocol):
         ...
 
     def tally(self, request: Request) -> RequestCounter:
-        """Return the metrics counter in which cache hits for requests like ``request``
-        are recorded.
+        """Return the metrics counter for cached responses to requests of this kind.
+
+        The caller records in it each time that it serves such a request from the
+        response cache.
         """
         ...
 
@@ -680,10 +682,11 @@ class Connection(asyncio.Protocol):
     # --- responses
 
     def _pump(self) -> None:
-        """Dispatch queued requests in order until a response is not ready yet.
+        """Run the connection's queued requests in order, stopping at one that has to
+        wait.
 
-        Also pause or resume reading from the socket, depending on the queue length and
-        on pending ACL checks.
+        This method also pauses reading from the socket while too many requests are
+        queued or an ACL check is pending, and resumes reading afterwards.
         """
         backlog = self._backlog
         while backlog and self._pending_response is None and self._stream is None:

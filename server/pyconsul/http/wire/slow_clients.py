@@ -37,11 +37,11 @@ class WriteBacklog:
         return len(self._clients)
 
     def add(self, client: SlowClient, size: int, shared: bytes = b"") -> None:
-        """Record that a slow client has ``size`` unsent bytes.
+        """Record that ``size`` response bytes are buffered for a slow client.
 
-        ``shared`` is the response body if other clients might share it, so that it is
-        counted only once. While the total exceeds the limit, disconnect the client that
-        has been stalled longest.
+        ``shared`` is the response body if other clients might share it. A shared body
+        is counted only once. While the bytes buffered for all clients exceed the limit,
+        the client that has been stalled longest is disconnected.
         """
         self.remove(client)
         size, held = (len(shared), shared) if shared else (size, client)

@@ -189,11 +189,10 @@ class ConfigBuilder:
         )
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
-        """Determine which functions (fragments) must run to build a proxy's xDS
-        resources.
+        """Return the functions that must run to build a proxy's xDS resources.
 
-        Return a record of the data that was read to decide this, and the list of
-        fragments.
+        The result is a pair. The first item records which cluster data was read to
+        choose the functions, and the second item is the list of functions.
         """
         parts: list[Fragment] = []
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True

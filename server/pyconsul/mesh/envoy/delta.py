@@ -167,11 +167,12 @@ class DeltaStream:
         return found + self._pending_responses(set())
 
     def _handle_nack(self, found: list[Response], response: Response) -> None:
-        """Handle a response that Envoy rejected, adding any new responses to ``found``.
+        """Handle an xDS response that Envoy rejected (a NACK).
 
         Envoy rejects a whole response if a single value is invalid. If the response had
-        several resources, they are therefore resent one by one. If it had only one
-        resource, that resource is marked as rejected.
+        several resources, each is therefore resent in its own response, which is
+        appended to the list ``found``. If the response had only one resource, that
+        resource is marked as rejected.
         """
         kind, one = response.kind, self._subscribed[response.kind]
         resources = [x for x in response.resources if one.sent.get(x.name) == x.version]

@@ -69,7 +69,11 @@ COMPLETENESS = "@completeness"
 
 
 def unless_unavailable(read: Callable[[], T]) -> T | None:
-    """Return the result of ``read()``, or ``None`` if its data cannot be fetched."""
+    """Call ``read``, a function that returns data for an xDS resource, and return its
+    result.
+
+    Return ``None`` if the data could not be fetched (``InputUnavailableError``).
+    """
     try:
         return read()
     except InputUnavailableError:

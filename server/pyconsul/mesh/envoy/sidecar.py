@@ -107,7 +107,10 @@ class _ProxyRef:
 
 
 def _local(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
-    """Return the clusters for the local application and its exposed paths."""
+    """Return the Envoy clusters through which a sidecar reaches its local application.
+
+    They include the clusters for the HTTP paths that the sidecar exposes without mTLS.
+    """
     settings: Plain = ref.proxy.service.proxy or {}
     config: Plain = settings.get("Config") or {}
     app_protocol = protocol(config)

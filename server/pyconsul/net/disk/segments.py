@@ -331,10 +331,11 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: RecoveredState,
     ) -> None:
-        """Discard the log before a damaged part, if a snapshot covers those entries.
+        """Accept damage in the Raft log if the newest snapshot covers the lost entries.
 
-        ``resumes_at`` is the first valid index after the damage, or the list of later
-        segment files. Raise ``CorruptLogError`` if no snapshot covers the lost entries.
+        The log before the damage is discarded in that case. ``resumes_at`` is the first
+        valid index after the damage, or the list of later segment files. Raise
+        ``CorruptLogError`` if no snapshot covers the lost entries.
         """
         if not isinstance(resumes_at, int):
             resumes_at = _first_of(resumes_at[0]) if resumes_at else 0
