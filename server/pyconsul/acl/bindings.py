@@ -72,7 +72,12 @@ _SCHEMAS = {"jwt": CLAIM_SCHEMA, "kubernetes": SERVICE_ACCOUNT_SCHEMA}
 def compile_selector(
     text: str, method_type: str
 ) -> Callable[[IdentityAttributes], bool]:
-    """Compile a binding rule's selector into a predicate; raises ``ConsulError``."""
+    """Compile the ``Selector`` expression of an ACL binding rule into a function.
+
+    The function takes the attributes of a client that is logging in and returns whether
+    the rule applies. An empty selector matches every client. Raises ``ConsulError`` if
+    the expression is invalid for the auth method type.
+    """
     if not text:
         return lambda facts: True
     try:

@@ -243,9 +243,10 @@ def _time(claims: Mapping[str, Any], name: str) -> float:
 
 
 def _leeway_s(given: str | int, default: int = _LEEWAY_S) -> float:
-    """Convert a configured leeway duration to seconds.
+    """Return the tolerance, in seconds, for validating a JWT's time claims.
 
-    An unset or zero value gives ``default``, and a negative value gives 0.
+    ``given`` is a leeway setting of the auth method. An unset or zero value selects
+    ``default``, and a negative value gives 0.
     """
     try:
         value = parse_duration(given) if isinstance(given, str) and given else given

@@ -74,11 +74,12 @@ class TokenRules:
     def shared_authorizer(
         self, known: dict[tuple[object, ...], Authorizer], *, default_allow: bool
     ) -> Authorizer:
-        """Return the token's authorizer, reusing an equal one from the cache ``known``.
+        """Return the token's authorizer, reusing one that was built for equal rules.
 
-        Tokens with equal rules share an authorizer because merging a thousand rules
-        takes milliseconds, and so does refilling the caches that are keyed by an
-        ``Authorizer``.
+        ``known`` is the cache of existing authorizers. Sharing them saves time in two
+        ways. Merging a thousand rules takes milliseconds. Other caches are keyed by the
+        ``Authorizer`` object, and refilling them for a new object also takes
+        milliseconds.
         """
         key = self.cache_key
         authorizer = known.get(key)

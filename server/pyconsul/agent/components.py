@@ -224,9 +224,10 @@ class Components:
             await asyncio.gather(*work, return_exceptions=True)
 
     async def _join(self) -> None:
-        """Join the ``retry_join`` addresses; shut the agent down if all attempts fail.
+        """Join the cluster through the ``retry_join`` addresses.
 
-        This coroutine then waits until it is cancelled.
+        If all attempts fail, the agent shuts down with status 1. Whether or not the
+        join succeeds, this coroutine does not return until it is cancelled.
         """
         try:
             await self._pools.keep_joining(self._systemd.ready)
@@ -266,7 +267,10 @@ class Components:
             self._ready_if_leading()
 
     def _on_failure(self) -> None:
-        """Exit with status 1, so that a supervisor restarts the agent."""
+        """Shut the agent down with status 1 after a fatal Raft error.
+
+        The nonzero status makes a supervisor restart the agent.
+        """
         log.error("Raft cannot continue. Exiting")
         # Pending requests get their error response first.
         asyncio.get_running_loop().call_later(LEAVE_RESPONSE_S, self._end.now, 1)

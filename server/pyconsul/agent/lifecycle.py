@@ -214,7 +214,7 @@ class Lifecycle:
 
 
 def _has_started(starting: asyncio.Task[Components]) -> bool:
-    """Return whether startup has completed successfully."""
+    """Return whether ``starting``, the task that starts the agent, has succeeded."""
     if not starting.done() or starting.cancelled():
         return False
     return starting.exception() is None

@@ -133,9 +133,10 @@ class _RefreshedCell(TokenCell):
 
 @dataclass(slots=True)
 class _Lookup:
-    """The cached result of one ACL token lookup.
+    """The cached result of looking up one ACL token on the servers.
 
-    ``at`` is the monotonic time at which the cache TTL starts.
+    ``outcome`` is the token's authorizer, or the error to raise for the token. The
+    result counts as fresh for one cache TTL after the monotonic time ``at``.
     """
 
     outcome: Authorizer | type[PermissionDeniedError]
@@ -412,10 +413,12 @@ class CachingAclResolver:
         find: Callable[[list[str]], Awaitable[list[P]]],
         max_age_s: float,
     ) -> dict[str, tuple[float, P | None]]:
-        """Return a map from each wanted policy or role ID to its fetch time and record.
+        """Return the ACL policies or roles with the IDs in ``wanted``.
 
-        Records come from the cache ``known``. ``find`` fetches the records that are
-        missing or older than ``max_age_s``.
+        The result maps each ID to the time when it was fetched and to the record, which
+        is ``None`` if it does not exist. Records are taken from the cache ``known``.
+        The function ``find`` fetches those that are not cached or are older than
+        ``max_age_s`` seconds.
         """
         at = self._clock()
         since = at - max_age_s

@@ -163,7 +163,10 @@ class _Group:
             succeed(waiter.future, reply)
 
     def forward_waiter(self, waiter: _Waiter, role: LeaderGate) -> None:
-        """Forward a blocked request to the leader with its remaining wait time."""
+        """Forward one client's blocking query to the new leader.
+
+        The forwarded query blocks only for the rest of its original wait time.
+        """
         left_s = waiter.slot * RESOLUTION_S - self._owner.loop.time()
         self.leave(waiter)
         if not waiter.future.done():

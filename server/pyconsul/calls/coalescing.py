@@ -61,9 +61,10 @@ class _RoundTrip:
         """
 
     def start(self) -> Future[Reply]:
-        """Send the read and return a future of its reply.
+        """Send the RPC read to a server and return the future of its reply.
 
-        The caller that started the round trip waits on this future directly.
+        The future is for the first caller. Identical reads that arrive later get the
+        reply to a later request.
         """
         upstream = self._owner.start(self._method, self._args)
         upstream.add_done_callback(self._on_done)
@@ -141,9 +142,10 @@ class _Group:
         self.joined: dict[_JoinedRead, None] = {}
 
     def start(self, args: QueryOptions) -> Future[Reply]:
-        """Send the shared blocking request and return a future of its reply.
+        """Send the blocking RPC request that a group of identical reads will share.
 
-        The caller that started the group waits on this future directly.
+        Return the future of its reply. The future is for the read that created the
+        group; reads that join later get their own futures.
         """
         self._expires_at = self._owner.loop.time() + self._owner.timeouts.wait_s(
             args.max_query_time
@@ -169,7 +171,10 @@ class _Group:
         return future
 
     def read_now(self) -> Future[Reply]:
-        """Send the query as a non-blocking read and return the future of its reply."""
+        """Fetch the current result of this group's query without blocking.
+
+        Return the future of the reply.
+        """
         now = msgspec.structs.replace(self._args, min_query_index=0, max_query_time=0)
         return self._owner.call(self._method, now)
 

@@ -182,7 +182,10 @@ class ForwardedCall:
             self.wait_for(reply)
 
     def wait_for(self, attempt: Future[Reply]) -> None:
-        """Track an in-flight attempt and handle its outcome when it completes."""
+        """Handle the reply or error of a sent RPC request when it arrives.
+
+        ``attempt`` is the future of one attempt to send this call to a server.
+        """
         self._attempt = attempt
         self._owner.in_flight[self] = None
         attempt.add_done_callback(self._on_attempt)
@@ -239,7 +242,11 @@ class ForwardedCall:
         return self.future.get_loop().time()
 
     def _reduce_wait(self) -> None:
-        """Reduce a retried blocking query's wait to the time that remains."""
+        """Shorten a blocking query's wait time before the query is retried.
+
+        The retry waits only until the original deadline. If that deadline has passed,
+        the retry does not block.
+        """
         if not self._wait_deadline:
             return
         left = self._wait_deadline - self._now()

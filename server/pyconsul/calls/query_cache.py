@@ -158,7 +158,11 @@ class CachedQuery(CacheEntry):
             self.version.fire()
 
     def on_drop(self) -> None:
-        """Stop the background refresh and invalidate responses built from the reply."""
+        """Clean up after this RPC reply was removed from the agent cache.
+
+        The task that keeps the reply up to date is cancelled, and cached responses that
+        were built from the reply are invalidated.
+        """
         if self.task is not None:
             self.task.cancel()
         self.version.fire()
@@ -195,11 +199,12 @@ class QueryCache(Cache[CachedQuery]):
         max_age_s: float | None = None,
         stale_if_error: bool = False,
     ) -> Lookup:
-        """Return the cached reply, or fetch it; raises ``ConsulError``.
+        """Return the reply to an RPC read from the agent cache, fetching it on a miss.
 
-        A stale reply that is older than ``max_age_s`` is fetched again, and a
-        ``max_age_s`` of 0 always fetches. With ``stale_if_error``, the stale reply is
-        returned if the fetch fails. A blocking query waits until the cached reply's
+        If the cached reply may be outdated and is older than ``max_age_s`` seconds, it
+        is fetched again. A ``max_age_s`` of 0 always fetches. If the fetch fails,
+        ``ConsulError`` is raised, unless ``stale_if_error`` is true and an outdated
+        reply can be returned instead. A blocking query waits until the cached reply's
         index exceeds the requested index.
         """
         if args.token and method in _TOKEN_IGNORED:
@@ -480,7 +485,11 @@ def _key(method: str, args: Any) -> tuple[str, bytes]:
 
 
 def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -> float:
-    """Return how old, in seconds, a stale reply can be before it is fetched again."""
+    """Return the age in seconds up to which an outdated cached reply may be served.
+
+    An older reply is fetched again. The result is negative, which forces a fetch, if
+    the reply comes from this server's own state store.
+    """
     if entry.task is None:
         return -1.0  # Reading the local state again is cheap.
     if method in _CANNOT_BLOCK:

@@ -141,9 +141,10 @@ class Watch:
         self._delay_s = seconds
 
     def poll(self, seconds: float) -> None:
-        """Make the next query a non-blocking query that starts after ``seconds``.
+        """Wait ``seconds`` before the watch's next query, and make it non-blocking.
 
-        This polls methods that do not support blocking.
+        Call this after each reply to poll an RPC method that does not support blocking
+        queries.
         """
         self.index, self._delay_s = 0, seconds
 

@@ -162,9 +162,10 @@ class _Builder:
         return result_fields
 
     def _derived(self) -> dict[str, Any]:
-        """Return the ``AgentConfig`` fields that are computed from configuration keys.
+        """Return the ``AgentConfig`` fields that cannot be copied directly from a key.
 
-        These fields do not map directly to a key of the same name.
+        For example, ``node_name`` defaults to the host name, and ``primary_datacenter``
+        can come from either of two configuration keys.
         """
         raw = self._raw
         server = bool(raw.get("server", False))
@@ -272,10 +273,11 @@ class _Builder:
         }
 
     def _section(self, record: type[Any], name: str) -> dict[str, Any]:
-        """Return the settings in section ``name`` that are fields of ``record``.
+        """Return the values for a dataclass from one section of the configuration.
 
-        ``record`` is a dataclass. Duration strings are converted to nanoseconds, and
-        lists to tuples. An empty ``name`` selects the top level.
+        ``record`` is the dataclass, and ``name`` is the section's key, or ``""`` for
+        the top level. Only keys that match a field of the dataclass are returned.
+        Duration strings are converted to nanoseconds, and lists to tuples.
         """
         given: Mapping[str, Any] = self._raw.get(name, {}) if name else self._raw
         result: dict[str, Any] = {}

@@ -216,9 +216,11 @@ def _bare_reply(ident: int, flags: int, rcode: int) -> bytes:
 
 
 def _find_edns(data: bytes, at: int, extra: int) -> Edns | None:
-    """Return the query's EDNS options, or ``None``.
+    """Return the EDNS options of a DNS query, or ``None`` if it has none.
 
-    The OPT record is recognized only if it is the sole additional record, as is usual.
+    ``at`` is the offset of the first record after the question, and ``extra`` is the
+    number of additional records. The OPT record, which holds the options, is recognized
+    only if it is the only additional record, as is usual.
     """
     if extra != 1 or at + 11 > len(data) or data[at] != 0:
         return None

@@ -302,10 +302,11 @@ class Resolver:
     async def _follow_cname(
         self, target: str, depth: int, resolved: Resolved
     ) -> list[Record]:
-        """Resolve the target of a CNAME record and return the target's records.
+        """Resolve the host name that a CNAME record points to, and return its records.
 
-        Each returned record has its name set explicitly, because it differs from the
-        name in the question.
+        A name in the Consul domain is resolved from the catalog, and any other name
+        through the recursors. Each returned record has an explicit name, because a
+        record without one would get the name in the DNS question.
         """
         name = target.rstrip(".").lower()
         prefix = self.zone_of(name)

@@ -80,10 +80,11 @@ def ip_versions(qtype: int) -> tuple[int, ...]:
 def translate_addresses(
     instances: list[CheckServiceNode], versions: tuple[int, ...], *, is_far: bool
 ) -> SlicedWork[list[CheckServiceNode]]:
-    """Return the service instances with their tagged LAN or WAN addresses applied.
+    """Return the service instances with the addresses to put in a DNS response.
 
-    WAN addresses are used if ``is_far`` is true. ``versions`` lists the acceptable IP
-    versions in order of preference.
+    Each instance gets its tagged WAN addresses if ``is_far`` is true, and its tagged
+    LAN addresses otherwise. ``versions`` lists the acceptable IP versions in order of
+    preference.
     """
     seen = wan_checked if is_far else lan_checked
     found: list[CheckServiceNode] = []

@@ -116,8 +116,10 @@ class Agent(Registrations):
         )
 
     def _drop_overridden(self, service_id: str, check_ids: Iterable[str]) -> None:
-        """Delete the persisted API registrations that a configuration file
-        overrides.
+        """Delete the saved copies of a service and its checks from ``data_dir``.
+
+        The copies come from registrations through the HTTP API. They are deleted
+        because a configuration file now defines the same IDs.
         """
         if self.local.service(service_id) is not None:
             self._store.drop_service(service_id)

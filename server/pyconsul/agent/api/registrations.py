@@ -618,10 +618,10 @@ class Registrations:
         return self._detached(register())
 
     def _synced(self) -> Done:
-        """Start syncing local changes to the catalog, and return a future.
+        """Start syncing this agent's changed services and checks to the catalog.
 
-        The future resolves once the sync was attempted and the pending file writes are
-        complete.
+        The returned future resolves once the sync has been attempted and the pending
+        writes to ``data_dir`` are complete.
         """
         return self._detached(self._sync(self._store.flush()))
 

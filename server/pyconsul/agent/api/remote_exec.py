@@ -76,7 +76,10 @@ class Job(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class _AbandonedError(Exception):
-    """The job's session has ended or its results cannot be written."""
+    """A ``consul exec`` job must stop because its results cannot be written.
+
+    This happens when the job's session has ended or a KV write has failed.
+    """
 
 
 class RemoteExec:

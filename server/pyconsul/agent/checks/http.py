@@ -155,10 +155,11 @@ class HttpProbe(Probe):
         return response
 
     def _hop(self, url: str, method: str, body: bytes, same: bool) -> _Hop:
-        """Build the HTTP request for the check's URL or for a redirect.
+        """Build the HTTP request for a health check's URL or for a redirect target.
 
-        ``same`` says whether ``url`` has the check's configured host. If not, the
-        configured credential headers and ``Host`` header are omitted.
+        ``same`` is true if ``url`` has the same host as the check's configured URL. A
+        request to another host omits the credential headers and the ``Host`` header
+        that the check configures.
         """
         parts = urlsplit(url)
         secure = parts.scheme == "https"

@@ -412,9 +412,11 @@ class _OpenArea:
                     await self.again.wait()
 
     async def _join_peer(self) -> str:
-        """Join the peer datacenter unless one of its servers is already a live member.
+        """Join the servers of the other datacenter in this network area.
 
-        Return the last join error, or ``""`` if there was none.
+        The area's ``RetryJoin`` addresses and the addresses of previously known servers
+        are tried in order. Nothing is done if a server of that datacenter is already a
+        live member. Return ``""`` on success, and otherwise the last join error.
         """
         for member in self.pool.members():
             if member.tags.get("dc") == self.peer and member.status is Status.ALIVE:

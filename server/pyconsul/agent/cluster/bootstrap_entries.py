@@ -41,7 +41,10 @@ class BootstrapEntries:
             self._entries.append(entry)
 
     def replace(self, fresh: BootstrapEntries) -> None:
-        """Replace the bootstrap config entries with ``fresh``, after a reload."""
+        """Adopt the ``config_entries.bootstrap`` entries of a reloaded configuration.
+
+        ``fresh`` is the object that was built from the new configuration.
+        """
         self._entries = fresh._entries
 
     def write(self, caller: Caller) -> None:

@@ -141,7 +141,11 @@ def segment_options(config: AgentConfig, segment: Segment, known: Known) -> Pool
 
 
 def serves_rpc(config: AgentConfig, segment: Segment) -> bool:
-    """Return whether the server accepts RPC connections on a segment's address."""
+    """Return whether this server accepts RPC on a network segment's address.
+
+    It does if the segment sets ``rpc_listener``, or if the agent's bind address is the
+    segment's address or a wildcard address.
+    """
     return segment.rpc_listener or config.bind_addr in (segment.bind, *ANY)
 
 

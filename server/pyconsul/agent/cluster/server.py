@@ -271,7 +271,12 @@ class ServerDelegate:
                 pool.set_tags(others | wanted)
 
     def _names_at(self, host: str, port: int) -> Sequence[str] | None:
-        """Return the names expected in the certificate of the server at an address."""
+        """Return the TLS certificate names to accept from the server at an address.
+
+        The names depend on the datacenter that the server belongs to. An empty result
+        means that the name is not verified. ``None`` means that outgoing connections do
+        not use TLS.
+        """
         if names := self.areas.names_at(host, port):
             return names
         datacenter = self._config.datacenter
@@ -522,11 +527,11 @@ class ServerDelegate:
 
 
 def _freeze(leads: bool = True) -> None:
-    """Exclude all existing objects from cyclic garbage collection, if ``leads`` is
-    true.
+    """Exclude all existing Python objects from cyclic garbage collection.
 
-    The state store's objects are long-lived and are freed by reference counting.
-    Scanning them would stall the event loop.
+    The state store's objects are long-lived and are freed by reference counting, and
+    scanning them would stall the event loop. ``leads`` is false when the function is
+    called for a loss of leadership, and the function then does nothing.
     """
     if leads:
         gc.freeze()

@@ -269,9 +269,10 @@ class Pusher:
         return push.ok
 
     async def run_exclusive(self, work: SlicedWork[None]) -> None:
-        """Run ``work`` once no catalog sync RPCs are in flight.
+        """Run the computation ``work`` while no RPC is syncing to the catalog.
 
-        No new sync RPC starts until ``work`` has finished.
+        The method waits for the sync RPCs in flight to finish. No new sync RPC starts
+        until ``work`` has finished.
         """
         ready: Future[None] = asyncio.get_running_loop().create_future()
         self._exclusive_queue.append(ready)
@@ -412,10 +413,10 @@ class Pusher:
             self._release(id(entry), ok=ok)
 
     def _settle_gone(self) -> None:
-        """Stop waiting for services and checks that no longer need to be synced.
+        """Stop waiting for services and checks that no longer need a catalog sync.
 
-        They are already in sync or have been removed, so they count as successes for
-        the pending ``push`` calls.
+        Such a service or check is already in sync or has been removed. Each ``push``
+        call that waits for it treats it as successfully synced.
         """
         for push in {push for pushes in self._waiting.values() for push in pushes}:
             for key, entry in list(push.left.items()):

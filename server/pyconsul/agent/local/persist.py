@@ -199,10 +199,11 @@ class Persistence:
         return os.path.join(self._root, kind, sha256(key.encode()).hexdigest())
 
     def flush(self) -> Future[None] | None:
-        """Return a future for the file writes and deletions queued since the last call.
+        """Return a future that waits for the queued file writes and deletions.
 
-        The future resolves when all of them are done, or fails with ``OSError`` if one
-        of them fails. Return ``None`` if none of them is still pending.
+        The future covers the operations that were queued since the previous ``flush``
+        call. It fails with ``OSError`` if one of the operations fails. Return ``None``
+        if no such operation is still pending.
         """
         left, self._unflushed = self._unflushed, set()
         if not left:

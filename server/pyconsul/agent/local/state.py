@@ -470,9 +470,11 @@ class LocalState:
                 check.defer_until = None
 
     def blocked(self, step: Step) -> None:
-        """Record that ACLs denied a sync RPC; it is retried at the next full sync.
+        """Record that ACLs denied an RPC that syncs services or checks to the catalog.
 
-        A denied deregistration is first retried once with the agent token.
+        The affected records are not sent again until the next full comparison with the
+        catalog. The exception is a denied deregistration, which is first retried once
+        with the agent token.
         """
         if isinstance(step.args, DeregisterRequest):
             # The registration token might have been deleted. Retry once with the agent

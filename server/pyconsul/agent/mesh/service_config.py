@@ -87,8 +87,11 @@ class ProxySettings:
         return found.config if found is not None else None
 
     def is_pending(self, service_id: str) -> bool:
-        """Return whether a proxy's central configuration was requested but has not
-        arrived.
+        """Return whether the agent is waiting for a proxy's central configuration.
+
+        The central configuration comes from config entries such as ``proxy-defaults``.
+        The result is false if the configuration was never requested, has arrived, or
+        was denied by ACLs.
         """
         found = self._watches.get(service_id)
         return found is not None and found.config is None and not found.is_denied

@@ -168,7 +168,10 @@ class RaftGauges:
 
     @staticmethod
     def on_leader_change(metrics: Metrics) -> Callable[[bool], None]:
-        """Return a callback that counts leadership gains and losses."""
+        """Return a callback that counts this server's leadership gains and losses.
+
+        The counters are ``raft.state.leader`` and ``raft.state.follower``.
+        """
         gained = metrics.counter("raft.state.leader")
         lost = metrics.counter("raft.state.follower")
         return lambda leads: (gained if leads else lost).add()

@@ -183,10 +183,11 @@ class Metrics:
     def without_host(
         self, gauges: Iterable[tuple[Key, float]]
     ) -> Iterator[tuple[Key, float]]:
-        """Yield a copy of each gauge with the host name removed from its name.
+        """Yield a copy of each gauge with the host name removed from the metric name.
 
-        Nothing is yielded if gauge names have no host name. Consul also exposes these
-        shorter names to Prometheus, and dashboards use them.
+        For example, ``consul.myhost.x`` becomes ``consul.x``. Consul exposes both forms
+        to Prometheus, and dashboards use the shorter form. Nothing is yielded if the
+        agent does not put its host name in gauge names.
         """
         if self._gauge_prefix != self._prefix:
             for (name, labels), value in gauges:

@@ -177,10 +177,11 @@ class DataSources:
         self._tasks[key] = asyncio.get_running_loop().create_task(watch)
 
     def _withdraw_invalid_leaves(self) -> None:
-        """Mark invalid leaf certificates as unavailable, and renew them.
+        """Renew the leaf certificates that are outside their validity period.
 
-        This keeps a new xDS stream from getting a certificate that a clock jump has
-        invalidated.
+        A jump of the system clock can invalidate a certificate. Until it is renewed,
+        such a certificate is marked as unavailable, so that it is not sent to a newly
+        connected Envoy.
         """
         for key in [key for key, one in self._leaves.items() if not is_valid_now(one)]:
             self.publish(key, InputUnavailableError("the certificate is being renewed"))

@@ -98,7 +98,12 @@ class _Capture:
         self._version = ""
 
     def check(self) -> None:
-        """Validate the flags, read the agent's version and check that pprof works."""
+        """Check that the debug capture can run, and read the agent's version.
+
+        Raises ``CommandError`` if a flag is invalid or the agent cannot be queried. If
+        the agent does not serve ``/debug/pprof/``, a warning is printed and no profiles
+        are captured.
+        """
         if self._duration < _MIN_DURATION_S:
             raise _invalid(f"duration must be longer than {_MIN_DURATION_S:.0f}s")
         if self._interval < _MIN_INTERVAL_S:

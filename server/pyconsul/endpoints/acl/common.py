@@ -99,13 +99,19 @@ def check_id(text: str, what: str) -> None:
 
 
 def check_given_id(text: str, what: str) -> None:
-    """Raise ``ConsulError`` if the ID of a record being updated is not a UUID."""
+    """Raise ``ConsulError`` if the ID of an ACL record being updated is not a UUID.
+
+    ``what`` is the type of the record, for the error message.
+    """
     if not is_uuid(text):
         raise ConsulError(f"{what} ID invalid UUID")
 
 
 def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
-    """Return a hash of the given fields, used to detect changes to a record."""
+    """Return a hash of the named fields of an ACL record.
+
+    Comparing two hashes shows whether the record's content has changed.
+    """
     values = [getattr(record, field) for field in fields]
     return blake2b(msgspec.msgpack.encode(values), digest_size=32).digest()
 

@@ -76,9 +76,10 @@ class TokenReaper:
             await asyncio.sleep(next_scan - self._server.now())
 
     def _scan(self) -> SlicedWork[list[tuple[float, Plain]]]:
-        """Return the tokens that expire before the next scan, with expiration times.
+        """Return the ACL tokens that expire within ``SCAN_INTERVAL_S`` seconds.
 
-        The list is sorted by descending expiration time.
+        Tokens that have already expired are included. Each item is a pair of the
+        expiration time and the token, and the latest expiration comes first.
         """
         options = self._server.options
         is_primary = options.primary_datacenter in ("", options.datacenter)

@@ -185,7 +185,11 @@ class TokenResolver:
     def authorizer_for(
         self, token: ACLToken, cells: list[Cell] | None = None
     ) -> Authorizer:
-        """Return the authorizer for a token's policies, roles and identities."""
+        """Return the authorizer for a token's policies, roles and identities.
+
+        If ``cells`` is given, the change notifications for the token's policies and
+        roles are appended to it.
+        """
         rules = token_rules_of(self._state, token, self._datacenter, cells)
         return rules.shared_authorizer(
             self._authorizers, default_allow=self._default_allow

@@ -185,10 +185,11 @@ def nodes(flags: Flags) -> list[Record]:
 
 
 def merge_links(current: object, more: list[Record]) -> list[Record]:
-    """Return the list ``current`` with the items of ``more`` added.
+    """Merge two lists of the policies, roles or identities of an ACL token or role.
 
-    The items are policy references, role references or identities. An item of ``more``
-    replaces an existing item that refers to the same policy, role, service or node.
+    The result has the items of ``current`` followed by the items of ``more``. If both
+    lists refer to the same policy, role, service or node, only the item in ``more`` is
+    kept.
     """
     known = cast("list[Record] | None", current) or []
     return [
