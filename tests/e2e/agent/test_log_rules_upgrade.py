@@ -108,10 +108,16 @@ def test_records_dropped_by_a_restore_can_be_written_again(
     new = agents("-server", "-bootstrap", f"-data-dir={data}", FAST, node="b")
     new.put("/v1/snapshot", save_snapshot(old))
     wait_for_log(new, 'service-resolver "Twin" and "twin", which differ only by case')
-    assert 'dropped "Shop-B"; a copy is in' in new.output()
+    wait_for_log(new, 'dropped "Shop-B"; saving a copy in')
     assert ids(new, "two") == ["shop-b"]
 
-    for path in (data / "dropped").iterdir():
+    # The copies are written after the warnings.
+    expected = new.output().count("saving a copy in")
+    deadline = time.monotonic() + 30
+    while len(copies := list(data.glob("dropped/*.json"))) < expected:
+        assert time.monotonic() < deadline, copies
+        time.sleep(0.02)
+    for path in copies:
         text = path.read_text().replace("Shop-B", "saved").replace("Twin", "saved")
         is_entry = "Kind" in json.loads(text)
         new.put("/v1/config" if is_entry else "/v1/catalog/register", text.encode())

@@ -259,9 +259,8 @@ def test_filtered_results_are_reported_once(secured):
     warning = 'lacks service:read on "web" and node:read on its nodes'
     assert secured.render(BACKEND, "-once", env=env).stderr.count(warning) == 1
     assert warning in secured.render(BACKEND, "-explain", env=env).stdout
-    for handler in ((), ("-once", "cat")):
-        words = ("watch", "-type=service", "-service=web", *handler)
-        assert secured.run("pyconsul", *words, env=env).stderr.count(warning) == 1
+    words = ("watch", "-type=service", "-service=web", "-once", "cat")
+    assert secured.run("pyconsul", *words, env=env).stderr.count(warning) == 1
     env |= secured.token(
         'key_prefix "copy/" { policy = "write" } '
         'key_prefix "service/" { policy = "write" }'

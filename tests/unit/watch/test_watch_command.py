@@ -69,7 +69,8 @@ def test_without_a_handler_it_prints_once(agent, capsys):
     assert run(capsys, "-type=checks")[:2] == (0, "[]\n")
 
 
-def test_a_refusal_ends_it(agent, capsys):
+def test_a_denial_ends_it_with_a_hint_on_a_terminal(agent, capsys, monkeypatch):
+    monkeypatch.setattr("_pytest.capture.CaptureIO.isatty", lambda _: True)
     agent.put("/v1/catalog/nodes", b"Permission denied", status=403)
     code, _, err = run(capsys, "-type=nodes")
     assert code == 1

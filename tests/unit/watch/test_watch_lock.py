@@ -47,6 +47,8 @@ def test_an_agent_that_refuses(capfd, monkeypatch):
             "-token-file, -token or CONSUL_HTTP_TOKEN\n"
         )
         failed = f"Error querying Consul agent: {refused}"
+        assert run(capfd, "a", "true")[2] == failed
+        monkeypatch.setattr("_pytest.capture.EncodedFile.isatty", lambda _: True)
         assert run(capfd, "a", "true")[2] == failed + hint.format("agent:read")
         stub.put("/v1/agent/self", {})
         stub.put("/v1/session/create", b"Permission denied", status=403)

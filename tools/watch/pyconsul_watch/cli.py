@@ -258,7 +258,7 @@ def _get(target: str, options: Options) -> bytes | None:
     is_key = is_single_key(path, parse_qsl(query, keep_blank_values=True))
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind and status in (200, 404):
-        print_stderr(f"{path}: {describe_omission(kind, path)}")
+        hint(f"{path}: {describe_omission(kind, path)}")
     if status == 404 and target.startswith("/v1/kv/"):
         return None
     if status != 200:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from pyconsul_client.advice import CLI_SETTINGS, advice_for
+from pyconsul_client.system.terminal import hint
 
 
 def print_stderr(text: str) -> None:
@@ -29,7 +30,10 @@ def fail_with_advice(text: str, error: BaseException, permission: str = "") -> i
     cause: BaseException | None = error
     while cause is not None:
         if advice := advice_for(cause, permission, CLI_SETTINGS):
-            return fail(f"Hint: {advice}")
+            # Scripts compare the output after a denial with Consul's.
+            show = hint if "Permission denied" in str(cause) else print_stderr
+            show(f"Hint: {advice}")
+            break
         cause = cause.__cause__
     return 1
 

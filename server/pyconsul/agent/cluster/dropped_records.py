@@ -43,6 +43,8 @@ def _request_body(dropped: DroppedRecord) -> bytes:
 
 
 def _report(data_dir: str, records: Sequence[DroppedRecord]) -> None:
+    copies: dict[Path, bytes] = {}
+    # Log every record first, because syncing the copies can take seconds.
     for dropped in records:
         conflict = dropped.conflict
         copy = 'it is still in the snapshot ("pyconsul snapshot decode")'
@@ -51,15 +53,17 @@ def _report(data_dir: str, records: Sequence[DroppedRecord]) -> None:
             # The same snapshot can be loaded at every start, so the name is stable.
             name = f"{conflict.kind}-{hashlib.sha256(data).hexdigest()[:16]}.json"
             path = Path(data_dir, DIRECTORY, name)
-            try:
-                path.parent.mkdir(mode=0o700, exist_ok=True)
-                replace_file(path, data, lasting=True)
-                copy = f"a copy is in {path}"
-            except OSError as error:
-                log.error("failed to write %s: %s", path, format_os_error(error))
+            copies[path] = data
+            copy = f"saving a copy in {path}"
         log.warning(
             'the snapshot has %s, which differ only by case: dropped "%s"; %s',
             conflict,
             conflict.first,
             copy,
         )
+    for path, data in copies.items():
+        try:
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            replace_file(path, data, lasting=True)
+        except OSError as error:
+            log.error("failed to write %s: %s", path, format_os_error(error))
