@@ -47,9 +47,10 @@ async def execute_failover(
 ) -> QueryResult:
     """Run a prepared query in its failover datacenters until one returns instances.
 
-    Returns that datacenter's result, or the last empty result if no datacenter has a
-    healthy instance. The result's ``failovers`` field counts every datacenter that was
-    tried, including datacenters that did not respond.
+    ``here`` is the local datacenter's empty result. Returns the first result that has
+    instances, or the last empty result if no datacenter has a healthy instance. The
+    result's ``failovers`` field counts every datacenter that was tried, including
+    datacenters that did not respond.
     """
     found, tried = here, 0
     for name in targets(query.service.failover, known_datacenters(server)):

@@ -53,17 +53,19 @@ def _name_of_instance(row: Any) -> str:
 
 
 def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort a read's node or check rows by RTT from the source node.
+    """Sort the nodes or checks in the query result ``read``, nearest first.
 
-    A blocking query on the returned read also wakes when network coordinates change.
+    Distance is the estimated round-trip time from the node that ``source`` names. The
+    result is returned, and it also watches the network coordinates for changes.
     """
     return _sorted(server, source, read, _name_of_record)
 
 
 def sort_instances(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort a read's service instance rows by RTT from the source node.
+    """Sort the service instances in the query result ``read``, nearest first.
 
-    A blocking query on the returned read also wakes when network coordinates change.
+    Distance is the estimated round-trip time from the node that ``source`` names. The
+    result is returned, and it also watches the network coordinates for changes.
     """
     return _sorted(server, source, read, _name_of_instance)
 

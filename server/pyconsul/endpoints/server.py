@@ -1,15 +1,22 @@
-"""The server's RPC dispatcher, which implements ``call`` (``docs/design/calls.md``).
+"""The server's RPC dispatcher, which serves each RPC call or forwards it.
 
-Every request passes the same checks in the same order: the method exists, the
-datacenter is local, there is a leader (or stale reads are allowed) and the token
-resolves. A blocking query then waits for a change. ``forwarded_calls``
-(``calls/forwarding.py``) forwards the requests that this server cannot serve to the
-leader, or holds them until a leader is known. All requests for other datacenters leave
-through ``_forward_to_datacenter``.
+Every request passes these checks in order:
 
-A request cannot loop between two servers that each consider the other the leader. Each
+1. The method exists.
+2. The request is for the local datacenter.
+3. There is a leader, or the request allows stale reads.
+4. The ACL token resolves.
+
+A blocking query then waits for its data to change. A request that this server cannot
+serve is forwarded to the leader, or held until a leader is known;
+``calls/forwarding.py`` implements that. ``Server._forward_to_datacenter`` sends all
+requests for other datacenters.
+
+Forwarding cannot loop between two servers that each consider the other the leader. Each
 would have to know a leader from a later term than the other, so every hop would need an
 election. A server never forwards to itself.
+
+``docs/design/calls.md`` describes the RPC interface.
 """
 
 from __future__ import annotations
@@ -305,7 +312,12 @@ class Server:
         return resolver
 
     def _replicators(self) -> list[list[Replicator]]:
-        """Return the groups of replicators that a secondary datacenter runs."""
+        """Return the replicators that copy data from the primary to a secondary
+        datacenter.
+
+        They are grouped by type of data: config entries, the CA, federation states and
+        ACLs.
+        """
         acl = self.options.acl
         groups: list[list[Replicator]] = [
             [config_entry.ConfigEntryReplicator(self.intentions)]
@@ -485,11 +497,11 @@ class Server:
     def evaluate(
         self, method: str, read: ReadHandler, args: QueryOptions, *, blocks: bool
     ) -> Reply:
-        """Run a read handler against this server's current state and build its reply.
+        """Run the RPC handler ``read`` against this server's state and build its reply.
 
         ``blocks`` is true for a blocking query. The reply to a blocking or cacheable
-        query also lists the objects (``Cell``) that signal changes to the request's ACL
-        token, so that the query is evaluated again if its permissions change.
+        query also watches the request's ACL token, so that the query is evaluated again
+        if the token's permissions change.
         """
         token = args.token
         found = self._call_authorized(method, read, args, token)
@@ -633,10 +645,11 @@ class _BlockingRead:
         return self._server.log.has_lease()
 
     def forward(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Forward the query to the current leader and return a future of the reply.
+        """Forward the blocking query to the current leader and return a future of the
+        reply.
 
-        The forwarded query blocks for at most ``left_s`` seconds. If no time is left,
-        it is sent as a non-blocking query.
+        The forwarded query waits for an index above ``min_index`` for at most
+        ``left_s`` seconds. If no time is left, it is sent as a non-blocking query.
         """
         again = msgspec.structs.replace(
             self._args,
@@ -662,5 +675,10 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return ``False``, because only the leader can handle a forwarded call."""
+        """Return whether another server can take an RPC call whose server is
+        unreachable.
+
+        The result is always ``False``, because only the leader can handle a forwarded
+        call.
+        """
         return False

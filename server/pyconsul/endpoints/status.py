@@ -26,10 +26,11 @@ def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.RaftStats``: return this server's Raft statistics.
 
-    Autopilot uses them for health checks, and followers use them to serve reads.
-    ``last_contact`` is ``0`` only on a leader that holds its lease and has applied its
-    whole log. That value tells a follower that the leader's state store is exactly at
-    ``last_index``.
+    Autopilot uses the statistics for health checks, and followers use them to serve
+    reads. The reply's ``last_contact`` field is ``0`` only on a leader that holds its
+    lease and has applied its whole log. A follower that sees ``0`` therefore knows that
+    the leader's state store is exactly at the log index in the reply's ``last_index``
+    field.
     """
     log = server.log
     stats = autopilot.raft_stats(log)

@@ -237,7 +237,10 @@ class _TopologyBuilder:
         return [row.record.service for row in read.value]
 
     def _instances(self, names: Iterable[str]) -> list[CheckServiceNode]:
-        """Return the readable instances of these services and of their proxies."""
+        """Return the instances of the services in ``names`` and of their proxies.
+
+        Instances that the request's ACL token may not read are omitted.
+        """
         found: list[CheckServiceNode] = []
         for name in names:
             for connect in (False, True):

@@ -138,7 +138,9 @@ def _precheck(
 ) -> list[TxnError]:
     """Check a transaction's operations and return the errors that prevent running it.
 
-    The checks cover ACLs, validation and lock-delay.
+    An operation fails if the ACL token does not permit it, if it is invalid, or if a
+    lock-delay blocks it. ``writes`` checks the permissions for catalog writes, taking
+    the transaction's earlier operations into account.
     """
     errors: list[TxnError] = []
     for at, op in enumerate(ops):

@@ -377,7 +377,11 @@ def decode_alive(body: bytes) -> Alive:
 def encode_push_pull(
     join: bool, nodes: Sequence[RemoteNode], user_state: bytes
 ) -> bytes:
-    """Encode a push/pull message: header, nodes, user state."""
+    """Encode a push/pull message, in which a node sends a peer its membership state.
+
+    The message has a header, the known ``nodes`` and ``user_state``, which is the state
+    of the Serf layer. ``join`` is true if the exchange is part of joining the pool.
+    """
     parts = [
         b"\x06\x83\xa4Join",
         b"\xc3" if join else b"\xc2",

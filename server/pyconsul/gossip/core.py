@@ -79,9 +79,11 @@ class _Exchange:
 class Memberlist:
     """The memberlist protocol state of one node in a gossip pool.
 
-    ``host`` and ``port`` are the advertised address. The constructor calls
-    ``delegate.node_meta`` and ``delegate.on_join`` for the local node. It raises
-    ``GossipError`` if the metadata or the label is too long.
+    The constructor takes the node's advertised address as ``host`` and ``port``. Its
+    ``delegate`` argument holds the callbacks of the layer above (Serf). The constructor
+    asks the delegate for the local node's metadata, and notifies it that the local node
+    has joined. It raises ``GossipError`` if the metadata or the pool's label
+    (``Settings.label``) is too long.
     """
 
     def __init__(
@@ -258,7 +260,10 @@ class Memberlist:
         )
 
     def receive_stream(self, message: bytes, now: float) -> bytes | None:
-        """Process an inbound stream message; return the reply bytes, if any."""
+        """Process a memberlist message that a peer sent over a TCP connection.
+
+        Return the bytes of the reply, or ``None`` if the message needs no reply.
+        """
         try:
             return self._serve(message, now)
         except DecodeError as error:

@@ -99,13 +99,22 @@ class Keyring:
         self._ciphers = ciphers
 
     def encrypt(self, plain: bytes, associated: bytes = b"") -> bytes:
-        """Encrypt a message with the primary key, in the version 1 format."""
+        """Encrypt the message ``plain`` with the primary key.
+
+        The result is in memberlist's encryption format version 1, which has no padding.
+        ``associated`` is AES-GCM's additional data, which is authenticated but not
+        encrypted.
+        """
         nonce = self._random_bytes(NONCE_BYTES)
         cipher = next(iter(self._ciphers.values()))
         return b"\x01" + nonce + cipher.encrypt(nonce, plain, associated)
 
     def decrypt(self, data: bytes, associated: bytes = b"") -> bytes:
-        """Decrypt a message by trying each key; raise ``DecodeError`` if none works."""
+        """Decrypt a message by trying each key; raise ``DecodeError`` if none works.
+
+        ``associated`` is the additional authenticated data with which the message was
+        encrypted.
+        """
         from cryptography.exceptions import InvalidTag
 
         if not data:

@@ -68,7 +68,10 @@ class Merger:
         self._rules = rules
 
     def local_message(self, join: bool) -> bytes:
-        """Encode this node's state as a push/pull message."""
+        """Encode this node's membership state as a push/pull message for a peer.
+
+        ``join`` is true if the exchange is part of joining the pool.
+        """
         nodes = [
             RemoteNode(
                 node.name,

@@ -221,11 +221,18 @@ class Delegate(Protocol):
         ...
 
     def local_state(self, join: bool) -> bytes:
-        """Return the delegate's own state, to be sent in a push/pull exchange."""
+        """Return the Serf layer's state, which memberlist sends to a peer with its own
+        state.
+
+        ``join`` is true if this state exchange (push/pull) is part of joining the pool.
+        """
         ...
 
     def merge_state(self, state: bytes, join: bool) -> None:
-        """Merge the delegate state that a peer sent in a push/pull exchange."""
+        """Merge the Serf state that a peer sent in a full state exchange (push/pull).
+
+        ``join`` is true if the exchange is part of joining the pool.
+        """
         ...
 
     def on_join(self, node: Node) -> None:
@@ -245,7 +252,10 @@ class Delegate(Protocol):
         ...
 
     def check_alive(self, node: Node) -> None:
-        """Check an alive message's node; raise ``MergeRefusedError`` to ignore it."""
+        """Check a node that a gossip message announces as alive.
+
+        Raise ``MergeRefusedError`` to make memberlist ignore the message.
+        """
         ...
 
     def check_merge(self, nodes: list[Node]) -> None:
@@ -257,7 +267,12 @@ class Delegate(Protocol):
         ...
 
     def on_ping(self, node: Node, rtt_s: float, payload: bytes) -> None:
-        """Handle the ack of a direct ping, with its RTT and payload."""
+        """Handle the acknowledgement of a ping that this node sent directly to
+        ``node``.
+
+        ``rtt_s`` is the round-trip time in seconds, and ``payload`` holds the bytes
+        that ``node`` attached to the acknowledgement.
+        """
         ...
 
 
@@ -314,7 +329,12 @@ Output: TypeAlias = SendPacket | OpenStream | Joined | MergeRefused | LeaveSent
 
 
 class Ping(msgspec.Struct, frozen=True, gc=False):
-    """A direct probe. Without ``source_host``, the ack goes to the packet's source."""
+    """A message that asks a node for an acknowledgement (ack) to prove that it is
+    alive.
+
+    The ack goes to the address in the ``source_host`` and ``source_port`` fields. If
+    ``source_host`` is empty, it goes to the address from which the packet came.
+    """
 
     seq: int
     node: str = ""

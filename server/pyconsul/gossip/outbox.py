@@ -54,14 +54,22 @@ class Outbox:
         self._limit_plain -= CRC_BYTES + len(label_header(settings.label))
 
     def packet(self, address: Address, message: bytes, *, crc: bool = False) -> None:
-        """Send a message or compound message in one packet, without piggybacking."""
+        """Send ``message`` in one UDP packet, without adding queued broadcasts to the
+        packet.
+
+        The message can be a compound message. If ``crc`` is true, the packet gets a
+        CRC-32 checksum.
+        """
         data = seal_packet(message, self._keyring, self._settings, crc=crc)
         self.outputs.append(SendPacket(address, data))
 
     def compound(
         self, address: Address, messages: list[bytes], *, crc: bool = False
     ) -> None:
-        """Send messages as compound packets of up to 255 messages each."""
+        """Send ``messages`` in UDP packets that each combine up to 255 messages.
+
+        If ``crc`` is true, each packet gets a CRC-32 checksum.
+        """
         for start in range(0, len(messages), COMPOUND_PARTS_MAX):
             part = messages[start : start + COMPOUND_PARTS_MAX]
             self.packet(address, make_compound(part), crc=crc)

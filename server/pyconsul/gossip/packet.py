@@ -132,7 +132,11 @@ def compressed(message: bytes) -> bytes:
 def seal_packet(
     message: bytes, keyring: Keyring, settings: Settings, *, crc: bool = False
 ) -> bytes:
-    """Apply compression, CRC, encryption and the label to a message, as configured."""
+    """Return the UDP packet that carries a memberlist message.
+
+    ``settings`` decide whether the packet is compressed, encrypted and prefixed with
+    the gossip pool's label. If ``crc`` is true, the packet gets a CRC-32 checksum.
+    """
     if settings.compression:
         message = compressed(message)
     if crc:

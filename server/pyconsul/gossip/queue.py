@@ -50,11 +50,9 @@ _Entry = tuple[int, int, _Broadcast]
 
 
 class BroadcastQueue:
-    """A queue of messages to piggyback on packets.
+    """A queue of gossip messages that are added to outgoing packets when space allows.
 
-    A broadcast with a ``name`` replaces any queued broadcast with the same name. Its
-    ``done`` callback runs when it reaches the retransmit limit, or is replaced or
-    pruned.
+    Each message is sent several times, until it reaches the retransmit limit.
     """
 
     def __init__(self, retransmit_mult: int) -> None:
@@ -73,7 +71,12 @@ class BroadcastQueue:
         name: str | None = None,
         done: Callable[[], None] | None = None,
     ) -> None:
-        """Queue a message."""
+        """Queue the message ``data`` for broadcast.
+
+        If ``name`` is given, the message replaces any queued message with that name.
+        The callback ``done`` runs when the message reaches the retransmit limit, or is
+        replaced or pruned.
+        """
         if name is not None:
             old = self._by_name.get(name)
             if old is not None:

@@ -50,7 +50,12 @@ class StreamError(DecodeError):
 def seal_stream(
     message: bytes, keyring: Keyring, settings: Settings, *, dialing: bool
 ) -> bytes:
-    """Apply compression, encryption and the label to a stream message."""
+    """Return the bytes that carry a memberlist message over TCP.
+
+    ``settings`` decide whether the message is compressed and encrypted. ``dialing`` is
+    true if this node opened the connection; only then is the gossip pool's label
+    prepended.
+    """
     if settings.compression:
         message = compressed(message)
     label = settings.label
@@ -64,7 +69,8 @@ def seal_stream(
 class StreamReader:
     """Incrementally parses one memberlist message from a TCP connection.
 
-    Set ``reply`` to parse the response on a connection that this node opened.
+    Pass ``reply=True`` to the constructor to parse the response on a connection that
+    this node opened.
     """
 
     def __init__(

@@ -21,7 +21,11 @@ def shortest_timeout_s(settings: Settings, node_count: int) -> float:
 
 
 class Suspicion:
-    """The timer for one suspect node; confirmations move ``deadline`` earlier."""
+    """The timer that determines when a node that is suspected of failure is declared
+    dead.
+
+    The timeout gets shorter as other nodes confirm the suspicion.
+    """
 
     def __init__(
         self, accuser: str, *, settings: Settings, node_count: int, now: float

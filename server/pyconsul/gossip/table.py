@@ -78,7 +78,11 @@ class RandomSet:
 
 
 class NodeTable:
-    """All known nodes by name, with the probe order and the sets of gossip targets."""
+    """The table of all nodes that this node knows in a gossip pool, keyed by name.
+
+    It also tracks the order in which the nodes are probed, and which nodes receive
+    gossip.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         self.nodes: dict[str, Node] = {}
@@ -108,8 +112,9 @@ class NodeTable:
         """Change a node's liveness state, and update the sets from which peers are
         picked.
 
-        The ``alive`` set holds the other nodes that are alive. The ``gossip`` set holds
-        the other nodes that have not left.
+        The table has two such sets, and neither contains the local node. ``self.alive``
+        holds the nodes that are alive, and ``self.gossip`` holds the nodes that have
+        not left.
         """
         if node.state is not state:
             node.state = state

@@ -12,7 +12,11 @@ Action = Callable[[float], None]
 
 @dataclass(slots=True, eq=False)
 class Timer:
-    """A callback scheduled for ``deadline``; ``action`` is ``None`` once cancelled."""
+    """A scheduled callback that can be cancelled.
+
+    The ``deadline`` field is the time at which the callback is due. The ``action``
+    field is the callback, or ``None`` after cancellation.
+    """
 
     deadline: float
     action: Action | None

@@ -36,9 +36,9 @@ def admit_body(request: Request) -> Admission:
     """Check the request's ACL token before a large body is read.
 
     A large body is one that exceeds ``UNCHECKED_BODY_BYTES``. Return ``None`` if the
-    body can be read now. Otherwise return a future that yields an error response, or
-    ``None`` if the token is sufficient. Later calls for the same request return the
-    same result.
+    body can be read now. Otherwise return a future. The future's result is ``None`` if
+    the token is sufficient, and an error response if it is not. Later calls for the
+    same request return the same result.
     """
     if not request.is_body_checked:
         request.is_body_checked = True

@@ -280,11 +280,12 @@ def read(
     discovery: bool = False,
     cacheable: bool = False,
 ) -> HandlerResult:
-    """Make a read RPC and return the response that ``view`` builds from its reply.
+    """Call the read RPC ``method`` and return the HTTP response for its reply.
 
-    The result is a future if the response is not ready yet. ``discovery`` adds the
-    ``X-Consul-Effective-Consistency`` header. ``cacheable`` lets ``?cached`` requests
-    use the agent cache.
+    The function ``view`` builds the response. The result is a future if the response is
+    not ready yet. If ``discovery`` is true, the response gets the
+    ``X-Consul-Effective-Consistency`` header. If ``cacheable`` is true, a request with
+    ``?cached`` is served from the agent cache.
     """
     if cacheable and "cached" in request.query and request.app.options.use_cache:
         return read_cached(request, method, args, view, discovery)
@@ -331,7 +332,8 @@ def _read_bounded(
 ) -> HandlerResult:
     """Make a stale read, and repeat it on the leader if the reply is too stale.
 
-    A reply is too stale if its time since leader contact exceeds ``max_stale``.
+    A reply is too stale if the server's time since its last contact with the leader
+    exceeds ``args.max_stale_duration``. The parameters are the same as for ``read``.
     """
 
     def check_staleness(reply: Reply) -> HandlerResult:
@@ -372,9 +374,11 @@ def read_cached(
     view: View,
     discovery: bool = False,
 ) -> HandlerResult:
-    """Serve a ``?cached`` read from the agent cache.
+    """Serve a request that has ``?cached`` from the agent's cache of RPC replies.
 
-    The cache keeps serving results while the servers are unavailable.
+    The cache keeps serving results while the servers are unavailable. The function
+    ``view`` builds the response from the reply. If ``discovery`` is true, the response
+    gets the ``X-Consul-Effective-Consistency`` header.
     """
     options = request.app.options
     if args.min_query_index:

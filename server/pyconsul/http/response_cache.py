@@ -1,10 +1,13 @@
 """The cache of encoded HTTP responses.
 
-It maps the bytes of a whole request to the bytes of its response, so a repeated request
-costs one lookup and one socket write. A response is cached the second time that its
-request is seen. A cache hit in the default consistency mode checks the leader lease. A
-cache hit for a stale read fills in the time since the last leader contact.
-``calls/cache.py`` implements invalidation.
+The cache maps the bytes of a whole request to the bytes of its response, so a repeated
+request costs one lookup and one socket write. A response is cached the second time that
+its request is seen.
+
+A cached response to a read in the default consistency mode is served only while this
+server holds the leader lease. A cached response to a stale read is served with an
+up-to-date ``X-Consul-LastContact`` header. ``calls/cache.py`` removes responses whose
+data has changed.
 """
 
 from __future__ import annotations
@@ -46,10 +49,13 @@ _MAX_JOINED_BODY = 4096  # bodies up to this size are stored joined to the head
 class CachedResponse(CacheEntry):
     """A cached HTTP response, without its status line and ``Date`` header.
 
-    ``head`` holds the remaining headers. A small body is appended to ``head``, and
-    ``body`` is then ``None``. For a stale read, ``head`` is cut just before the value
-    of ``X-Consul-LastContact``, and ``tail`` holds the bytes after that value. For a
-    read in the default consistency mode, ``tail`` is ``None``.
+    The ``head`` attribute holds the other headers, and the ``body`` attribute holds the
+    body. A small body is appended to ``head`` instead, and ``body`` is then ``None``.
+
+    The response to a stale read needs a new ``X-Consul-LastContact`` value each time
+    that it is served. In such a response, ``head`` ends just before that value, and the
+    ``tail`` attribute holds the bytes after it. For a read in the default consistency
+    mode, ``tail`` is ``None``.
     """
 
     __slots__ = ("body", "head", "max_contact_ms", "status", "tail")
@@ -101,9 +107,11 @@ class ResponseCache(Cache[CachedResponse]):
     ) -> None:
         """Cache a response if the same request has been seen before.
 
-        ``key`` is the raw request. ``cells`` are the state store's change notifications
-        for the data in the response. The entry is invalidated when any of them reports
-        a change.
+        ``key`` is the raw request, and ``head`` holds the response headers. ``cells``
+        are the state store's change notifiers for the data in the response; a change to
+        any of them invalidates the entry. For a stale read, ``max_contact_ms`` is the
+        longest time since leader contact at which the response can be served. ``tally``
+        is the metrics counter for cache hits.
         """
         if len(body) > MAX_RESPONSE or key in self.entries:
             return

@@ -342,9 +342,12 @@ class Routes:
         write_acl: Permission | None = None,
         **handlers: Handler,
     ) -> None:
-        """Add a route: ``add("session/create", PUT=create, acl=SESSION_WRITE)``.
+        """Add a route, as in ``add("session/create", PUT=create, acl=SESSION_WRITE)``.
 
-        Each upper-case keyword gives the handler for that HTTP method.
+        Each upper-case keyword gives the handler for that HTTP method. ``acl`` declares
+        the ACL permission that the handlers check, and ``write_acl`` overrides it for
+        methods other than ``GET`` and ``HEAD``. ``body_limit`` is the maximum body size
+        in bytes. The ``Route`` class describes the other options.
         """
         absolute = pattern.startswith("/")
         path = pattern if absolute else "/v1/" + pattern
@@ -393,8 +396,10 @@ class Routes:
         return None
 
     def wants_slash(self, path: str) -> bool:
-        """Return whether ``path`` would match a prefix route if a slash were
-        appended.
+        """Return whether ``path`` lacks only the trailing slash of a route's URL
+        prefix.
+
+        For example, this is true for ``/v1/kv``, because ``/v1/kv/`` is a route.
         """
         return path + "/" in self._all_prefixes
 

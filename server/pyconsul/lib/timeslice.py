@@ -67,7 +67,11 @@ class LazyValue(Generic[T]):
 
 
 class LazyFilter(LazyValue[list[T]]):
-    """A list that is filtered lazily in time slices, ``batch`` items per step."""
+    """A list that is filtered on first use, in small steps that do not block the event
+    loop.
+
+    The constructor's ``batch`` argument is the number of items to test in each step.
+    """
 
     def __init__(
         self,

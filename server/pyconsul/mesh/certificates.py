@@ -229,9 +229,11 @@ def make_root(
     now: int,
     random: Random | None = None,
 ) -> Issuer:
-    """Create a root CA for a trust domain, using the configured key if there is one.
+    """Create a self-signed root CA certificate for a service mesh trust domain.
 
-    Raises ``CertificateError``.
+    The private key in ``settings`` is used if there is one; otherwise a key is
+    generated. ``random`` generates a suffix for the certificate's common name. Raises
+    ``CertificateError`` if the key is invalid.
     """
     pem = settings.private_key or make_key(settings)
     key = read_key(pem)
@@ -282,7 +284,9 @@ def sign_intermediate(
 ) -> str:
     """Sign an intermediate CA certificate for a secondary datacenter.
 
-    The intermediate cannot sign further CAs. Raises ``CertificateError``.
+    ``by`` is the CA that signs, and ``request`` is the datacenter's CSR. The
+    intermediate cannot sign further CAs. Raises ``CertificateError`` unless the CSR's
+    only URI is the SPIFFE URI of the trust domain ``domain``.
     """
     if request.uris != (f"spiffe://{domain}",):
         raise CertificateError(

@@ -100,7 +100,11 @@ class Chain:
 
 
 def compile_chain(find: Find, request: CompileRequest) -> Chain:
-    """Compile a service's discovery chain; raises ``ChainError``."""
+    """Compile a service's discovery chain from its config entries.
+
+    ``find(kind, name)`` looks up a config entry. Raises ``ChainError`` if the entries
+    do not form a valid chain.
+    """
     entries = Entries(find)
     return Chain(_Compiler(entries, request).chain(), entries.seen)
 
@@ -419,9 +423,11 @@ class _Compiler:
 
 
 def _redirected(target: _Target, onward: Fields) -> _Target:
-    """Return the target that a redirect or failover leads to from ``target``.
+    """Return the target to which a resolver's redirect or failover sends traffic.
 
-    The current subset is not carried over to a different service.
+    A target is a service, a subset and a datacenter. ``onward`` holds the redirect or
+    failover settings. Values that it leaves empty come from the original ``target``,
+    except that the subset is not carried over to a different service.
     """
     service = onward["Service"] or target.service
     subset = target.subset if service == target.service else ""
@@ -436,8 +442,8 @@ class _Splitting(NamedTuple):
     """The state of one nested ``service-splitter`` while splitters are merged into one
     list.
 
-    ``share`` is the share of all traffic that reaches this splitter, and ``left``
-    yields the splits that have not been processed yet.
+    The ``share`` field is the share of all traffic that reaches this splitter. The
+    ``left`` field is an iterator over the splits that have not been processed yet.
     """
 
     share: int

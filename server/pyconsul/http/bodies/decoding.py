@@ -1,16 +1,19 @@
 """Decoding of JSON request bodies with the same rules as Go.
 
-Field names are case-insensitive, ``null`` is the zero value, unknown fields are
-rejected, durations are strings or nanoseconds, bytes are base64, the last duplicate key
-wins, and data after the value is ignored.
+- Field names are case-insensitive, and unknown fields are rejected.
+- ``null`` means the zero value of the field's type.
+- Durations are strings or nanoseconds, and bytes are base64.
+- If a key occurs more than once, its last value is used.
+- Data after the first JSON value is ignored.
 
-A ``Shape`` lists an object's fields and the ``Kind`` (validator) of each.
-``decode(body, SHAPE)`` returns a dict of the validated non-null fields by canonical
-name, and ``decode_as`` converts it to a record. Both raise ``BadRequestError`` with the
-endpoint's prefix.
+A ``Shape`` object lists the fields of a JSON object and a validator for each field.
+Given a body and a ``Shape``, ``decode`` returns a dict of the validated non-null
+fields, and ``decode_as`` returns a msgspec struct. Both functions raise
+``BadRequestError`` for an invalid body, with a message prefix that the endpoint
+chooses.
 
-Errors use Consul's type names, such as ``structs.HealthCheck``, because clients and
-their tests compare the messages.
+Error messages use Consul's type names, such as ``structs.HealthCheck``, because clients
+and their tests compare the messages.
 """
 
 from __future__ import annotations
@@ -79,28 +82,28 @@ def _raise_type_error(value: Any, where: str, go_type: str) -> NoReturn:
 
 
 def STRING(value: Any, where: str) -> str:
-    """Validate a JSON string."""
+    """Return ``value`` if it is a JSON string; ``where`` names the field in errors."""
     if not isinstance(value, str):
         _raise_type_error(value, where, "string")
     return value
 
 
 def BOOL(value: Any, where: str) -> bool:
-    """Validate a JSON boolean."""
+    """Return ``value`` if it is a JSON boolean; ``where`` names the field in errors."""
     if not isinstance(value, bool):
         _raise_type_error(value, where, "bool")
     return value
 
 
 def INT(value: Any, where: str) -> int:
-    """Validate a signed 64-bit integer."""
+    """Validate a signed 64-bit integer; ``where`` names the field in errors."""
     if isinstance(value, bool) or not isinstance(value, int) or abs(value) > _MAX_INT:
         _raise_type_error(value, where, "int")
     return value
 
 
 def UINT(value: Any, where: str) -> int:
-    """Validate an unsigned 64-bit integer."""
+    """Validate an unsigned 64-bit integer; ``where`` names the field in errors."""
     if isinstance(value, bool) or not isinstance(value, int):
         _raise_type_error(value, where, "uint64")
     if not 0 <= value <= _MAX_UINT:
@@ -192,10 +195,10 @@ _PLAIN: Mapping[Kind, str] = {
 
 
 class Named:
-    """A JSON value validator that reports a different type name in its error messages.
+    """A wrapper for a JSON value validator that changes the type name in its errors.
 
-    The validator ``kind`` does the validation. Its messages are changed to show
-    ``go_type`` as the expected Go type.
+    ``Named(kind, go_type)`` validates values with the validator ``kind``, but its error
+    messages show ``go_type`` as the expected Go type.
     """
 
     def __init__(self, kind: Kind, go_type: str) -> None:
@@ -204,7 +207,10 @@ class Named:
         self._inner_type = type_of(kind)
 
     def __call__(self, value: Any, where: str) -> Any:
-        """Validate a value, or raise ``DecodeError``."""
+        """Validate a JSON value with the wrapped validator, or raise ``DecodeError``.
+
+        ``where`` is the field name to show in the error message.
+        """
         try:
             return self._kind(value, where)
         except DecodeError as error:
@@ -234,7 +240,7 @@ class ListOf:
         """Validate a JSON array and return its items.
 
         A null item becomes ``""`` in an array of strings and is dropped from other
-        arrays.
+        arrays. ``where`` is the field name to show in error messages.
         """
         if not isinstance(value, list):
             _raise_type_error(value, where, self.go_type)
@@ -260,7 +266,11 @@ class MapOf:
         self._zero = zero
 
     def __call__(self, value: Any, where: str) -> dict[str, Any]:
-        """Validate an object, or raise ``DecodeError``."""
+        """Validate each value of a JSON object and return the object as a dict.
+
+        An invalid value raises ``DecodeError``, whose message shows ``where`` as the
+        field name.
+        """
         if not isinstance(value, dict):
             _raise_type_error(value, where, self.go_type)
         return {
@@ -280,12 +290,16 @@ def map_of(kind: Kind, zero: Any = "") -> Kind:
 class Shape:
     """A validator for a JSON object with known fields.
 
-    - ``fields`` maps canonical names to validators.
-    - ``aliases`` maps other spellings to canonical names.
+    The constructor takes these arguments:
+
+    - ``fields`` maps each field's canonical name to the validator for its value.
+    - ``aliases`` maps other accepted spellings of a name to the canonical name.
     - ``ignore_unknown`` skips unknown fields instead of rejecting them.
-    - ``nulls`` gives the value of ``null`` for fields whose default is not zero.
-    - ``go_type`` is the type name in errors.
-    - ``opaque`` makes errors name the enclosing field instead of the inner field.
+    - ``nulls`` maps field names to the values that replace a JSON ``null``. It is for
+      fields whose default is not the zero value.
+    - ``go_type`` is the Go type name that error messages show for the object.
+    - ``opaque`` makes an error in one of the object's fields name the field that
+      contains the whole object instead.
     """
 
     def __init__(
@@ -316,7 +330,11 @@ class Shape:
         return other
 
     def __call__(self, value: Any, where: str) -> dict[str, Any]:
-        """Validate an object and return its fields by canonical name."""
+        """Validate a JSON object and return a dict of its fields.
+
+        The keys use the schema's spelling of each field name. ``where`` is the name to
+        show for the object in error messages.
+        """
         if not isinstance(value, dict):
             _raise_type_error(value, where, self.go_type)
         opaque = self._opaque and where
@@ -463,9 +481,10 @@ def decode_list(
     prefix: str = "Request decode failed: ",
     go_type: str = "",
 ) -> list[Any]:
-    """Decode a JSON array body, validating each item with ``kind``.
+    """Decode a JSON array body, validating each item with the validator ``kind``.
 
-    The body ``null`` gives an empty list.
+    The body ``null`` gives an empty list. Error messages start with ``prefix``, and
+    show ``go_type``, if it is given, as the Go type of the array.
     """
     items = list_of(kind)
     return _decoded(body, Named(items, go_type) if go_type else items, prefix, [])
@@ -482,7 +501,10 @@ def _decoded(body: bytes, kind: Kind, prefix: str, empty: Any) -> Any:
 def decode_as(
     body: bytes, kind: Kind, record: type[T], prefix: str = "Request decode failed: "
 ) -> T:
-    """Decode and validate a body, and convert it to the msgspec type ``record``."""
+    """Decode a JSON request body into an instance of the msgspec type ``record``.
+
+    ``kind`` is the validator for the body, and error messages start with ``prefix``.
+    """
     return build(decode(body, kind, prefix), record, prefix)
 
 

@@ -1,9 +1,12 @@
 """JSON encoding of state store records for HTTP API responses.
 
-The ``*_view`` functions return dicts in Consul's field order, for responses that
-combine several records. The ``*_json`` functions encode one record. A state store
-``Row`` caches that encoding when it is requested as in ``row.json(check_json)``.
-``json_response`` encodes any value, and ``join_rows`` joins encoded rows into an array.
+Functions named ``*_view`` convert a record to a dict in Consul's field order, for
+responses that combine several records. Functions named ``*_json`` encode one record as
+JSON bytes. If such a function is passed to a state store row, as in
+``row.json(check_json)``, the row caches the bytes.
+
+``json_response`` builds a response from any value, and ``join_rows`` builds a JSON
+array from rows.
 """
 
 from __future__ import annotations

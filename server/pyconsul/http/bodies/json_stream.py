@@ -42,9 +42,10 @@ _Style = tuple[bool, bool]  # (indented, compressed)
 class JsonStream(Generic[T]):
     """A JSON array or object that is encoded in batches, to keep the event loop free.
 
-    The output is ``opening``, the encoded ``items``, and ``closing``. The ``write``
-    callback encodes up to ``batch`` items, separated by commas. One call should take
-    less than a millisecond.
+    The constructor takes the ``items`` to encode, and the ``opening`` and ``closing``
+    bytes that surround them, such as ``[`` and ``]``. Its ``write`` argument is a
+    function that encodes up to ``batch`` items, separated by commas. One call of that
+    function should take less than a millisecond.
     """
 
     __slots__ = (
@@ -118,8 +119,9 @@ class JsonStream(Generic[T]):
         """Encode the whole JSON document in batches, and cache the bytes for later
         requests.
 
-        If the document is larger than ``MAX_SINGLE_BODY`` bytes, ``None`` is cached
-        instead, which tells later requests to stream the document.
+        ``style`` says whether to indent and whether to compress the document. If the
+        document is larger than ``MAX_SINGLE_BODY`` bytes, ``None`` is cached instead,
+        which tells later requests to stream the document.
         """
         parts: list[bytes] = []
         size = 0
@@ -147,7 +149,11 @@ class JsonStream(Generic[T]):
         self._whole[style] = body
 
     async def _stream_to(self, style: _Style, sink: StreamSink) -> None:
-        """Stream a large response as fast as the client reads it."""
+        """Write the JSON document to ``sink`` in chunks, as fast as the client reads
+        them.
+
+        ``style`` says whether to indent and whether to compress the document.
+        """
         pretty, packed = style
         pieces = self._plain_pieces()
         if pretty:
@@ -193,7 +199,12 @@ def array_stream(
     closing: bytes = b"]",
     batch: int = BATCH,
 ) -> JsonStream[T]:
-    """Return a stream that encodes ``convert(item)`` for each item as a JSON array."""
+    """Return a ``JsonStream`` that encodes the sequence ``found`` as a JSON array.
+
+    ``convert`` turns each item into a JSON-serializable value, and ``batch`` items are
+    encoded per step. ``opening`` and ``closing`` are the bytes before and after the
+    items.
+    """
 
     def write(items: Sequence[T]) -> bytes:
         return encode([convert(item) for item in items])[1:-1]
@@ -207,9 +218,11 @@ def object_stream(
     opening: bytes = b"{",
     closing: bytes = b"}",
 ) -> JsonStream[str]:
-    """Return a stream that encodes a map as a JSON object, sorted by key.
+    """Return a ``JsonStream`` that encodes the map ``found`` as a JSON object.
 
-    ``convert`` turns each value into a JSON-serializable value.
+    The entries are sorted by key, and ``convert`` turns each value into a
+    JSON-serializable value. ``opening`` and ``closing`` are the bytes before and after
+    the entries.
     """
 
     def write(keys: Sequence[str]) -> bytes:

@@ -30,7 +30,11 @@ _WEIGHTS = Shape({"Passing": INT, "Warning": INT}, go_type="structs.Weights")
 
 
 def WEIGHTS(value: Any, where: str) -> dict[str, Any]:
-    """Validate DNS weights. An omitted field is 0, not the default weight of 1."""
+    """Validate a service's DNS weights, which are given as ``Passing`` and ``Warning``.
+
+    A weight that the JSON object omits becomes 0, not the default weight of 1.
+    ``where`` names the field in error messages.
+    """
     return {"Passing": 0, "Warning": 0, **_WEIGHTS(value, where)}
 
 

@@ -39,7 +39,10 @@ def show_list(view: Callable[[Any], Any]) -> View:
 def write_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any]
 ) -> HandlerResult:
-    """Make a write RPC and respond with the resulting record."""
+    """Call the write RPC ``method`` and respond with the ACL record that it returns.
+
+    ``view`` converts the record to its API representation.
+    """
     done = request.app.caller.call(method, args)
     return then(done, lambda reply: json_response(request, view(reply.value)))
 

@@ -36,7 +36,11 @@ from pyconsul.http.routing import Routes
 def build_routes(
     options: HttpOptions, *, ui_path: str = "", ui_folder: str = ""
 ) -> Routes:
-    """Build the HTTP route table, without the routes of ``add_agent_routes``."""
+    """Build the HTTP route table, except for the routes that the local agent serves.
+
+    ``add_agent_routes`` adds those routes. ``ui_path`` is the URL prefix of the web UI,
+    and ``ui_folder`` is the directory of a custom UI, if there is one.
+    """
     routes = Routes()
     index_routes(routes, ui_path)
     kv.add_routes(routes, max_value=options.kv_max_value_size)

@@ -199,7 +199,11 @@ def services(request: Request) -> HandlerResult:
 def service_request(
     request: Request, *, connect: bool = False, ingress: bool = False
 ) -> ServiceSpecificRequest:
-    """Build the RPC arguments for a query of a service's instances."""
+    """Build the RPC arguments for a query of a service's instances.
+
+    With ``connect``, the query selects the service's mesh-capable instances. With
+    ``ingress``, it selects the ingress gateways that expose the service.
+    """
     if not request.argument:
         raise BadRequestError("Missing service name")
     tags = request.query.all("tag")

@@ -288,9 +288,12 @@ def decode_entry(body: bytes) -> ConfigEntry:
 def read_fields(
     fields: tuple[Field, ...], given: Any, where: str, unknown: list[str], depth: int
 ) -> Plain:
-    """Decode a JSON object as the struct that ``fields`` describes.
+    """Decode the JSON object ``given`` into a dict with the fields listed in
+    ``fields``.
 
-    Append unrecognized keys to ``unknown``. Raise ``DecodeError`` for invalid values.
+    ``where`` is the object's path in the config entry, for error messages, and
+    ``depth`` is its nesting level. The paths of unrecognized keys are appended to the
+    list ``unknown``. An invalid value raises ``DecodeError``.
     """
     if not isinstance(given, dict):
         raise _decode_error(f"'{where}' expected a map, got '{_go_type(given)}'")

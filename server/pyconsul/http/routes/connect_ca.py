@@ -110,8 +110,10 @@ def _as_chain(request: Request, reply: Reply, headers: bytes) -> Response:
 def _read_roots(
     request: Request, reader: Callable[..., HandlerResult], view: View
 ) -> HandlerResult:
-    """Read the CA root certificates, waiting briefly if a new cluster has not created
-    any yet.
+    """Read the CA root certificates, waiting briefly if a new cluster has none yet.
+
+    ``reader`` is the function that makes the RPC, and ``view`` builds the HTTP response
+    from the reply.
     """
     args = DCSpecificRequest(**read_options(request))
 

@@ -149,10 +149,12 @@ def datacenters(request: Request) -> HandlerResult:
 
 
 def round_trip(request: Request) -> HandlerResult:
-    """Return the RTT between the servers ``?from`` and ``?to`` (``NODE.DATACENTER``).
+    """Return the round-trip time between the two servers named by ``?from`` and
+    ``?to``.
 
-    This endpoint is a pyconsul extension. RTT is symmetric, so only one of the two
-    servers needs to record its ping times. Consul servers do not record them.
+    Each name has the form ``NODE.DATACENTER``. The time comes from the pings that
+    pyconsul servers record. Consul servers record none, but it is enough if one of the
+    two servers does. This endpoint is a pyconsul extension.
     """
     return asyncio.get_running_loop().create_task(_round_trip(request))
 

@@ -71,7 +71,10 @@ def _neighbours(
 ) -> list[dict[str, Any]]:
     """Return a summary of each upstream or downstream service for the topology view.
 
-    Each summary also says whether intentions allow the connection.
+    ``instances`` are the instances of those services and of their proxies. ``sources``
+    maps each service name to the reason why it is in the topology. ``decisions`` maps
+    each name to whether intentions allow the connection. The summaries include both
+    values.
     """
     instances, sources, decisions = instances or (), sources or {}, decisions or {}
     transparent = {

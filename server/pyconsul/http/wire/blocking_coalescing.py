@@ -1,13 +1,15 @@
 """Coalescing of identical blocking queries, which share one response (sans-IO).
 
-Only one of the queries runs; it is called the active request. Byte-identical requests
-subscribe to its response without being parsed. Each subscriber keeps its own timeout.
-When that timeout expires, or when the active request's client disconnects, a subscriber
-runs its own request for the rest of its ``wait``.
+When several byte-identical queries wait at the same time, only one of them runs. The
+others, called subscribers, are not parsed and receive the running query's response.
 
-A request can subscribe only until the active request reads the state store, at which
-point ``Request.coalesce_s`` becomes 0. No request therefore misses a write that was
-acknowledged before the request arrived.
+Each subscriber keeps its own timeout. A subscriber runs its own request, for the rest
+of its ``?wait`` time, if that timeout expires or if the client of the running query
+disconnects.
+
+New requests can subscribe only until the running query reads the state store;
+``Request.coalesce_s`` is set to 0 at that point. A request therefore never misses a
+write that was acknowledged before the request arrived.
 """
 
 from __future__ import annotations
@@ -156,10 +158,11 @@ class CoalescedBlockingRead:
             run_sliced(self._broadcast(request, answer))
 
     def lost(self) -> None:
-        """Let the oldest subscribed request run the blocking query for the others.
+        """Handle the loss of the running blocking query by starting a replacement.
 
-        This is called when the query that was running times out or its client
-        disconnects.
+        The query is lost when it times out or its client disconnects. Of the identical
+        requests that wait for its response, the oldest then runs on behalf of the
+        others.
         """
         self._request = None
         if self.subscribers:

@@ -26,9 +26,10 @@ class CoalescedRead:
     """A running non-blocking read, and the identical requests that wait to share a
     response.
 
-    The read can be executed several times. The requests in ``now`` share the response
-    of the current execution. The requests in ``next`` arrived after that execution
-    started, so they share the response of the next execution.
+    The read can be executed several times. The attribute ``now`` lists the requests
+    that share the response of the current execution. The attribute ``next`` lists the
+    requests that arrived after that execution started, which share the response of the
+    following execution.
     """
 
     __slots__ = ("_flights", "began", "key", "next", "now")

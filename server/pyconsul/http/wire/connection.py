@@ -75,9 +75,9 @@ class RequestMetrics(Protocol):
         ...
 
     def tally(self, request: Request) -> RequestCounter:
-        """Return the metrics counter for cached responses to requests of this kind.
+        """Return the metrics counter for cache hits on requests like ``request``.
 
-        The caller records in it each time that it serves such a request from the
+        The caller updates the counter whenever it serves such a request from the
         response cache.
         """
         ...
@@ -708,7 +708,13 @@ class Connection(asyncio.Protocol):
     def _dispatch(
         self, request: Request, keep_alive: bool, is_http10: bool, key: bytes | None
     ) -> None:
-        """Run a request's handler and send the response, now or when it completes."""
+        """Run a request's handler and send the response, now or when the handler
+        completes.
+
+        ``key`` holds the raw bytes of the request, which identify it for response
+        caching and for sharing the response with identical requests. If ``key`` is
+        ``None``, the response is neither cached nor shared.
+        """
         if self._left_s:
             request.remaining_wait_s, self._left_s = self._left_s, 0.0
         answer = self._app.handle(request)
@@ -755,8 +761,9 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Write a response to the client, and cache it if it is cacheable.
 
-        ``flight``, if given, holds the identical requests that wait for this response.
-        They receive it too.
+        ``key`` is the cache key (the raw request), or ``None`` to skip caching.
+        ``flight``, if given, holds the identical requests that wait for this response,
+        and the response is also sent to them.
         """
         transport = self._transport
         if transport.is_closing():
@@ -836,8 +843,9 @@ def render_response(
 ) -> tuple[bytes, bytes]:
     """Serialize a response and return ``(header lines, body)``.
 
-    Also record the request in the metrics, and offer the response to the response
-    cache.
+    This function also records the request's duration in the metrics, measured from the
+    ``perf_counter`` time ``began``. A cacheable response is offered to the response
+    cache under ``key``, the raw request, unless ``key`` is ``None``.
     """
     if server.measure is not None:
         server.measure(request, began)

@@ -326,7 +326,12 @@ class Http2Connection(asyncio.Protocol):
         return True
 
     def dispatch(self, exchange: Exchange, key: bytes | None) -> None:
-        """Run a request's handler and send the response, now or when it completes."""
+        """Run the handler for the request on the HTTP/2 stream ``exchange``.
+
+        The response is sent as soon as it is ready. ``key`` identifies the request for
+        response caching and for sharing the response with identical requests. If
+        ``key`` is ``None``, the response is neither cached nor shared.
+        """
         request = exchange.request
         result = self._app.handle(request)
         if request.upload is not None:
@@ -353,9 +358,11 @@ class Http2Connection(asyncio.Protocol):
     def respond(
         self, exchange: Exchange, response: Response, key: bytes | None
     ) -> None:
-        """Send a response to the client, and cache it if it is cacheable.
+        """Send a response on the HTTP/2 stream ``exchange``.
 
-        Identical requests that wait on this request also get the response.
+        Identical requests that wait for this response also receive it. A cacheable
+        response is offered to the response cache under ``key``, unless ``key`` is
+        ``None``.
         """
         server, request = self._server, exchange.request
         head, body = render_response(server, request, response, key, exchange.began)

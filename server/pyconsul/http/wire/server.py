@@ -105,8 +105,8 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Listen on a TCP address and return the bound address.
 
-        ``tls`` is an SSL context, or a function that returns one for each new
-        connection.
+        For HTTPS, ``tls`` is an SSL context, or a function that returns one for each
+        new connection. ``handshake_s`` is the TLS handshake timeout in seconds.
         """
         self._begin()
         if tls is not None:

@@ -22,7 +22,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """A TLS layer between a TCP transport and an inner protocol such as HTTP.
 
     It acts as the asyncio protocol of the TCP transport, and as the transport of the
-    inner protocol. ``make`` creates the inner protocol after the handshake.
+    inner protocol. The constructor's ``make`` argument is a function that creates the
+    inner protocol after the handshake.
     """
 
     __slots__ = (
@@ -67,8 +68,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol that runs over TLS that the connection has closed.
 
-        If the handshake is unfinished, the ``ready`` future, which waits for the
-        handshake, fails.
+        If the TLS handshake has not finished, the code that waits for it gets an error
+        through the future ``self.ready``.
         """
         if self._protocol is not None:
             self._protocol.connection_lost(exc)

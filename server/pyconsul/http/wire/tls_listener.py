@@ -31,11 +31,7 @@ _READ = 1 << 16
 
 
 class TlsListener:
-    """A listening socket that accepts TLS connections.
-
-    ``connection`` is the factory for the asyncio protocol that runs over each
-    connection.
-    """
+    """A listening socket that accepts TLS connections."""
 
     def __init__(
         self,
@@ -45,7 +41,12 @@ class TlsListener:
         connection: Callable[[], asyncio.Protocol],
         handshake_s: float,
     ) -> None:
-        """Start listening, or raise ``OSError`` if the port is in use."""
+        """Start listening, or raise ``OSError`` if the port is in use.
+
+        For each new connection, ``context()`` returns the SSL context, and
+        ``connection()`` creates the asyncio protocol that runs over TLS.
+        ``handshake_s`` is the handshake timeout in seconds.
+        """
         self._context = context
         self._connection = connection
         self._handshake_s = handshake_s

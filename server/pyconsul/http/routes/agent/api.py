@@ -138,7 +138,12 @@ class AgentApi(Protocol):
         replace_checks: bool,
         authorize: Authorize,
     ) -> Done:
-        """Add or replace a service, its checks and its sidecar."""
+        """Add or replace a local service, its checks and its sidecar.
+
+        If ``replace_checks`` is true, the service's existing checks that are not in
+        ``definition`` are removed, except for a maintenance check. ``authorize``
+        repeats the request's ACL check just before the change takes effect.
+        """
         ...
 
     def deregister_service(self, service_id: str, token: str) -> Done:
@@ -148,7 +153,11 @@ class AgentApi(Protocol):
     def register_check(
         self, definition: CheckDefinition, token: str, authorize: Authorize
     ) -> Done:
-        """Add or replace a check."""
+        """Add or replace a health check on the local agent.
+
+        ``authorize`` repeats the request's ACL check just before the change takes
+        effect.
+        """
         ...
 
     def deregister_check(self, check_id: str, token: str) -> Done:
@@ -173,7 +182,11 @@ class AgentApi(Protocol):
         token: str,
         authorize: Authorize,
     ) -> Done:
-        """Enable or disable maintenance mode for a service."""
+        """Enable or disable maintenance mode for a local service.
+
+        ``authorize`` repeats the request's ACL check just before the change takes
+        effect.
+        """
         ...
 
     def node_maintenance(self, enable: bool, reason: str, token: str) -> Done:
@@ -259,7 +272,11 @@ class AgentApi(Protocol):
         ...
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
-        """Force a failed member into the "left" state."""
+        """Force the failed gossip member ``node`` into the "left" state.
+
+        If ``prune`` is true, the member is also removed from the member list. If
+        ``wan`` is true, the LAN pools are not searched for the member.
+        """
         ...
 
     def reload(self, token: str) -> Done:
