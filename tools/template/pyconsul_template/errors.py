@@ -62,10 +62,11 @@ class RejectedOutputError(OutputError):
         self.is_blank = is_blank
 
     def is_fatal(self, on_empty: str, *, once: bool) -> bool:
-        """Return whether this validation failure must stop the tool.
+        """Return whether this rejection of a rendered file must stop the tool.
 
-        Empty output is fatal if the ``on_empty`` setting is ``fail``. Any other failure
-        is fatal only with ``once``.
+        A file that was rejected as empty is fatal if the template's ``on_empty``
+        setting is ``fail``. Any other rejection is fatal only if ``once`` is true,
+        which means that the tool runs with ``-once``.
         """
         return on_empty == "fail" if self.is_blank else once
 

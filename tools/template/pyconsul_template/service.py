@@ -69,10 +69,11 @@ class Service:
         load: Callable[[], Settings],
         given: ViewsLike | None = None,
     ) -> None:
-        """Set up the service.
+        """Set up the service with its initial ``settings``.
 
-        ``load`` rereads the configuration, raising ConfigError or TemplateError.
-        ``given`` supplies the template data if no agent is used.
+        The callback ``load`` rereads the configuration for a reload, and raises
+        ``ConfigError`` or ``TemplateError`` if it is invalid. ``given`` is an optional
+        source of static data, which templates read instead of querying a Consul agent.
         """
         self._static_data = given
         self._settings = settings
@@ -243,7 +244,8 @@ class Service:
     ) -> int | None:
         """Wait until the process must exit or the configuration has been reloaded.
 
-        Returns the exit status, or ``None`` for a reload.
+        ``work`` is the task that renders the templates, and ``reload`` is the task that
+        waits for new settings. Returns the exit status, or ``None`` for a reload.
         """
         while True:
             waited: set[asyncio.Future[int] | asyncio.Task[Settings]]

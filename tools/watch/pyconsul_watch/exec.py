@@ -306,7 +306,11 @@ class _Execution:
     def _no_response_hint(
         self, expected: frozenset[str] | None, acked: set[str]
     ) -> str:
-        """Return a hint about the nodes that did not respond, or ``""`` if all did."""
+        """Return a hint about the nodes that did not respond, or ``""`` if all did.
+
+        ``expected`` names the nodes that should run the job, or is ``None`` if they are
+        unknown. ``acked`` names the nodes that acknowledged the job.
+        """
         if expected is not None and not expected:
             flags = " ".join(
                 f"-{name}={self._flags.text(name)}" for name in self._patterns

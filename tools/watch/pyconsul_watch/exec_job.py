@@ -48,14 +48,21 @@ class Job:
         self.members = members
 
     def encode(self, wait: float) -> bytes:
-        """Return the job as the JSON to store in the KV store; ``wait`` is in
-        seconds.
+        """Return the job as the JSON document that is stored in the KV store.
+
+        ``wait`` is a time in seconds, which is stored in nanoseconds in the document's
+        ``Wait`` field.
         """
         return json.dumps(self.members | {"Wait": int(wait * 1e9)}).encode()
 
 
 def make_job(words: Sequence[str], shell: bool, stdin: BinaryIO) -> Job:
-    """Build a job from command-line arguments; raise ValueError if they are invalid."""
+    """Build a remote execution job from the command-line arguments ``words``.
+
+    If the only argument is ``-``, the job is a script that is read from ``stdin``.
+    Otherwise the job is a shell command if ``shell`` is true, and an argument list if
+    it is false. Raises ``ValueError`` if the arguments are invalid.
+    """
     if list(words) == ["-"]:
         if not shell:
             raise ValueError("Cannot configure -shell=false when reading from stdin")
@@ -138,6 +145,9 @@ class Agent:
         """Send a request and return the decoded JSON response.
 
         If ``missing`` is set, a 404 returns ``None`` instead of raising an error.
+
+        If ``local`` is set, the request goes to the agent's own datacenter instead of
+        the configured one.
         """
         found = self.raw(method, path, params, body, local=local, missing=missing)
         if found is None:
@@ -161,6 +171,9 @@ class Agent:
 
         If ``missing`` is set, a 404 returns the body ``null`` instead of raising an
         error.
+
+        If ``local`` is set, the request goes to the agent's own datacenter instead of
+        the configured one.
         """
         words = dict(params or {})
         if self._options.datacenter and not local:

@@ -46,10 +46,10 @@ class Slot:
         self._file.save(self.name, self.ids)
 
     def release(self) -> None:
-        """Give up this watch's claim on its stored event IDs.
+        """Mark this state file entry as no longer in use by its watch.
 
-        The IDs stay in the state file, so a later watch with the same parameters can
-        continue with them.
+        The entry's event IDs stay in the state file, so a later watch with the same
+        parameters does not handle those events again.
         """
         self._file.release(self)
 
@@ -88,7 +88,10 @@ class SeenFile:
         return slot
 
     def release(self, slot: Slot) -> None:
-        """Release a watch's claim on its entry; the event IDs stay in the file."""
+        """Mark the entry ``slot`` as unused, so that another watch can reserve it.
+
+        The entry's event IDs stay in the state file.
+        """
         if self._claimed.get(slot.name) is slot:
             del self._claimed[slot.name]
 

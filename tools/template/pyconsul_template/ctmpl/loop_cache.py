@@ -61,8 +61,9 @@ def cache_output(
 ) -> str:
     """Join a loop's output ``parts``, store the text in ``cache`` and return it.
 
-    ``key`` identifies the arguments of the lookup, and ``items`` is the list that the
-    loop iterated over.
+    ``key`` identifies the arguments of the Consul lookup that the loop iterates over,
+    and ``items`` is that lookup's result. The text is stored only if ``items`` is a
+    list. The iteration count ``iterations`` is stored with the text.
     """
     text = "".join(parts)
     if items.__class__ is list:
@@ -119,8 +120,9 @@ def jumps_of(nodes: list[Node]) -> set[str]:
 def _nodes(nodes: list[Node], own: set[int]) -> bool:
     """Return whether a loop body depends only on the current item and local variables.
 
-    ``own`` holds the indexes of the local variables. The variables that the body
-    declares are added to it.
+    ``nodes`` holds the statements of the body. ``own`` is the set of numbers that
+    identify the loop's local variables. This function adds the variables that the body
+    declares to ``own``.
     """
     return all(_node(node, own) for node in nodes)
 

@@ -126,9 +126,10 @@ class _Parser:
     def _list(self, ends: tuple[str, ...]) -> tuple[list[Node], Token | None]:
         """Parse template nodes until the next ``{{end}}`` or ``{{else}}``.
 
-        Returns the nodes and the token of that keyword. If the text ends first and
-        ``ends`` is empty, the token is ``None``. If ``ends`` is not empty, the end of
-        the text is a syntax error.
+        Returns the nodes and the token of that keyword. ``ends`` holds the keywords
+        that can close the current block, and is empty at the top level of the template.
+        Reaching the end of the text inside a block is a syntax error. At the top level
+        it is valid, and the returned token is ``None``.
         """
         found: list[Node] = []
         while True:
@@ -247,10 +248,10 @@ class _Parser:
     def _leave_body(self, mark: int) -> None:
         """Make outer template variables visible again after parsing a block's body.
 
-        The variables that the body declared start at position ``mark`` in the parser's
-        scope list. Those that shadow an outer variable are removed, so that the block's
-        ``else`` branch sees the outer one. As in Go, the parser keeps the others in
-        scope.
+        The parser keeps a list of the variables in scope. The entries from position
+        ``mark`` onward were declared in the body. If such a variable has the same name
+        as an outer variable, it is removed, so that the block's ``else`` branch sees
+        the outer variable. As in Go, the body's other variables stay in scope.
         """
         outer = {variable.name for variable in self._scope[:mark]}
         self._scope[mark:] = [v for v in self._scope[mark:] if v.name not in outer]
@@ -312,6 +313,9 @@ class _Parser:
 
         The variables are appended to ``names``. Returns ``False`` if they are
         reassigned with ``=``, and ``True`` otherwise.
+
+        ``context`` names the construct that contains the pipeline, such as ``range``.
+        Only ``range`` can declare two variables.
         """
         while True:
             start = self._next

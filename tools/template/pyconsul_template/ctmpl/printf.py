@@ -19,7 +19,7 @@ _DIGITS = frozenset("0123456789")
 
 
 def printf(layout: str, *args: Any) -> str:
-    """Return ``layout`` with its verbs replaced by the arguments."""
+    """Implement Go's ``printf``: format ``args`` with the format string ``layout``."""
     return check_length(_Printf(layout, args).text())
 
 

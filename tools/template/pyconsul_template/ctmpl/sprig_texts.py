@@ -42,9 +42,10 @@ def abbrev(width: Any, text: str) -> str:
 
 
 def abbrev_both(left: Any, right: Any, text: str) -> str:
-    """Abbreviate a string to ``right`` characters, starting near the offset ``left``.
+    """Abbreviate ``text`` to at most ``right`` characters, cutting it at both ends.
 
-    Removed text at either end is replaced by ``...``.
+    The part that is kept starts near the offset ``left``. Text that is removed at
+    either end is replaced by ``...``.
     """
     offset, size = to_int(left), to_int(right)
     if size < 4 or (offset > 0 and size < 7) or len(text) <= size:

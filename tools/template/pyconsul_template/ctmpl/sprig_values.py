@@ -111,8 +111,10 @@ def octal(value: Any) -> Long:
 
 
 def slice_of(values: Any, *bounds: Any) -> list[Any]:
-    """Return ``values[start:end]``, where ``bounds`` holds the optional start and
-    end.
+    """Return a slice of the list ``values``.
+
+    The optional arguments after ``values`` are the start index and the exclusive end
+    index. They default to 0 and the length of the list.
     """
     found = list_of(values)
     numbers = [to_int(bound) for bound in bounds]

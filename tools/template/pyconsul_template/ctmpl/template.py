@@ -171,11 +171,11 @@ class GoTemplate:
         return Rendered(content, lookups.outcome(), written)
 
     def failed_outcome(self) -> Outcome[Entry]:
-        """Return the queries used by the render that just raised an error."""
+        """Return the queries that the last render used before it raised an error."""
         return self._lookups.outcome(failed=True)
 
     def files(self) -> frozenset[Path]:
-        """Return the files that the last render read with ``file``."""
+        """Return the paths that the last render read with the ``file`` function."""
         return self._lookups.files
 
     def key_timeouts(self) -> Mapping[Entry, float]:

@@ -64,8 +64,10 @@ class StringMap(dict[str, Any]):
 
 
 class Labelled(dict[str, Any]):
-    """A Go struct that is stored as a map of fields and prints as the string
-    ``label``.
+    """A dict that represents a Go struct with a custom printed form.
+
+    The dict's items are the struct's fields. If a template prints the whole struct, the
+    output is the string in the attribute ``label``.
     """
 
     __slots__ = ("label",)
@@ -238,9 +240,11 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 
 
 class FieldGetters(dict[type, Getter]):
-    """A cache of the functions that read the template field ``name`` from a value.
+    """A cache of the functions that read one named field from a template value.
 
-    It is keyed by the value's Python class. Each function is created on first use.
+    Each cache serves a single field name. It maps a value's Python class to the
+    function that reads this field from instances of the class. Each function is created
+    on first use.
     """
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:

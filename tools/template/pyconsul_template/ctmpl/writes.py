@@ -38,7 +38,11 @@ class Write(Struct, frozen=True):
 
 
 def parse_write(args: Sequence[str], root: Path | None) -> Write:
-    """Parse the ``writeToFile`` arguments ``path user group perms [flags] content``."""
+    """Validate the arguments of a ``writeToFile`` call and return the requested write.
+
+    ``args`` has the form ``path user group perms [flags] content``. If ``root`` is not
+    ``None``, the file must be inside that directory.
+    """
     if len(args) > 6:
         raise GoExecError(f"writeToFile: want at most 6 arguments, got {len(args)}")
     name, user, group, perms = args[:4]

@@ -108,9 +108,10 @@ class Connection:
         self.task = asyncio.create_task(self._hold())
 
     def results_for(self, options: Options) -> dict[Query, Any]:
-        """Return the current query results, for reuse by a connection with ``options``.
+        """Return the cached query results, so that a new connection can reuse them.
 
-        The result is empty if ``options`` refers to a different agent or namespace.
+        ``options`` holds the new connection's settings. The returned dict is empty if
+        they refer to a different agent or namespace than this connection does.
         """
         own = self.client.options
         names = ("url", "socket_path", "namespace")
@@ -131,6 +132,10 @@ class Connection:
         await self._opened.wait()
 
     async def aclose(self) -> None:
-        """Stop all queries. To see an error that they raised, await ``task``."""
+        """Stop all queries and wait for the background task that runs them to end.
+
+        This method does not raise an error from that task. To get the error, await this
+        object's ``task`` attribute.
+        """
         self._closing.set()
         await asyncio.gather(self.task, return_exceptions=True)

@@ -67,9 +67,11 @@ class _Shared(msgspec.Struct, frozen=True):
 
 
 def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
-    """Compress query results and split them into KV values, keyed by key name.
+    """Compress the query results in ``shared`` and split them into KV values.
 
-    The caller must write the key ``head`` last.
+    Returns a map from key names to values. It has one numbered key per chunk, and a key
+    named ``head`` that holds the chunk count and a digest. The caller must write
+    ``head`` last.
     """
     packed = zlib.compress(msgspec.json.encode(list(shared)), 1)
     pieces = [
@@ -148,10 +150,11 @@ class SharedResult:
 
     @property
     def omission(self) -> str:
-        """The reason why ACLs might have hidden items in the query's result, or ``""``.
+        """A message that says why ACLs might have hidden items from the query's result.
 
-        The value refers to the last response that this process received from Consul
-        itself.
+        The message is empty if there is no such reason. It describes the last response
+        that this process received directly from Consul, not a result that the
+        deduplication leader shared.
         """
         return getattr(self.inner, "omission", "")
 

@@ -42,9 +42,10 @@ def or_empty_list(found: Any) -> Any:
 
 
 def _completed(found: Any, key: str, **defaults: Any) -> list[dict[str, Any]]:
-    """Return the JSON objects in the list ``found``, sorted by their field ``key``.
+    """Fill in missing fields in a list of JSON objects, and return the list sorted.
 
-    The keyword arguments give default values for fields that an object lacks.
+    ``found`` is the list, or ``None`` for an empty list. ``key`` names the field to
+    sort by. The keyword arguments give the default value of each field.
     """
     items: list[dict[str, Any]] = found or []
     return sorted((defaults | item for item in items), key=lambda item: item[key])

@@ -36,7 +36,11 @@ class RecordType(Struct, frozen=True):
         return RecordType(self.kind, is_list=False)
 
     def field_error(self, name: str, *, is_go: bool = False) -> str:
-        """Return an error message if the record lacks the field, or else ``""``."""
+        """Return an error message if this record type has no field ``name``, or ``""``.
+
+        If ``is_go`` is true, only the capitalized field names that Go templates use are
+        valid. List types are not checked.
+        """
         if self.is_list or (hasattr(self.kind, name) and not is_go):
             return ""
         known = [own for own in spellings(self.kind) if own[0].isupper() or not is_go]

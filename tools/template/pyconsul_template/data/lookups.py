@@ -88,11 +88,11 @@ def strip_scope(text: str) -> str:
 
 
 def empty_result(name: Any, value: Any) -> Any:
-    """Return what a template lookup yields when it has no key or service name to query.
+    """Return the result of a template lookup that has no key or service name to query.
 
-    If ``name`` is empty, the result is ``value``. If ``name`` depends on data that has
-    not arrived yet, it is the placeholder ``PENDING``, and the result is that
-    placeholder too.
+    ``name`` is the name that the template passed, and ``value`` is the lookup's empty
+    result. If ``name`` is ``PENDING``, the placeholder for data that has not arrived
+    yet, the function returns ``PENDING``. Otherwise it returns ``value``.
     """
     return name if name is PENDING else value
 
@@ -141,7 +141,10 @@ class Lookups:
         return bool(self._waiting or self._missing)
 
     def outcome(self, *, failed: bool = False) -> Outcome[Entry]:
-        """Return the queries that the render has used so far."""
+        """Return the queries that the render has used so far.
+
+        Set ``failed`` to mark the render as having raised an error.
+        """
         return Outcome(
             used=frozenset(self._used),
             waiting=frozenset(self._waiting),
@@ -177,10 +180,11 @@ class Lookups:
     def error(
         self, error: Exception, path: str, line: int | None, text: str
     ) -> TemplateError:
-        """Convert an exception from a render to a ``TemplateError``.
+        """Convert the exception ``error`` from a render to a ``TemplateError``.
 
-        If a function failed on a value from the KV store, the error lists the keys that
-        hold this value.
+        ``path`` and ``line`` give the location in the template, and ``text`` is the
+        message. If a template function failed on a value from the KV store, the
+        returned error lists the keys that hold this value.
         """
         if self.reads_secrets:
             text = redacted(error, text)
@@ -364,9 +368,10 @@ class Lookups:
     def _dotted(self, use: _ServiceCall, filter: str) -> Any:
         """Look up a service whose name contains a dot, such as ``api.v2``.
 
-        Such an argument is first read as a tag and a service name. If that finds no
-        instance, this method treats the whole string as the service name. It returns
-        ``[]`` if the catalog has no such service.
+        The ``service`` template function first reads such a string as a tag and a
+        service name. If that finds no instance, this method queries the whole string as
+        the service name. ``use`` holds the parsed arguments of the call, and ``filter``
+        is its filter expression. Returns ``[]`` if the catalog has no such service.
         """
         listed = self.services(dc=use.dc)
         if listed is PENDING:
@@ -418,7 +423,10 @@ class Lookups:
         return _ServiceCall(entry, convert, statuses, dotted, dc, near)
 
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
-        """Return the catalog's services, sorted by name; each prints as its name."""
+        """Return the catalog's services, sorted by name.
+
+        Each service is a record that a template prints as the service's name.
+        """
         query = self._queries.services(dc or strip_scope(where).lstrip("@"))
         query = _scoped(query, self._scope("services", where))
         found: list[ServiceName] | Any = self._read(
@@ -522,9 +530,10 @@ class Lookups:
     # Query tracking
 
     def _key_entry(self, path: str, dc: str) -> Entry | None:
-        """Start or reuse the query for the KV key ``path``, and return its ``Entry``.
+        """Start or reuse the query for the KV key ``path`` in the datacenter ``dc``.
 
-        Returns ``None`` if the key's name is empty.
+        Returns the object that tracks the query and its latest result, or ``None`` if
+        the key's name is empty.
         """
         scope = () if dc else self._scope("key", path)
         name, dc = self._split_datacenter("key", path, dc)
@@ -533,11 +542,11 @@ class Lookups:
         return self._source.entry(_scoped(self._queries.kv_key(name, dc), scope))
 
     def _scope(self, what: str, text: str) -> tuple[tuple[str, str], ...]:
-        """Return the ``?name=value&...`` parameters of a lookup argument, such as
-        ``ns``.
+        """Parse the ``?name=value&...`` parameters in the lookup argument ``text``.
 
-        A parameter that has its default value is omitted, because only Consul
-        Enterprise accepts these parameters.
+        An example is ``?ns=team`` for a namespace. A parameter that has its default
+        value is omitted from the result, because only Consul Enterprise accepts these
+        parameters. ``what`` is the template function's name, for error messages.
         """
         match = _SCOPE.search(text) if text else None
         if match is None:
@@ -554,10 +563,11 @@ class Lookups:
         return tuple(params)
 
     def _split_datacenter(self, what: str, path: str, dc: str) -> tuple[str, str]:
-        """Split ``path@dc`` into the key and the datacenter.
+        """Split a ``path`` of the form ``key@datacenter`` into its two parts.
 
-        If the argument ``dc`` is given, ``path`` is not split, so the key can contain
-        ``@``.
+        If the argument ``dc`` already names a datacenter, ``path`` is not split, so the
+        key can contain ``@``. ``what`` is the template function's name, for error
+        messages.
         """
         if dc or not path:
             return (path or "").removeprefix("/"), dc

@@ -156,9 +156,12 @@ class NomadLookups(Lookups):
     def _nomad_entry(
         self, function: str, endpoint: str, parts: Mapping[str, str], **params: str
     ) -> Entry | None:
-        """Start or reuse the query for a Nomad function call, and return its ``Entry``.
+        """Start or reuse the query for a call to a Nomad template function.
 
-        Returns ``None`` if the query has no result yet.
+        ``function`` is the function's name, ``endpoint`` is the URL path in Nomad's
+        API, and ``parts`` holds the name, namespace and region from the call's
+        argument. Returns the object that tracks the query and its result, or ``None``
+        if no result has arrived yet.
         """
         scope = {key: parts[key] for key in ("namespace", "region") if parts.get(key)}
         words = [function, parts.get("name"), *(f"({k} {v})" for k, v in scope.items())]

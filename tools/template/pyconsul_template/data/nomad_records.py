@@ -105,19 +105,22 @@ NOMAD_RECORDS = (NomadService, VariableMetadata, Variable, ItemTuple)
 
 
 def python_items(found: Any) -> Items:
-    """Return a variable's items for a Jinja2 template, as plain strings."""
+    """Convert the Nomad variable ``found`` to a map of strings for Jinja2 templates."""
     return Items(found)
 
 
 def go_items(found: Any) -> Items:
-    """Return a variable's items for a Go template."""
+    """Convert the Nomad variable ``found`` to a map of its items for Go templates."""
     items = Items(found)
     items.update({key: Item.named(key, value) for key, value in items.items()})
     return items
 
 
 def variable_list(found: Any) -> list[VariableMetadata]:
-    """Return the variables' metadata, sorted by namespace and path."""
+    """Return the metadata of the Nomad variables in the API response ``found``.
+
+    The result is sorted by namespace and path.
+    """
     listed = map(_metadata, found or ())
     return sorted(listed, key=lambda variable: (variable.namespace, variable.path))
 
@@ -137,7 +140,7 @@ def service_names(found: Any) -> list[ServiceName]:
 
 
 def service_instances(found: Any) -> list[NomadService]:
-    """Return a service's instances in Nomad's order."""
+    """Convert Nomad's response ``found`` to service instances, in the same order."""
     return [
         NomadService(
             id=instance["ID"],

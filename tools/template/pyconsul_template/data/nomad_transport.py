@@ -127,8 +127,9 @@ class NomadTransport(HttpTransport):
         target: str,
         within: float,
     ) -> Response:
-        """Send a ``GET`` request to Nomad and return the response.
+        """Send a ``GET`` request for ``target`` to Nomad and return the response.
 
+        The callback ``get`` performs the request, and ``within`` is the timeout.
         Nomad's blocking-query headers, such as ``X-Nomad-Index``, are renamed to their
         ``X-Consul-*`` equivalents, so that the Consul client code can read them. Raises
         ``ClientError`` unless Nomad responds with status 200 or 404.

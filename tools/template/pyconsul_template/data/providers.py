@@ -41,9 +41,9 @@ class Listener(Protocol):
     ) -> None:
         """Handle a failed request for a query.
 
-        If the query fails ``attempts`` times in a row before the first render, the tool
-        exits. A value of 0 means no limit, and ``None`` applies the ``consul.retry``
-        settings.
+        ``attempts`` is the number of consecutive failures after which the tool exits,
+        if they occur before the first render. If ``attempts`` is 0, there is no limit.
+        If it is ``None``, the limit from the ``consul.retry`` settings applies.
         """
         ...
 

@@ -93,7 +93,7 @@ class TemplateLike(Protocol):
         ...
 
     def failed_outcome(self) -> Outcome[Entry]:
-        """Return the queries used by the render that just raised an error."""
+        """Return the queries that the last render used before it raised an error."""
         ...
 
     def files(self) -> frozenset[Path]:

@@ -135,8 +135,9 @@ class Source:
         return self._entries.get(query)
 
     def keep(self, wanted: set[Entry]) -> set[Query]:
-        """Stop tracking all entries except ``wanted``; return the queries that
-        remain.
+        """Stop tracking every query whose entry is not in the set ``wanted``.
+
+        Returns the queries that are still tracked.
         """
         for query, entry in list(self._entries.items()):
             if entry not in wanted:
@@ -165,7 +166,10 @@ def pair_of(pair: KVPair, key: str) -> Pair:
 
 
 def whole_pair(pair: KVPair) -> Pair:
-    """Convert a KV pair to a template record with its full key, for ``kv``."""
+    """Convert a KV pair to the record that the ``kv`` template function returns.
+
+    The record has the pair's full key, not a key relative to a prefix.
+    """
     return pair_of(pair, pair.key)
 
 
@@ -251,17 +255,20 @@ def node_record(node: CatalogNode) -> NodeRecord:
 
 
 def nodes_as_given(found: list[CatalogNode] | None) -> list[NodeRecord]:
-    """Return the nodes in the agent's order."""
+    """Convert the catalog nodes in ``found`` to template records, in the same order."""
     return [node_record(node) for node in found or ()]
 
 
 def nodes_sorted(found: list[CatalogNode] | None) -> list[NodeRecord]:
-    """Return the nodes, sorted by name."""
+    """Convert the catalog nodes in ``found`` to template records, sorted by name."""
     return sorted(nodes_as_given(found), key=lambda node: node.node)
 
 
 def node_detail(found: NodeServices | None) -> NodeDetail | None:
-    """Return a node with its services; ``None`` when there is no such node."""
+    """Convert the catalog response ``found`` to a record of a node and its services.
+
+    Returns ``None`` if the node does not exist.
+    """
     if found is None:
         return None
     services = [
@@ -281,12 +288,12 @@ def node_detail(found: NodeServices | None) -> NodeDetail | None:
 
 
 def check_list(found: list[HealthCheck] | None) -> list[HealthCheck]:
-    """Return the checks, sorted by node and then ID."""
+    """Return the health checks in the list ``found``, sorted by node and then ID."""
     return sorted(found or (), key=lambda check: (check.node, check.check_id))
 
 
 def names(found: list[str] | None) -> list[str]:
-    """Return a list of names, replacing ``None`` with an empty list."""
+    """Return the list of names ``found``, or an empty list if ``found`` is ``None``."""
     return found or []
 
 

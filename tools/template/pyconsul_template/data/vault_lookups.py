@@ -76,11 +76,12 @@ class VaultLookups(Lookups):
     def secret(
         self, path: str, /, *words: str, optional: bool = False, **arguments: Any
     ) -> Any:
-        """Read the Vault secret at ``path``.
+        """Implement the ``secret`` template function, which reads a Vault path.
 
-        If ``name=value`` arguments are given, they are written to ``path`` instead, and
-        Vault's response is returned. A missing secret blocks rendering. With
-        ``optional``, a missing secret gives ``None``.
+        If the call has ``name=value`` arguments after the path, they are written to the
+        path instead, and Vault's response is returned. If the secret does not exist,
+        the template is not written until it does. If ``optional`` is true, a missing
+        secret gives ``None`` instead.
         """
         entry = self._vault_entry("secret", path, words, arguments, optional=optional)
         if entry is None:
@@ -120,9 +121,10 @@ class VaultLookups(Lookups):
         return PENDING if entry is None else entry.converted(secret_names)
 
     def pki_cert(self, path: str, /, *words: str, **arguments: Any) -> Any:
-        """Return a certificate from Vault's PKI engine.
+        """Implement ``pkiCert``, which gets a certificate from Vault's PKI engine.
 
-        A matching certificate in the template's output file is reused.
+        If the template's output file already holds a certificate that satisfies the
+        request, that certificate is reused and Vault issues no new one.
         """
         entry = self._vault_entry("pkiCert", path, words or ("",), arguments)
         if entry is None:
@@ -141,9 +143,13 @@ class VaultLookups(Lookups):
         *,
         optional: bool = False,
     ) -> Entry | None:
-        """Return the tracked query for a Vault function call, once it has a result.
+        """Start or reuse the query for a call to a Vault template function.
 
-        Returns ``None`` if the render must wait for the secret or for other data.
+        ``function`` is the function's name, and ``path`` is the Vault path. ``words``
+        and ``arguments`` are the call's other positional and keyword arguments. Returns
+        the object that tracks the query and its result, or ``None`` if the render must
+        wait for the secret or for other data. If ``optional`` is true, the render does
+        not wait for a nonexistent secret.
         """
         self.reads_secrets = True
         if any(value is PENDING for value in (path, *words, *arguments.values())):

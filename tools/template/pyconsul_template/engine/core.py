@@ -1,18 +1,22 @@
 """The dependency engine, which decides when to render each template. It does no I/O.
 
 Each render reports the queries that it used. The engine stores these queries for each
-template, and schedules a new render when one of their results changes:
+template, and schedules a new render when one of their results changes.
 
-- A template is not rendered while one of its queries has no result yet, because its
-  output would be discarded. A render can discover new queries, so rendering and
-  waiting repeat until a render has all its data. Such a render is called complete.
-- A complete render replaces the set of queries. An incomplete render only adds to it,
-  because a loop over pending data hides the queries in its body.
-- If a template has a ``wait`` setting, each render after the first is delayed until
-  ``min`` seconds after the last change, but at most ``max`` seconds after the first.
+A template is not rendered while one of its queries has no result yet, because its
+output would be discarded. A render can discover new queries, so rendering and waiting
+repeat until a render has all its data. Such a render is called complete.
 
-``now`` is monotonic time in seconds. A change costs O(templates using the query).
-Everything else is O(1), except ``wanted`` and ``next_timer``.
+After a complete render, the queries that it used replace the template's stored queries.
+After an incomplete render, they are added to the stored queries, because a loop over
+pending data does not run the queries in its body.
+
+A template's ``wait`` setting has a minimum and a maximum time, and delays every render
+except the initial one. The render starts when the data has been unchanged for the
+minimum time, or when the oldest unrendered change reaches the maximum time.
+
+All times are monotonic seconds. The cost of recording a changed result is proportional
+to the number of templates that use the query.
 """
 
 from __future__ import annotations
@@ -163,7 +167,10 @@ class Engine(Generic[Q]):
         return self._templates[index].is_rendered
 
     def due_at(self, index: int) -> float | None:
-        """Return when a template's next render is due, or ``None`` if none is."""
+        """Return the time at which template number ``index`` must next be rendered.
+
+        Returns ``None`` if no render of that template is scheduled.
+        """
         return self._templates[index].due_at()
 
     def all_rendered(self) -> bool:

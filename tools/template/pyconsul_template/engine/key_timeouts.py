@@ -65,7 +65,8 @@ class KeyTimeouts:
         )
 
     def next_timer(self) -> float | None:
-        """Return when the next timeout of a missing key expires, or ``None`` if none
-        runs.
+        """Return the earliest time at which a missing key's timeout expires.
+
+        Returns ``None`` if no key with a timeout is currently missing.
         """
         return min((at for at, _ in self._at.values()), default=None)

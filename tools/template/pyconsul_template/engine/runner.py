@@ -137,12 +137,12 @@ class Runner:
     def failed(
         self, query: Query, error: Exception, attempts: int | None = None
     ) -> None:
-        """Record a failed request, and abort the run after too many consecutive
-        failures.
+        """Record that a request for ``query`` failed with ``error``.
 
-        For a data source other than Consul, ``attempts`` is the failure limit. That
-        limit applies only until all templates have been rendered. If ``attempts`` is
-        ``None``, the ``consul.retry`` limit applies.
+        The run is aborted when the query's consecutive failures reach a limit. If
+        ``attempts`` is ``None``, the limit comes from the ``consul.retry`` settings.
+        Otherwise ``attempts`` is the limit, which a data source other than Consul has
+        supplied, and it applies only until all templates have been rendered.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
         if _is_rejected(query, error):
@@ -184,11 +184,11 @@ class Runner:
         return self._failures.get(query, 0) if is_failing else 0
 
     def take_over(self, last: Runner) -> None:
-        """Copy the state that must survive a configuration reload from the previous
-        runner.
+        """Copy the state that must survive a configuration reload into this runner.
 
-        This state includes the pending reload or restart of the child processes and the
-        rendered environment variables.
+        ``last`` is the runner that was in use before the reload. The state includes any
+        pending reload or restart of the child processes, and the rendered environment
+        variables.
         """
         self.has_previous_output = (
             last.has_previous_output or last.engine.all_rendered()
@@ -209,7 +209,10 @@ class Runner:
         self._wake.set()
 
     def prepare(self, views: ViewsLike) -> None:
-        """Compile the templates; raises ``TemplateError``."""
+        """Compile the templates; raise ``TemplateError`` if one is invalid.
+
+        ``views`` is the data source from which the templates get their query results.
+        """
         self._views = views
         self._source = Source(views)
         plans = self._settings.templates

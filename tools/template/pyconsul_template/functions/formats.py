@@ -28,10 +28,12 @@ INDENT_MAX = 16
 def parse_csv(
     *given: str, header: bool = False, delimiter: str = ""
 ) -> list[list[str]] | list[dict[str, str]]:
-    """Parse the last argument as CSV and return its rows as lists of strings.
+    """Parse CSV text, which is the last positional argument, and return its rows.
 
-    With ``header``, each row is a map keyed by the first row. In a Go template, the
-    word ``"header"`` and the delimiter come before the text.
+    Each row is a list of strings. If ``header`` is true, the first row supplies the
+    column names, and each other row becomes a map keyed by those names. Go templates
+    have no keyword arguments, so they pass the string ``"header"`` and the delimiter as
+    positional arguments before the text.
     """
     if not given:
         raise HelperError("parse_csv: missing the text argument")

@@ -297,7 +297,10 @@ def indent(spaces: int, text: str) -> str:
 
 
 def loop(start: int | str, stop: int | str | None = None) -> range:
-    """Return a range of integers, with the same bounds as Python's ``range``."""
+    """Return the integers from ``start`` up to, but excluding, ``stop``.
+
+    If only one argument is given, the range runs from 0 up to that number.
+    """
     first, last = (0, int(start)) if stop is None else (int(start), int(stop))
     if last - first > REPEAT_MAX:
         raise HelperError(f"loop: over {REPEAT_MAX} iterations")

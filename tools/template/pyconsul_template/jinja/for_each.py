@@ -175,11 +175,11 @@ class ForEachTemplate:
         return RenderedFiles(files, outcome, known, tuple(written))
 
     def failed_outcome(self) -> Outcome[Entry]:
-        """Return the queries used by the render that just raised an error."""
+        """Return the queries that the last render used before it raised an error."""
         return replace(self._outcome, failed=True)
 
     def files(self) -> frozenset[Path]:
-        """Return the files that the last render read with ``file``."""
+        """Return the paths that the last render read with the ``file`` function."""
         return self._files | self._names.files()
 
     def key_timeouts(self) -> Mapping[Entry, float]:

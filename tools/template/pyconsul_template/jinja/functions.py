@@ -72,9 +72,10 @@ def only_called(table: Table) -> Functions:
 
 
 def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
-    """Return the functions under their snake_case and camelCase names.
+    """Return a table with each function under its snake_case and camelCase names.
 
-    Functions that match ``denied`` are replaced by stubs that raise an error.
+    ``denied`` holds glob patterns. A function whose name matches one of them is
+    replaced by a stub that raises an error.
     """
     table: dict[str, Callable[..., Any]] = {}
     for name, function in functions.items():
@@ -90,7 +91,8 @@ def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
 def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
     """Return the functions and filters that all Jinja2 templates share.
 
-    Those whose names match ``denied`` raise an error when they are called.
+    ``denied`` holds glob patterns. A function or filter whose name matches one of them
+    raises an error when it is called.
     """
     helpers = {name: propagate_pending(helper) for name, helper in HELPERS.items()}
     more = {name: propagate_pending(helper) for name, helper in FUNCTIONS.items()}

@@ -21,7 +21,11 @@ _NAME = re.compile(r"\bsprig_(\w+)")
 
 
 def sprigs_in(text: str, generated: GeneratedValues) -> dict[str, Callable[..., Any]]:
-    """Return the known sprig functions that a template's text mentions."""
+    """Return the known sprig functions that a template's text mentions.
+
+    ``generated`` caches the results of the random functions, so that they stay the same
+    in later renders.
+    """
     if "sprig_" not in text:
         return {}
     from pyconsul_template.ctmpl.sprig_all import TABLE

@@ -129,6 +129,8 @@ class AtomicDirs:
         files.
 
         Returns ``None`` if no switch is scheduled.
+
+        ``timers`` reports when each template's next render is due.
         """
         times = [
             at

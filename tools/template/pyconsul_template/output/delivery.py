@@ -45,9 +45,10 @@ class OutputBuffer(Protocol[T]):
     """Holds rendered output or file changes until related templates stop changing."""
 
     def accept(self, one: T, now: float, /) -> bool:
-        """Store a rendered output or a file change until ``release`` applies it.
+        """Buffer a template's rendered output or a file change, to be applied later.
 
-        Returns ``False`` if this buffer is not responsible for the item's template.
+        Returns ``False``, and stores nothing, if this buffer is not responsible for the
+        template that produced the item.
         """
         ...
 
@@ -59,7 +60,10 @@ class OutputBuffer(Protocol[T]):
         ...
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which a buffered item can be applied, if any."""
+        """Return the earliest time at which a buffered item can be applied, if any.
+
+        ``timers`` reports when each template's next render is due.
+        """
         ...
 
 
@@ -115,9 +119,12 @@ class Delivery:
         """Write ``made``, the rendered output of the template numbered ``index``.
 
         Output for an ``atomic_dir`` or an environment variable is buffered instead,
-        until the related templates stop changing. Raises ``RunError`` if the output
-        cannot be written and the settings, such as ``once`` or ``error_fatal``, make
-        that failure fatal.
+        until the related templates stop changing. ``causes`` holds the queries whose
+        changes triggered the render, for the log. ``is_first`` marks the template's
+        initial render.
+
+        Raises ``RunError`` if the output cannot be written and the settings, such as
+        ``once`` or ``error_fatal``, make that failure fatal.
         """
         if self._settings.explain:
             return
@@ -160,8 +167,11 @@ class Delivery:
         causes: Iterable[Entry],
         is_first: bool,
     ) -> list[Change]:
-        """Write or buffer a template's output, and return the files that changed on
-        disk.
+        """Write or buffer a template's rendered output, and return the changed files.
+
+        ``made`` is the output. ``index`` is the template's position in the
+        configuration, and ``plan`` holds its settings. ``causes`` holds the queries
+        whose changes triggered the render, and ``is_first`` marks the initial render.
         """
         state, is_dry = self._states[index], self._settings.dry
         if plan.variable and is_dry:

@@ -108,8 +108,10 @@ def prepare(
 ) -> Swap:
     """Write the files in ``texts`` to a new directory next to the link ``path``.
 
-    The directory is synced to disk, but the link is not changed yet. Raises
-    ``OutputError`` on failure.
+    The directory gets the permissions ``mode`` and is synced to disk, but the link is
+    not changed yet. ``live`` lists the files that the link currently leads to. If
+    ``root`` is given, the new directory must be inside it. Raises ``OutputError`` on
+    failure.
     """
     parent = Path(os.path.realpath(path.parent))
     if root is not None and not parent.is_relative_to(os.path.realpath(root)):

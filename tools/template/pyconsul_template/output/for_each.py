@@ -36,9 +36,11 @@ async def write_all(
 ) -> list[Change]:
     """Write the files of a ``for_each`` template, and remove those of deleted items.
 
-    Returns the files that were changed or removed. The callback ``write`` writes one
-    file. In a dry run, ``show_removal`` is called instead of removing a file. Raises
-    ``OutputError`` on failure.
+    ``plan`` holds the template's settings, ``made`` holds its rendered files, and
+    ``ledger`` lists the files that it generated earlier. The callback ``write`` writes
+    one file. In a dry run, ``show_removal`` is called instead of removing a file.
+
+    Returns the files that were changed or removed. Raises ``OutputError`` on failure.
     """
     target = plan.target
     if made.names is None or target is None:
@@ -87,9 +89,11 @@ def _target_of(target: Target, path: Path, ledger: Ledger) -> Target:
 
 
 def _rejection_reason(plan: TemplatePlan, before: int, after: int) -> str:
-    """Check a ``for_each`` item count against ``on_empty`` and ``min_ratio``.
+    """Return an error message if a ``for_each`` template has lost too many items.
 
-    Returns an error message if the count has dropped too far, and otherwise ``""``.
+    ``before`` and ``after`` are the previous and the new number of items. The
+    ``on_empty`` and ``min_ratio`` settings in ``plan`` determine how far the number can
+    drop. Returns ``""`` if the new number is acceptable.
     """
     shape = plan.output_rules
     if before and not after and shape.on_empty != "render":

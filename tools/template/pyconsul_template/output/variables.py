@@ -98,12 +98,12 @@ class Variables:
         return True
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Publish the rendered environment variables for child processes to use.
+        """Make the newly rendered environment variables available to child processes.
 
-        The initial values are published as soon as every template has been rendered.
-        Later values are published when the quiescence timer (``wait``) expires. This
-        method returns the changes that need a command to run. That sequence is always
-        empty, because ``env_template`` blocks have no commands.
+        The initial values become available as soon as every template has been rendered.
+        Later values become available once they have stopped changing. The result is
+        always an empty sequence: other output buffers return the file changes whose
+        commands must run, but ``env_template`` blocks have no commands.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.due_at(timers)

@@ -46,9 +46,10 @@ def render_visibility(address: str, wanted: bool | None) -> str:
 
 
 def may_read(host: str, shown: str) -> bool:
-    """Return whether a request with this ``Host`` header can read ``/render``.
+    """Return whether a request whose ``Host`` header is ``host`` can read ``/render``.
 
-    ``shown`` is ``NO``, ``LOCAL`` or ``ALL``. With ``LOCAL``, the header must name a
+    ``shown`` is the endpoint's access level: ``NO`` denies every request, and ``ALL``
+    allows every request. ``LOCAL`` requires the header, if there is one, to name a
     loopback address. This prevents DNS rebinding: a web page can point its own name to
     the loopback address, but the browser then sends that name as the host.
     """

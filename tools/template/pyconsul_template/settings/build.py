@@ -95,9 +95,11 @@ def build(
     needs_template: bool = True,
     environ: Mapping[str, str] = os.environ,
 ) -> Settings:
-    """Build settings from schema-checked values; raises ``ConfigError``.
+    """Build the tool's ``Settings`` from configuration values that match the schema.
 
-    ``error_fatal`` overrides each template's setting, as consul-template's flag does.
+    Raises ``ConfigError`` if the configuration is invalid. If ``error_fatal`` is not
+    ``None``, it overrides the setting of the same name in every template block, as
+    consul-template's flag does.
     """
     file = FileConfig(values)
     has_work = file.template or file.exec or file.execs or file.env_template
@@ -340,7 +342,11 @@ def _wait(times: tuple[float, float]) -> Wait | None:
 
 
 def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:
-    """Return a template's notify group and HAProxy socket address."""
+    """Return the notify group and the HAProxy socket address that a template sets.
+
+    ``block`` is the template's configuration block, and ``where`` is its location, for
+    error messages.
+    """
     group, socket = block.notify, block.haproxy_socket
     if group.startswith(PREFIX):
         if socket:

@@ -81,10 +81,11 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
 
 
 def health(where: str, block: HealthyBlock | None) -> HealthPlan | None:
-    """Validate a ``healthy`` block and return its settings, or ``None`` if it is
-    absent.
+    """Validate a ``healthy`` configuration block and return its settings.
 
-    Raises ``ConfigError`` if the block is invalid.
+    The block names a service or health check that must be passing between reloads.
+    Returns ``None`` if ``block`` is ``None``. Raises ``ConfigError`` if the block is
+    invalid; the message starts with ``where``, the block's location.
     """
     if block is None:
         return None

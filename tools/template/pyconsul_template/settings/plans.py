@@ -176,8 +176,9 @@ class Command(Struct, frozen=True):
 class Wait(Struct, frozen=True):
     """A template's ``wait`` setting, which debounces renders.
 
-    A render happens ``min_s`` seconds after the last data change, but at most ``max_s``
-    seconds after the first. A ``min_s`` of 0 renders immediately.
+    A render starts once the data has been unchanged for ``min_s`` seconds, but at most
+    ``max_s`` seconds after the oldest change that has not been rendered. If ``min_s``
+    is 0, each change is rendered immediately.
     """
 
     min_s: float
@@ -185,10 +186,10 @@ class Wait(Struct, frozen=True):
 
 
 class HealthPlan(Struct, frozen=True, kw_only=True):
-    """The service or health check that must be passing before the next reload can
-    begin.
+    """The settings of a health condition that must be met between two reloads.
 
-    Times are in seconds.
+    After one reload, the named service or health check must be passing before the next
+    reload can begin. Times are in seconds.
     """
 
     service: str

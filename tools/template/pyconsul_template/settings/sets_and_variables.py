@@ -84,6 +84,9 @@ def atomic_dir_plans(
     """Validate the ``atomic_dir`` blocks and return their settings.
 
     Raises ConfigError if a block is invalid or no template refers to it.
+
+    ``file`` is the configuration, ``plans`` holds the templates' settings, and the
+    callback ``check`` parses a block's validation command.
     """
     root = Path(file.destination_root).absolute() if file.destination_root else None
     found: list[AtomicDirPlan] = []
@@ -119,10 +122,11 @@ def atomic_dir_plans(
 def with_commands(
     plans: Sequence[TemplatePlan], swaps: Sequence[AtomicDirPlan]
 ) -> tuple[TemplatePlan, ...]:
-    """Return the templates' settings with the command of their ``atomic_dir`` filled
-    in.
+    """Return the template settings ``plans`` with ``atomic_dir`` commands filled in.
 
-    The status report uses this to show a command for each template.
+    ``swaps`` holds the settings of the ``atomic_dir`` blocks. Each template that
+    belongs to such a block gets the block's command, so that the status report can show
+    a command for the template.
     """
     commands = {swap.name: swap.command for swap in swaps}
     return tuple(

@@ -39,7 +39,12 @@ def respond(
     status: Callable[[], Status | None],
     texts: Callable[[], RenderedOutput] = RenderedOutput,
 ) -> StatusResponse:
-    """Return the response to a request with this path and ``Host`` header."""
+    """Return the status server's response to a request for ``path``.
+
+    ``host`` is the request's ``Host`` header. The callback ``status`` returns the
+    tool's current status, and the callback ``texts`` returns the templates' rendered
+    output for the ``/render`` endpoint.
+    """
     if path == "/render" or path.startswith("/render/"):
         return _rendered(path, host, texts())
     now = status()

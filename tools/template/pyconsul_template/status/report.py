@@ -124,7 +124,12 @@ def status_of(
     watches: WatchStatus | None = None,
     providers: Providers | None = None,
 ) -> Status:
-    """Return the status of a run; ``started_at`` is its monotonic start time."""
+    """Build the status report that the ``/status`` endpoint serves.
+
+    The report describes the templates and queries of ``runner`` and the child processes
+    in ``children``. ``started_at`` is the monotonic start time, from which the uptime
+    is computed.
+    """
     now = anyio.current_time()
     plans, engine = runner.settings.templates, runner.engine
     missing = engine.missing()
