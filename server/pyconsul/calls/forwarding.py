@@ -369,8 +369,9 @@ class ForwardedCalls:
     ) -> Future[Reply]:
         """Forward an RPC call to a server and return the future of its reply.
 
-        ``repeats`` is true if the call is safe to retry. If the caller has already sent
-        the call once, ``first`` is the future of that attempt.
+        ``repeats`` is true if the call is safe to retry. ``first`` is the future of an
+        attempt that the caller has already sent, or ``None`` if this method must send
+        the call.
         """
         call = ForwardedCall(self, method, args, repeats or method in IDEMPOTENT_WRITES)
         if first is None:

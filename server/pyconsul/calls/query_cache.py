@@ -1,15 +1,18 @@
-"""The agent cache of RPC replies, for ``?cached``, DNS and mesh authorization.
+"""The agent's cache of RPC replies.
 
-How an entry stays current depends on the source of its reply:
+The cache serves HTTP requests with ``?cached``, DNS queries and service mesh
+authorization. How a cached reply stays up to date depends on its source:
 
-- A reply from this server's state is current until the state store reports a change to
-  its data.
-- A reply from another server is kept up to date by a background task (a *feed*), so it
-  lags only by the network delay. By default, the task runs a blocking query.
-- A reply from another server to a method that cannot block is current for a short time.
+- A reply from this server's own state store is up to date until the store reports that
+  the data has changed.
+- A reply from another server is refreshed by a background task (a *feed*), which by
+  default runs a blocking query. The reply lags only by the network delay.
+- If another server's RPC method does not support blocking queries, its reply counts as
+  up to date for a short time.
 
-An entry whose data changed is still served while the servers fail. An entry whose token
-changed or expired is dropped, and so is an entry that is unused for ``IDLE_S``.
+While requests to the servers fail, the cache keeps serving outdated replies. A reply is
+removed when its ACL token changes or expires, or when it has not been used for
+``IDLE_S`` seconds.
 """
 
 from __future__ import annotations
@@ -99,10 +102,10 @@ Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
 
 
 class CachedQuery(CacheEntry):
-    """A cache entry with the latest reply to one query.
+    """An entry of the agent cache, which holds the latest reply to one RPC query.
 
-    The entry is dropped when its ACL token changes or expires. ``version`` tracks
-    changes to the data separately.
+    The entry is removed when the query's ACL token changes or expires. A change to the
+    queried data does not remove the entry. It only marks the reply as outdated.
     """
 
     __slots__ = (
@@ -131,10 +134,11 @@ class CachedQuery(CacheEntry):
         """
 
     def store(self, reply: Reply, now: float, version: Version | None) -> Reply:
-        """Replace the cached reply and return the stored copy.
+        """Replace the RPC reply in this cache entry and return the stored copy.
 
-        ``version`` notifies its subscribers when the reply becomes outdated. If it is
-        ``None``, the reply counts as outdated immediately.
+        ``now`` is recorded as the time of the fetch. ``version`` is the object that
+        will notify subscribers when the new reply becomes outdated. If ``version`` is
+        ``None``, the new reply counts as outdated immediately.
         """
         self.reply = _with_cells(reply, (version,) if version else ())
         self.fetched_at = now
@@ -296,7 +300,12 @@ class QueryCache(Cache[CachedQuery]):
         return add(None) if lookup is None else then(lookup, add, rejected)
 
     def _add(self, key: object, cells: Sequence[Cell]) -> CachedQuery:
-        """Create and return a cache entry, and store it unless the cache is full."""
+        """Create and return an entry of the agent cache for the query ``key``.
+
+        Idle entries are removed first. If the cache is still full, the new entry is
+        returned without being stored. ``cells`` are the change notifications of the
+        query's ACL token, which remove the entry when the token changes.
+        """
         now = self._clock()
         while (oldest := next(iter(self.entries.values()), None)) is not None:
             if now - oldest.used_at < IDLE_S:
@@ -435,9 +444,10 @@ class QueryCache(Cache[CachedQuery]):
     ) -> Lookup:
         """Return a blocking query's result from the cache, or a future if it must wait.
 
-        ``first`` is the current result of the query. It is returned immediately if its
-        index exceeds the requested index, if no index was requested, or if the RPC
-        method cannot block.
+        ``first`` is the result that the cache currently has for the query. That result
+        is returned immediately if its Raft index exceeds ``args.min_query_index``, if
+        the request has no such index, or if the RPC method does not support blocking
+        queries.
         """
         index = args.min_query_index
         if not index or first.reply.index > index or method in _CANNOT_BLOCK:
@@ -498,11 +508,11 @@ def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -
 
 
 def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
-    """Return a copy of an RPC reply with its change notifications set to ``cells``.
+    """Return a copy of an RPC reply with different change notifications.
 
-    A change notification tells subscribers when the data behind the reply changes. The
-    reply's original notifications are left out, because they might have reported a
-    change already.
+    A change notification (a ``Cell``) tells subscribers when the data in the reply
+    becomes outdated. The copy has only the notifications in ``cells``. The original
+    notifications are left out, because they might have reported a change already.
     """
     return Reply(
         reply.value,

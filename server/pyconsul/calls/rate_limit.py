@@ -102,10 +102,12 @@ class RequestLimiter:
         return self._read is not None
 
     def check(self, method: str, now: float, *, writes: bool, leads: bool) -> None:
-        """Count a request against its rate limit.
+        """Count a request against the server's rate limit for reads or for writes.
 
-        If an enforced limit is exceeded, raises ``TryLaterError`` for a write on the
-        leader and ``TooManyRequestsError`` otherwise.
+        ``writes`` is true for a write request, and ``leads`` is true if this server is
+        the Raft leader. If an enforced limit is exceeded, this method raises
+        ``TryLaterError`` for a write on the leader, and ``TooManyRequestsError`` for
+        any other request.
         """
         bucket = self._write if writes else self._read
         if bucket is None or bucket.take(now):

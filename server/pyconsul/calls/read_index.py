@@ -1,14 +1,17 @@
-"""Serve default-mode reads on a follower that is at the leader's applied index.
+"""Let a follower serve reads itself when its state is identical to the leader's.
 
-One ``Status.RaftStats`` call asks whether the leader holds its lease and which index it
-has applied. It covers all reads that arrived before it was sent. A follower at exactly
-that index returns the same result as the leader would, so only the small call crosses
-the network. This is Raft's read index (Ongaro 2014, 6.4), with the leader lease in
-place of a quorum check. Being ahead is as unsafe as lagging: a leader with a slow disk
-can learn of a commit last, and would return the older value to the next reader.
+This applies to reads in the default consistency mode. The follower sends one small
+``Status.RaftStats`` call for all reads that are waiting. The reply says whether the
+leader holds its lease and which log index the leader has applied. If the leader has the
+lease and the follower has applied exactly the same index, the follower answers the
+reads from its own state. This is Raft's read index (Ongaro 2014, 6.4), with the leader
+lease in place of a quorum check.
 
 If the indexes differ, the leader has no lease, or the call fails, each read is
-forwarded to the leader through ``otherwise``, which also waits and retries.
+forwarded to the leader, with the usual waiting and retries.
+
+A follower can be ahead of a leader that has a slow disk. Such a follower must forward
+reads too, because the leader could return an older value to the next reader.
 """
 
 from __future__ import annotations
@@ -39,11 +42,15 @@ _Read = tuple[str, Any, "Future[Reply]"]
 
 
 class ReadIndexBatcher:
-    """Batches follower reads behind one check of the leader's applied index.
+    """Checks the leader's applied index once for a batch of reads on a follower.
 
-    ``ask`` sends one call to the leader, or returns ``None`` if no leader is known.
-    ``here`` serves a read from local state, and ``otherwise`` forwards it. ``applied``
-    returns this server's applied index.
+    The constructor takes four functions:
+
+    - ``ask`` sends one RPC call to the leader, or returns ``None`` if no leader is
+      known.
+    - ``here`` serves a read from this server's state store.
+    - ``otherwise`` forwards a read to the leader.
+    - ``applied`` returns the index of the last log entry that this server applied.
     """
 
     def __init__(

@@ -108,8 +108,10 @@ class Command(commandline.Command):
 
 
 def wants_json(flags: Flags, failing: str = "") -> bool:
-    """Return whether ``-format=json`` was given; raise ``CommandError`` for an unknown
-    format.
+    """Return whether the command was run with ``-format=json``.
+
+    An unknown format raises ``CommandError``. ``failing`` is the prefix of the error
+    message.
     """
     form = flags.text("format")
     if form not in ("pretty", "json"):

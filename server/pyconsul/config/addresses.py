@@ -34,7 +34,11 @@ class HostFacts:
 
 
 class AddressResolver:
-    """Resolves the address keys of the merged configuration ``raw``."""
+    """Computes the agent's bind, advertise and client addresses.
+
+    The constructor takes ``raw``, the settings merged from all flags and configuration
+    files, and ``host``, which provides the machine's addresses.
+    """
 
     def __init__(self, raw: Mapping[str, Any], host: HostFacts) -> None:
         self._raw = raw

@@ -244,11 +244,11 @@ class _Builder:
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
 
     def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values of unimplemented keys that cause no warning.
+        """Return the settings that must not cause a "not implemented" warning.
 
-        Setting a configuration key that pyconsul does not implement normally logs a
-        "not implemented" warning. The result maps some of these keys to the one value
-        that is accepted without the warning.
+        The agent normally logs that warning for each configured key that pyconsul does
+        not implement. The returned dict maps a few such keys to the one value for which
+        no warning is logged, such as ``peering`` to ``{"enabled": True}``.
         """
         return {
             "acl.default_policy": "allow",

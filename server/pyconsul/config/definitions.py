@@ -300,7 +300,11 @@ _WORDS = {"id": "ID", "http": "HTTP", "tls": "TLS"}
 
 
 def to_pascal_case(raw: Any) -> Any:
-    """Convert configuration keys to the API's PascalCase, except within ``Config``."""
+    """Return a copy of parsed settings with the keys converted to PascalCase.
+
+    Configuration files use snake_case keys, and the HTTP API uses PascalCase. The keys
+    inside a nested ``config`` object are left unchanged.
+    """
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
         return {

@@ -50,7 +50,12 @@ class _Row:
     def __call__(
         self, about: str, support: KeySupport = SUPPORTED, *, default: str = ""
     ) -> Self:
-        """Return a copy of this type with a description, for use as a schema entry."""
+        """Return a copy of this schema type that describes one configuration key.
+
+        ``about`` is the key's description, ``support`` says whether the key has an
+        effect in pyconsul, and ``default`` is the text that documents its default
+        value.
+        """
         return replace(self, about=about, support=support, default=default)
 
 

@@ -54,7 +54,10 @@ Fields = Mapping[str, Any]
 def validate(fields: Fields, raw: Fields, expect: int, max_files: int) -> None:
     """Raise ``ConfigError`` for the first problem in the agent configuration.
 
-    ``max_files`` is the process's limit on open files, or 0 if it is unknown.
+    ``fields`` holds the values for the ``AgentConfig`` that is being built, and ``raw``
+    holds the merged settings from flags and files. ``expect`` is the
+    ``bootstrap_expect`` setting. ``max_files`` is the process's limit on open files, or
+    0 if it is unknown.
     """
     for text in _problems(fields, raw, expect):
         raise ConfigError(text)
@@ -396,7 +399,12 @@ def _ports(fields: Fields) -> Iterator[str]:
 
 
 def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
-    """Yield warnings about risky or deprecated settings that do not prevent startup."""
+    """Yield warnings about risky or deprecated settings that do not prevent startup.
+
+    ``fields`` holds the values for the ``AgentConfig`` that is being built, and ``raw``
+    holds the merged settings from flags and files. ``expect`` is the
+    ``bootstrap_expect`` setting.
+    """
     if fields.get("bootstrap") and not fields["dev_mode"]:
         yield "bootstrap = true: do not enable unless necessary"
     if expect > 1:

@@ -343,11 +343,12 @@ def _limit_addresses(answers: list[Record], limit: int) -> list[Record]:
 def _glue(
     kept: Sequence[Record], answer: Answer, first: dict[str | None, Record]
 ) -> list[Record]:
-    """Return the address record (glue) for the target of each SRV record in ``kept``.
+    """Return the address records (glue) for the targets of a response's SRV records.
 
-    The records come from the additional section of ``answer``. ``first`` is a cache
-    that maps each name to its first record in that section. The caller passes an empty
-    dict, and the first call fills it.
+    ``kept`` holds the answer records that will be sent. The address records come from
+    the additional section of ``answer``. The dict ``first`` indexes that section by
+    name, so that repeated calls need not scan it. If the dict is empty, this function
+    fills it with the earliest record for each name.
     """
     if not first:
         for record in answer.additional:

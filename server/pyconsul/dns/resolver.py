@@ -180,7 +180,12 @@ class Resolver:
     def _negative_response(
         self, rcode: int, resolved: Resolved | None = None
     ) -> Resolved:
-        """Return NXDOMAIN or NODATA with the zone's SOA."""
+        """Return a DNS response that has no answer records, only the zone's SOA record.
+
+        ``rcode`` is NXDOMAIN if the name does not exist, or NOERROR if the name has no
+        records of the requested type. If ``resolved`` is given, the response is stored
+        in that object.
+        """
         resolved = resolved or Resolved(Answer())
         resolved.answer = Answer(rcode, authority=[self._soa()])
         resolved.has_soa = True
@@ -284,10 +289,13 @@ class Resolver:
         depth: int,
         resolved: Resolved,
     ) -> list[Record]:
-        """Return the DNS records that lead to ``target``, an IP address or a host name.
+        """Return the DNS records that map the name ``owner`` to the address ``target``.
 
-        An IP address gives an A or AAAA record. A host name gives a CNAME record,
-        followed by the records that it resolves to.
+        If ``target`` is an IP address, the result is an A or AAAA record, provided that
+        it matches the query type ``qtype``. If ``target`` is a host name, the result is
+        a CNAME record, followed by the records that the host name resolves to.
+        ``depth`` counts the CNAME records that were already followed, and ``resolved``
+        is the response that is being built.
         """
         address = parse_address(target)
         if address is not None:
@@ -305,8 +313,10 @@ class Resolver:
         """Resolve the host name that a CNAME record points to, and return its records.
 
         A name in the Consul domain is resolved from the catalog, and any other name
-        through the recursors. Each returned record has an explicit name, because a
-        record without one would get the name in the DNS question.
+        through the recursors. ``depth`` is the length of the CNAME chain so far, and
+        ``resolved`` is the response that is being built. Each returned record has an
+        explicit name, because a record without one would get the name in the DNS
+        question.
         """
         name = target.rstrip(".").lower()
         prefix = self.zone_of(name)

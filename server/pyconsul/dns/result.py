@@ -63,5 +63,9 @@ class Resolved:
                 cell.unsubscribe(self)
 
     def fire(self) -> None:
-        """Mark the response as uncacheable because its data has changed."""
+        """Mark this DNS response as uncacheable.
+
+        The state store calls this method when the data that the response was built from
+        changes.
+        """
         self.cells = None

@@ -1,9 +1,10 @@
 """The UDP and TCP DNS listeners and their response cache.
 
-A cache entry is keyed by the query's bytes after the ID. It holds several encodings of
-the response, each with the records in a different order. One of these encodings is
-reshuffled every ``HITS_PER_SHUFFLE`` hits to keep the order random. An entry is dropped
-when the data behind it changes. A cache hit costs one lookup and one ``sendto``.
+The cache key is the raw DNS query without its message ID. To vary the order of records
+between responses, each cache entry holds several encoded copies of the response, each
+with a different record order. After every ``HITS_PER_SHUFFLE`` cache hits, one copy is
+shuffled again. An entry is removed when the catalog data in its response changes. A
+cache hit costs one lookup and one ``sendto`` call.
 """
 
 from __future__ import annotations

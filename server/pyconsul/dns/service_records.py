@@ -103,8 +103,10 @@ def service_records(
 ) -> SlicedWork[list[tuple[str, list[Record]]]]:
     """Append an SRV record to ``answers`` for each distinct service instance.
 
-    Return a (host name, additional records) pair for each SRV record. The host name is
-    the SRV target if the caller still has to resolve it, and ``""`` otherwise.
+    The function returns one pair for each SRV record. The pair's first item is the
+    record's target host name if the caller still has to resolve that name, and ``""``
+    otherwise. The second item lists the records that belong in the additional section
+    of the DNS response.
     """
     o = options
     seen: set[tuple[str, str, int]] = set()
@@ -146,16 +148,15 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Make a service instance's SRV record point to its node's translated address.
+    """Return a service instance whose SRV record will use its node's tagged address.
 
-    Address translation replaces a node's address with its tagged LAN or WAN address.
-    ``instance`` is the instance before translation, and ``seen`` is the instance after
-    translation.
+    ``instance`` is the instance as the catalog stores it. ``seen`` is the same instance
+    after its node's address was replaced with the tagged LAN or WAN address.
 
-    If the service has no address of its own, the SRV target is normally the node name,
-    which resolves to the untranslated address. Therefore, if translation changed the
-    node's address, this function returns ``seen`` with the new node address as the
-    service address. In all other cases, it returns ``seen`` unchanged.
+    The SRV record of a service without its own address normally points to the node
+    name, which resolves to the stored address instead of the tagged one. If the two
+    addresses differ for such a service, the result is a copy of ``seen`` with the
+    tagged address as its service address. Otherwise the result is ``seen``.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

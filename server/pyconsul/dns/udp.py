@@ -51,7 +51,10 @@ def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
 
 
 def client(where: ReplyAddress) -> str:
-    """Return the IP address of the client that sent the query."""
+    """Return the IP address of the client that sent a UDP query.
+
+    ``where`` is the reply address that was recorded when the query was received.
+    """
     return peer_address(where if isinstance(where[0], str) else where[0])
 
 

@@ -103,9 +103,11 @@ def service_nodes(
 
 
 def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -> Read:
-    """Remove the service instances that the token may not read.
+    """Remove the service instances that the token may not read from a query result.
 
-    A Connect or ingress query also requires read access to the destination service.
+    ``read`` is the query result, which is changed in place and returned. A query for a
+    service's mesh proxies or ingress gateways returns no instances unless the token may
+    also read that service.
     """
     if authz.allows_all:
         return read

@@ -61,8 +61,9 @@ class ChangeHistory:
     def on_leader_change(self, address: str, last_index: int) -> None:
         """Add a leader election to the change history.
 
-        The first call also stores ``last_index``. Log entries up to that index predate
-        this server's start and are not recorded.
+        ``address`` is the new leader's address, and ``last_index`` is the last index in
+        the Raft log. The history ignores all log entries up to the ``last_index`` of
+        the first call, because those entries predate this server's start.
         """
         if self._startup_index is None:
             self._startup_index = last_index
@@ -75,7 +76,11 @@ class ChangeHistory:
                 self._fire()
 
     def record(self, index: int, changes: Sequence[RecordChange]) -> None:
-        """Add the records that the Raft command at ``index`` changed to the history."""
+        """Add the effects of one applied Raft command to the change history.
+
+        ``index`` is the command's log index. ``changes`` has the old and the new
+        version of each record that the command changed.
+        """
         if self._startup_index is None or index <= self._startup_index:
             return
         self.index = index

@@ -1,12 +1,13 @@
-"""Track the writes in flight on the leader, so that ACL checks account for them.
+"""Track the leader's uncommitted writes, so that ACL checks account for them.
 
-The *owner* of a record is the name that ACL rules protect it under, such as the service
-name of an instance.
+ACL rules match a record by a name, called its *owner* in this module. For example, the
+owner of a service instance is its service name.
 
-A write is authorized when it is proposed and takes effect when it commits. Earlier
-proposals can change the record's owner in between, and applying a command cannot check
-ACLs. So a write must be permitted for the stored record and for every version of that
-record that is still in flight. No write has to wait for another.
+The leader checks a write's permissions when it proposes the write to Raft, and cannot
+check them again when the write is applied. In between, an earlier uncommitted write can
+give the record a different owner. The token must therefore have permission for the
+stored owner and for every owner that an uncommitted write would set. With this rule, no
+write has to wait for another.
 """
 
 from __future__ import annotations

@@ -316,9 +316,11 @@ def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
 def _sort_origin(
     server: Context, wanted: ServiceQuery, args: PreparedQueryExecuteRequest
 ) -> QuerySource:
-    """Return the node from which RTTs are measured to sort the results.
+    """Return the node by whose network distance a prepared query's results are sorted.
 
-    The request's ``near`` value selects the node, or else the query's ``near`` setting.
+    The request ``args`` can name the node. If it does not, the ``near`` setting of the
+    stored query ``wanted`` applies. The name ``_agent`` selects the requesting agent,
+    and ``_ip`` selects the node that has the client's IP address.
     """
     source = args.source
     near = source.node or wanted.near

@@ -99,10 +99,11 @@ def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
 
 
 def _collapsed(fields: tuple[Field, ...], given: dict[str, object]) -> object:
-    """Return a parsed config entry with its single-element lists of objects unwrapped.
+    """Remove the extra lists that the HCL 1 parser puts around objects.
 
-    The HCL 1 parser wraps every object in such a list. A field stays a list if
-    ``fields`` declares it as a list.
+    The parser wraps every object in a one-item list. This function returns a copy of
+    the parsed config entry ``given`` without those lists. A field stays a list if the
+    entry's schema, ``fields``, declares it as a list.
     """
     by_name = {field.name.lower(): field for field in fields}
     result: dict[str, object] = {}

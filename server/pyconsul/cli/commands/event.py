@@ -56,7 +56,10 @@ def _event(flags: Flags) -> int:
 
 
 def _check_pattern(pattern: str, what: str) -> None:
-    """Raise CommandError if a filter is not a valid Go regular expression."""
+    """Raise ``CommandError`` if an event filter is not a valid Go regular expression.
+
+    ``what`` is the name of the filter, for the error message.
+    """
     from pyconsul_client.formats.goregex import RegexError, compile_regex
 
     try:

@@ -60,7 +60,11 @@ def _summary(intention: Record) -> str:
 
 
 def _find(client: AgentClient, names: list[str], failing: str) -> Record | None:
-    """Fetch an intention by ID or by source and destination; ``None`` if missing."""
+    """Fetch an intention from the agent, or return ``None`` if it does not exist.
+
+    ``names`` holds either the intention's ID, or its source and destination service
+    names. ``failing`` is the prefix of the error message if the request fails.
+    """
     if len(names) == 1:
         response = client.get(f"{_PATH}/{names[0]}", failing=failing, absent_ok=True)
     else:
@@ -102,7 +106,11 @@ def _create(flags: Flags) -> int:
 
 
 def _add_to_config_entry(client: AgentClient, given: Record, failing: str) -> None:
-    """Add an intention to its destination's ``service-intentions`` config entry."""
+    """Add an intention to its destination's ``service-intentions`` config entry.
+
+    ``given`` is the intention. ``failing`` is the prefix of the error message if a
+    request to the agent fails.
+    """
     path = f"/v1/config/service-intentions/{_source_and_destination(given)[1]}"
     entry = client.get(path, failing=failing).record() or {}
     body = go_json({**given, "Meta": entry.get("Meta")}, 0).encode()

@@ -137,9 +137,10 @@ def _checks(node: Record) -> list[HealthCheck]:
 
 
 def _denied(client: AgentClient, called: Calls) -> frozenset[tuple[str, str]]:
-    """Return the (source, destination) pairs that an explicit intention denies.
+    """Return the (source, destination) service pairs that an intention denies.
 
-    The default intention policy is not taken into account.
+    ``called`` maps each service to its upstream services, and only those pairs are
+    checked. The default intention policy is not taken into account.
     """
     path = "/v1/connect/intentions"
     try:

@@ -195,10 +195,11 @@ def _named(
 def validate_service_identities(
     given: Iterable[ACLServiceIdentity] | None, what: str, *, local: bool = False
 ) -> list[ACLServiceIdentity] | None:
-    """Return the service identities validated, merged by name and sorted by name.
+    """Validate service identities and return them sorted, with one for each name.
 
-    Raises ``ConsulError`` for an invalid identity. ``what`` is ``token`` or ``role``,
-    for the error message.
+    Identities with the same service name are merged. An invalid identity raises
+    ``ConsulError``. ``what`` is ``token`` or ``role``, for the error message. ``local``
+    is true for a local token, whose identities may not list datacenters.
     """
     found: dict[str, ACLServiceIdentity] = {}
     for one in given or ():

@@ -119,7 +119,12 @@ class PolicyReplicator:
     async def changes(
         self, state: StateStore, remote: list[ACLPolicyListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the commands that make the local policies match the primary's."""
+        """Return the Raft commands that copy the primary datacenter's ACL policies.
+
+        The commands make the policies in ``state`` match ``remote``, the primary's list
+        of policy summaries. ``ask`` makes the RPC calls that fetch changed policies
+        from the primary.
+        """
         listed: dict[str, _ListEntry] = {one.id: one for one in remote}
         changes = self._writer.deletions(state, listed)
         for ids in _batches(self._writer.changed(state, listed)):
@@ -141,7 +146,11 @@ class RoleReplicator:
     async def changes(
         self, state: StateStore, remote: list[ACLRole], ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the commands that make the local roles match the primary's."""
+        """Return the Raft commands that copy the primary datacenter's ACL roles.
+
+        The commands make the roles in ``state`` match ``remote``, the primary's list of
+        roles.
+        """
         listed: dict[str, _ListEntry] = {one.id: one for one in remote}
         changed = set(self._writer.changed(state, listed))
         changes = self._writer.deletions(state, listed)
@@ -167,7 +176,13 @@ class TokenReplicator:
     async def changes(
         self, state: StateStore, remote: list[ACLTokenListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the Raft commands that sync global tokens with the primary's list."""
+        """Return the Raft commands that copy the primary datacenter's global ACL
+        tokens.
+
+        The commands make the global tokens in ``state`` match ``remote``, the primary's
+        list of token summaries. ``ask`` makes the RPC calls that fetch changed tokens
+        from the primary.
+        """
         # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
         old = {one.secret_id for one in remote if not one.accessor_id}
         listed: dict[str, _ListEntry] = {

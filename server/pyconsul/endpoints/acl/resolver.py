@@ -53,7 +53,9 @@ def token_rules_of(
 ) -> TokenRules:
     """Collect a token's policies, roles and identities from the state store.
 
-    The change notifications for the linked records are appended to ``cells``.
+    If the list ``cells`` is given, a ``Cell`` is appended to it for each policy and
+    role that is read. The caller can subscribe to these objects to be notified when
+    those records change.
     """
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
@@ -187,8 +189,9 @@ class TokenResolver:
     ) -> Authorizer:
         """Return the authorizer for a token's policies, roles and identities.
 
-        If ``cells`` is given, the change notifications for the token's policies and
-        roles are appended to it.
+        If the list ``cells`` is given, a ``Cell`` is appended to it for each of the
+        token's policies and roles. The caller can subscribe to these objects to be
+        notified when those records change.
         """
         rules = token_rules_of(self._state, token, self._datacenter, cells)
         return rules.shared_authorizer(

@@ -267,9 +267,12 @@ class CAManager:
     async def _create_root(
         self, config: CAConfiguration, settings: Settings
     ) -> tuple[CARoot, CAProviderState]:
-        """Create or fetch the root certificate for a CA configuration.
+        """Return the root certificate for a CA configuration and its signing key
+        record.
 
-        Returns the root and the provider state that holds the signing key.
+        If the configuration selects an external provider such as Vault, the root comes
+        from that provider. Otherwise the built-in CA uses the configured root, or
+        generates a root if none is configured.
         """
         provider = provider_of(config)
         if provider is not None:
@@ -560,11 +563,11 @@ def _valid_cross_certificates(root: CARoot, now: int) -> list[str]:
 
 
 def key_id_of(certificate: str) -> str:
-    """Return the subject key ID of a certificate.
+    """Return the subject key ID of a PEM certificate.
 
-    A root's ``SigningKeyID`` must be the key ID of the certificate that signs leaf
-    certificates in this datacenter. Otherwise Consul's agents assume a CA rotation and
-    keep renewing their leaf certificates.
+    Callers store the result in the ``SigningKeyID`` field of a CA root. That field must
+    identify the certificate that signs leaf certificates in this datacenter. If it does
+    not, Consul's agents assume a CA rotation and keep renewing their leaf certificates.
     """
     from pyconsul.mesh import certificates
 

@@ -45,7 +45,9 @@ class CAReplicator:
     ) -> Sequence[bytes]:
         """Return the Raft commands that replicate the primary datacenter's CA roots.
 
-        The commands also store a new intermediate certificate if renewal is due.
+        ``remote`` holds those roots. If this datacenter's intermediate certificate is
+        missing or due for renewal, the commands also store a new one. ``ask`` makes the
+        RPC call that has the primary sign it.
         """
         active = next((root for root in remote.roots or () if root.active), None)
         if active is None:
@@ -105,9 +107,11 @@ def _is_current(stored: CAProviderState, active: CARoot) -> bool:
 async def _new_intermediate(
     active: CARoot, trust_domain: str, settings: Settings, ask: PrimaryCall
 ) -> CAProviderState:
-    """Generate a key and have the primary sign an intermediate certificate for it.
+    """Create a signing key and an intermediate CA certificate for this datacenter.
 
-    Returns the provider state that holds the key and the certificate.
+    ``active`` is the active CA root. ``ask`` makes the RPC call that has the primary
+    datacenter sign the certificate. Returns the record in which the key and the
+    certificate are to be stored.
     """
     key, csr = await asyncio.to_thread(_create_intermediate_csr, settings, trust_domain)
     certificate: Any = await ask("ConnectCA.SignIntermediate", CASignRequest(csr=csr))

@@ -62,7 +62,12 @@ class LeafSigner:
     async def sign(
         self, csr: str, authz: Authorizer, *, agents_only: bool = False
     ) -> IssuedCert:
-        """Authorize a CSR and issue its leaf certificate; raises ``ConsulError``."""
+        """Issue a leaf certificate for a certificate signing request (CSR).
+
+        Raises ``ConsulError`` if the CSR is invalid or ``authz`` does not permit the
+        requested identity. If ``agents_only`` is true, a CSR for anything other than an
+        agent is rejected too.
+        """
         signer = self._ca.signer()
         _check_size(csr)
         try:
@@ -138,8 +143,10 @@ class LeafSigner:
         return name
 
     def _allocate_index(self) -> Future[int]:
-        """Write a Raft entry and return a future of a new leaf certificate's
-        ``CreateIndex``.
+        """Allocate the Raft index to use as a new leaf certificate's ``CreateIndex``.
+
+        This method writes a Raft log entry to obtain the index, and returns a future of
+        the index.
         """
         body = {"Datacenter": self._server.options.datacenter, "Op": "increment-index"}
         done = self._server.log.propose(commands.encode_plain(_LEAF_COMMAND, body))

@@ -1,20 +1,23 @@
 """Plan the writes that turn one set of config entries into another.
 
-Every write must leave all discovery chains valid. A secondary datacenter that missed
-some of the primary's steps can find that no order of the remaining writes is valid. For
-example, a splitter needs a new subset, while the new resolver lacks the old subset. An
-entry whose write is rejected in every order is called *blocked*.
+A secondary datacenter uses the plan to catch up with the primary. All discovery chains
+must be valid after every write, and sometimes no order of the writes achieves that. For
+example, a new ``service-splitter`` needs a subset that only the new
+``service-resolver`` defines, while the old splitter needs a subset that the new
+resolver lacks. An entry whose write is rejected in every order is called *blocked*.
 
-The planner tries the writes on a scratch state store, and uses the first of these
-strategies that works:
+The planner tests the writes on a temporary state store that is separate from the
+server's real state. It tries these strategies in order until one works:
 
-1. Any order of the direct writes.
-2. Temporary resolvers that have both the old and the new subsets.
-3. The same resolvers without failover and redirect, which breaks reference cycles.
-4. Removing and restoring the routing of all services that involve a blocked entry.
+1. Write the desired entries directly, in any valid order.
+2. First write temporary resolvers that have both the old and the new subsets.
+3. Write those temporary resolvers without their failover and redirect settings, which
+   breaks reference cycles.
+4. Remove the routing rules of all services that involve a blocked entry, and restore
+   them afterwards.
 
-All steps are proposed together, so a temporary state lasts only while the commands are
-applied. Intentions and gateways are never changed temporarily.
+All writes are proposed to Raft together, so the temporary entries exist only while the
+commands are applied. Intentions and gateways are never changed temporarily.
 """
 
 from __future__ import annotations
@@ -116,11 +119,11 @@ class _Trial:
             keys = rejected
 
     def with_remaining(self, target: Entries) -> list[bytes]:
-        """Return the Raft commands that change the stored config entries to ``target``.
+        """Return all Raft commands that lead to ``target``, the desired config entries.
 
-        ``target`` is the desired set of config entries. The list starts with the
-        commands that passed validation in a trial on a temporary state store. The
-        remaining writes follow them.
+        The commands that were tested successfully on a temporary state store come
+        first. They are followed by one command for each entry that still differs from
+        ``target``.
         """
         keys = _differences(self.entries, target)
         return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]

@@ -74,8 +74,10 @@ class IntentionMigration:
         )
 
     def check_entries(self) -> None:
-        """Raise ``ConsulError`` if ``service-intentions`` entries cannot be written
-        yet.
+        """Raise ``ConsulError`` while intentions must be stored in the legacy format.
+
+        ``service-intentions`` config entries cannot be written during that time,
+        because servers older than Consul 1.9 do not support them.
         """
         if self.uses_legacy_format():
             raise ConsulError(

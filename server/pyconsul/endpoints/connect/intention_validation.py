@@ -71,7 +71,11 @@ def check_source(where: str, source: Fields, destination: str) -> None:
 
 
 def check_no_partial_wildcard(where: str, name: str) -> None:
-    """Raise ``ConsulError`` for a name that contains ``*`` among other characters."""
+    """Raise ``ConsulError`` if ``name`` combines ``*`` with other characters.
+
+    For example, ``web-*`` is rejected and ``*`` is accepted. ``where`` identifies the
+    intention's field in the error message.
+    """
     if WILDCARD in name and name != WILDCARD:
         raise ConsulError(partial_wildcard_error(where))
 

@@ -212,10 +212,10 @@ def _check_operator(authz: Authorizer, *, changes: bool = False) -> None:
 def _task(
     work: Callable[[Any, Any], Coroutine[Any, Any, Reply]], *, changes: bool = False
 ) -> Callable[[Any, Any, Authorizer], Future[Reply]]:
-    """Return an RPC handler that checks operator permission and runs ``work`` as a
-    task.
+    """Wrap the coroutine function ``work`` in an RPC handler that checks ACLs.
 
-    ``changes`` is true if the coroutine function ``work`` needs write permission.
+    The handler requires ``operator:write`` if ``changes`` is true, and
+    ``operator:read`` otherwise. It runs ``work`` in a new task and returns that task.
     """
 
     def method(server: Any, args: Any, authz: Authorizer) -> Future[Reply]:

@@ -82,9 +82,9 @@ class GatewaySync:
     def _published(self) -> list[CheckServiceNode]:
         """Return the mesh gateways in this datacenter's stored federation state.
 
-        A missing federation state counts as an empty list, so a datacenter without
-        gateways never writes one. This matters because servers before Consul 1.8 cannot
-        apply the command.
+        The result is an empty list if no federation state is stored. A datacenter
+        without gateways therefore sees no difference and never writes a federation
+        state. This matters because servers before Consul 1.8 cannot apply such a write.
         """
         table = self._server.state.table(FEDERATION_STATES)
         found: FederationState | None = table.get(self._server.options.datacenter).value

@@ -37,8 +37,10 @@ def is_healthy(
 ) -> bool:
     """Return whether a server is alive and keeps up with the leader's Raft log.
 
-    An idle leader contacts its followers only every ``heartbeat_ns``, so that interval
-    is added to the last contact threshold.
+    ``status`` is the server's gossip status. ``stats`` and ``leader`` are the Raft
+    statistics of the server and of the leader. The server's last contact with the
+    leader must be within autopilot's ``last_contact_threshold`` plus ``heartbeat_ns``,
+    because an idle leader contacts its followers only at that interval.
     """
     silence_ns = config.last_contact_threshold + heartbeat_ns
     if status != Status.ALIVE or stats is None:

@@ -130,10 +130,11 @@ class Bootable(Protocol):
 class Bootstrap:
     """Bootstraps the cluster when ``bootstrap_expect`` servers have joined.
 
-    Call ``start`` once the Raft log is writable. Call ``on_members`` on every
-    membership change, even before ``start``. At most one bootstrap attempt runs at a
-    time. ``expect`` is set to 0 when bootstrapping has succeeded or is no longer
-    needed.
+    The owner must call the ``start`` method once the Raft log is writable, and the
+    ``on_members`` method on every gossip membership change, even before ``start``. At
+    most one bootstrap attempt runs at a time. The ``expect`` attribute holds the number
+    of servers to wait for. It becomes 0 when bootstrapping has succeeded or is no
+    longer needed.
     """
 
     def __init__(

@@ -171,8 +171,10 @@ class MemberReconciler:
         )
 
     def _join(self, info: ServerMember) -> None:
-        """Add a server as a Raft peer, unless both it and another server have
-        ``-bootstrap``.
+        """Add the server that ``info`` describes to the Raft configuration.
+
+        Only one server may run with the ``-bootstrap`` flag. If the joining server and
+        another server both have that flag, this method logs an error and adds nothing.
         """
         if info.bootstrap:
             for other in self._servers():

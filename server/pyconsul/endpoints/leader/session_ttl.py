@@ -55,9 +55,10 @@ class SessionTimers:
             self._start(session.id, ttl_s * TTL_FACTOR, 0)
 
     def is_expiring(self, session_id: str) -> bool:
-        """Return whether the session has expired and its destroy command is in flight.
+        """Return whether a session has expired and is being destroyed through Raft.
 
-        Such a session cannot be saved, so a renewal must not report success.
+        The destruction can no longer be prevented, so a request to renew the session
+        must not report success.
         """
         return session_id in self._expiring
 

@@ -101,7 +101,11 @@ class RecordType:
     def write(
         self, client: AgentClient, record: Record, failing: str, at: str = ""
     ) -> Record:
-        """Create a record, or update the record with ID ``at``; return the result."""
+        """Create or update an ACL record through the HTTP API and return the result.
+
+        ``at`` is the ID of the record to update, or ``""`` to create a record.
+        ``failing`` is the prefix of the error message if the request fails.
+        """
         import json
 
         body = json.dumps(record).encode()
@@ -126,7 +130,12 @@ TOKEN = RecordType("token", "/v1/acl/token", "/v1/acl/tokens", "AccessorID")
 
 
 def argument(given: str, failing: str) -> str:
-    """Return an argument's value: a literal, ``@file`` contents, or stdin for ``-``."""
+    """Return the text that the command-line argument ``given`` stands for.
+
+    ``@PATH`` stands for the contents of that file, ``-`` for standard input, and any
+    other argument for itself. ``failing`` is the prefix of the error message if the
+    text cannot be read.
+    """
     try:
         return decoded(read_data(given))
     except CommandError as error:

@@ -109,8 +109,9 @@ def _from_flags(flags: Flags) -> Redirection:
 
 
 def _from_registration(user: str, found: Record) -> Redirection:
-    """Build the redirection settings from a proxy's service registration.
+    """Build the traffic redirection settings from a proxy's service registration.
 
+    ``found`` is the registration, and ``user`` is the user ID that the proxy runs as.
     The proxy's metrics ports and exposed path ports are excluded from redirection.
     """
     if found.get("Kind") != "connect-proxy":
