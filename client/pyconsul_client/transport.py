@@ -82,7 +82,11 @@ class Lane(Protocol):
         ...
 
     async def get(self, target: str, within: float) -> Response:
-        """Send ``GET target`` and return the response; raises TransportError."""
+        """Send a GET request for the URL path ``target`` and return the response.
+
+        ``within`` is the timeout in seconds. Raises TransportError if the request
+        fails.
+        """
         ...
 
     async def aclose(self) -> None:
@@ -104,11 +108,19 @@ class Transport(Protocol):
         headers: Mapping[str, str] | None = None,
         within: float = REQUEST_TIMEOUT,
     ) -> Response:
-        """Send any request and return the response; raises TransportError."""
+        """Send an HTTP request to the agent and return the response.
+
+        ``target`` is the URL path with its query string, and ``within`` is the timeout
+        in seconds. Raises TransportError if the request fails.
+        """
         ...
 
     async def fetch(self, target: str, within: float) -> Response:
-        """Send a non-blocking ``GET`` and return the response."""
+        """Send a GET request that is not a blocking query, and return the response.
+
+        ``target`` is the URL path with its query string, and ``within`` is the timeout
+        in seconds.
+        """
         ...
 
     def lane(self) -> Lane | None:
@@ -175,7 +187,11 @@ class HttpTransport:
         headers: Mapping[str, str] | None = None,
         within: float = REQUEST_TIMEOUT,
     ) -> Response:
-        """Send any request and return the response; raises TransportError."""
+        """Send an HTTP request to the agent and return the response.
+
+        ``target`` is the URL path with its query string, and ``within`` is the timeout
+        in seconds. Raises TransportError if the request fails.
+        """
         import httpx
 
         client = self._client()
@@ -214,7 +230,11 @@ class HttpTransport:
         raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
 
     async def fetch(self, target: str, within: float) -> Response:
-        """Send a non-blocking ``GET`` on a shared connection."""
+        """Send a GET request that is not a blocking query, and return the response.
+
+        The request uses a shared connection. ``target`` is the URL path with its query
+        string, and ``within`` is the timeout in seconds.
+        """
         return await self.follow(self._fetch, target, within)
 
     def soon(self, question: FetchRequest) -> bool:
@@ -254,8 +274,9 @@ class HttpTransport:
         return self.http2.capacity if self.http2.is_active else self.max_lanes
 
     def lane(self) -> Lane | None:
-        """Reserve a connection or stream for blocking queries; ``None`` at
-        ``lane_limit``.
+        """Reserve a connection or HTTP/2 stream for blocking queries, and return it.
+
+        Return ``None`` if the maximum number of them is already reserved.
         """
         if len(self._lanes) >= self.lane_limit:
             return None
@@ -264,12 +285,12 @@ class HttpTransport:
         return lane
 
     async def extra_lane(self) -> Lane | None:
-        """Reserve a connection or HTTP/2 stream for one loop of blocking queries.
+        """Reserve a connection or HTTP/2 stream for blocking queries, and return it.
 
         Return ``None`` if none is free, and log a warning the first time that happens.
-        On HTTP/1.1, this method first asks the agent for its connection limit if the
-        periodic check of that limit is due. The ``lane`` method never makes that
-        request.
+        Unlike ``HttpTransport.lane``, this method can send a request: on HTTP/1.1, it
+        first asks the agent for its connection limit if the periodic check of that
+        limit is due.
         """
         if self._configured_lanes == 0:
             return None
@@ -390,11 +411,11 @@ class HttpTransport:
 
     @property
     def is_near_limit(self) -> bool:
-        """Whether the blocking queries are close to the agent's connection limit.
+        """Whether this client is probably close to the agent's connection limit.
 
-        This is assumed when more than ``LIMIT_HINT`` of their HTTP/1.1 connections are
-        open. It is false after the agent has stopped, because that closes all the
-        connections.
+        The result is true if the number of open HTTP/1.1 connections for blocking
+        queries exceeds the threshold ``LIMIT_HINT``. It is false after the agent has
+        stopped, because a stopping agent closes all connections.
         """
         return sum(lane.is_open for lane in self._lanes) > LIMIT_HINT
 
@@ -405,6 +426,9 @@ class HttpTransport:
         own limit for them and returns ``ConnectionRefusedByLimitError``, which callers
         treat as harmless. Otherwise, other programs hold the agent's connections, and
         the result is a plain ``TransportError``, which callers report.
+
+        ``trims`` is how often this transport had lowered its limit before the request
+        was sent. It prevents concurrent failures from lowering the limit repeatedly.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
@@ -412,13 +436,12 @@ class HttpTransport:
         return ConnectionRefusedByLimitError(str(error))
 
     def lower_lane_limit(self, trims: int) -> None:
-        """Lower the limit of blocking-query connections after the agent rejected one.
+        """Allow fewer blocking-query connections, because the agent has rejected one.
 
-        The limit, ``max_lanes``, drops to at most 90% of the open connections, and the
-        excess connections are closed. ``self.trims`` counts these reductions, and the
-        argument ``trims`` is that count from before the rejected connection was opened.
-        If they differ, another request has already lowered the limit, so this does
-        nothing.
+        The limit drops to at most 90% of the open connections, and the excess
+        connections are closed. ``trims`` is how often the limit had been lowered before
+        the rejected connection was opened. If another request has lowered the limit
+        since then, this method does nothing.
         """
         if trims != self.trims:
             return
@@ -432,9 +455,9 @@ class HttpTransport:
 
 
 def _reason(error: Exception, options: Options) -> str:
-    """Return the message that Go would give for a failed request.
+    """Describe why a request failed, in the words that Go's HTTP client would use.
 
-    The ``oneshot`` client reports the same messages.
+    The synchronous client in the ``oneshot`` module reports the same messages.
     """
     cause = system_error(error)
     if cause is None:

@@ -144,7 +144,7 @@ class Views:
 
     @property
     def guarded(self) -> int:
-        """A counter that is always 0. It remains for backward compatibility."""
+        """Always 0. This property remains only for backward compatibility."""
         return 0
 
     def get(self, query: Query) -> View:
@@ -181,11 +181,12 @@ class Views:
         return {query: view.data for query, view in self._views.items() if view.ready}
 
     def inherit(self, results: dict[Query, Any]) -> None:
-        """Provide initial data for new live queries, such as an earlier ``results()``.
+        """Give new live queries data to serve until their first response arrives.
 
-        ``results`` maps queries to their data, and applies to the live queries that are
-        created before ``begin`` is called. A live query serves the inherited data until
-        it receives its own result or a 403.
+        ``results`` maps each query to its data, for example from a previous ``Views``
+        object. It applies only to live queries that are created before ``Views.begin``
+        is called. A live query stops serving this data when it receives its own result
+        or a 403.
         """
         self._inherited = dict(results)
 

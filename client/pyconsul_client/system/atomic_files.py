@@ -34,10 +34,11 @@ def open_temp_file(path: str) -> tuple[int, str]:
 def replacing(
     path: str | os.PathLike[str], mode: int = 0o600, *, lasting: bool = False
 ) -> Generator[BinaryIO]:
-    """Yield a file that atomically replaces ``path`` if the block succeeds.
+    """Yield a file that atomically replaces ``path`` if the ``with`` block succeeds.
 
-    The file is synced to disk. With ``lasting``, the directory is also synced, so that
-    the rename is durable. Raises ``OSError`` on failure.
+    The file gets the permissions ``mode`` and is synced to disk. If the argument
+    ``lasting`` is true, the directory is also synced, so that the replacement survives
+    a power failure. Raises ``OSError`` on failure.
     """
     final = os.fspath(path)
     descriptor, temp_path = open_temp_file(final)
@@ -63,7 +64,11 @@ def replace_file(
     *,
     lasting: bool = False,
 ) -> None:
-    """Atomically replace a file's contents with ``data``, using ``replacing``."""
+    """Atomically replace the contents of the file ``path`` with ``data``.
+
+    The file gets the permissions ``mode``. If ``lasting`` is true, the directory is
+    synced to disk too, so that the replacement survives a power failure.
+    """
     with replacing(path, mode, lasting=lasting) as file:
         file.write(data)
 

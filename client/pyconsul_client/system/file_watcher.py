@@ -51,8 +51,8 @@ def files_in(path: Path) -> Iterable[Path]:
 class WatchedFiles:
     """Detects when watched files are created, modified or deleted.
 
-    A watched path can be a directory. The function ``files_of`` returns the files that
-    each watched path stands for.
+    A watched path can be a directory. The constructor's callback ``files_of`` receives
+    a watched path and returns the files to check for it.
     """
 
     def __init__(self, files_of: Callable[[Path], Iterable[Path]] = files_in) -> None:

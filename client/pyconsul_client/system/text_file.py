@@ -18,7 +18,11 @@ MAX_BYTES = Limit(4 * 1024 * 1024, "settings_file_bytes")
 
 
 def read_text(path: str | PathLike[str], most: int = MAX_BYTES) -> str:
-    """Read and decode a text file; raise SettingsError, with its path, on failure."""
+    """Read and decode the text file ``path``, which can have at most ``most`` bytes.
+
+    Raises SettingsError, with the path in its message, if the file is unreadable, too
+    large or not valid text.
+    """
     try:
         with open(path, "rb") as file:
             data = file.read(most + 1)

@@ -62,10 +62,10 @@ def setting_flags(
 ) -> list[Flag]:
     """Return a tool's command-line flags, generated from its configuration schema.
 
-    ``keys`` is that schema. The result also has ``-consul-auth``, ``-config``,
-    ``-version`` and ``-v``. ``others`` declares flags that the schema does not, by
-    mapping each flag name to the dotted path of the configuration key that it sets.
-    ``kind`` is the class that parses the flags' values.
+    ``keys`` is the schema, and ``kind`` is the class that parses the flags' values.
+    ``others`` defines extra flags: it maps each flag name to the dotted path of the
+    configuration key that the flag sets. The standard flags ``-consul-auth``,
+    ``-config``, ``-version`` and ``-v`` are always included.
     """
     rows = list(schema.flagged(keys))
     for name, path in (others or {}).items():
@@ -132,11 +132,12 @@ class ToolUsageError(click.UsageError, FlagError):
 
 
 class Tool(Command):
-    """The click command of a companion tool, such as envconsul.
+    """The command-line interface of a companion tool, such as envconsul.
 
-    The function ``run`` returns the exit status or raises ClientError. ``verbs`` maps
-    each subcommand to its description. With ``runs_command``, the arguments after the
-    flags are a child command to run.
+    The constructor's argument ``run`` is the tool's main function, which returns the
+    exit status or raises ClientError. The argument ``verbs`` maps each subcommand to
+    its description. If the argument ``runs_command`` is true, the words after the flags
+    are a command to run as a child process.
     """
 
     context_class = ToolArguments

@@ -328,6 +328,9 @@ def load(
     """Load and merge the configuration from files, the environment and flags.
 
     Raises SettingsError if the configuration is invalid.
+
+    ``keys`` is the configuration schema. The callback ``arrange`` can normalize each
+    file's values before they are validated.
     """
     warnings: list[str] = []
     files = schema.expand(files, keys, arrange, warnings.append)
@@ -404,8 +407,9 @@ def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Value
 def connection(values: Values, settings: Mapping[str, str] = TOOL_SETTINGS) -> Options:
     """Build the agent connection options from a tool's configuration ``values``.
 
-    Raises OptionsError if the options are invalid. ``settings`` holds the setting names
-    that the error message tells the user to check.
+    Raises OptionsError if the options are invalid. ``settings`` maps each connection
+    option to the name of the flag or key that sets it, so that the error message can
+    say which one to correct.
     """
     consul = Consul(values.get("consul"))
     tls, auth = consul.ssl, consul.auth
@@ -457,7 +461,10 @@ def _jitter() -> float:
 
 
 def child_rules(values: Values) -> ChildRules:
-    """Build the child's stop and restart rules from the ``exec`` settings."""
+    """Return the settings for stopping, reloading and restarting the child process.
+
+    They are taken from the ``exec`` block of the configuration ``values``.
+    """
     child = Child(values.get("exec"))
     number = child.kill_signal or int(signal.SIGINT)
     return ChildRules(number, child.kill_timeout, child.splay)

@@ -74,16 +74,18 @@ class StandardStream(logging.Handler):
 
 
 class RotatingFile(logging.Handler):
-    """A handler that writes to a file and rotates it by size or age.
+    """A logging handler that writes to a file and rotates it by size or age.
 
-    - ``max_bytes`` is the size limit, or 0 for none. The last line can exceed it unless
-      ``exact`` is set.
-    - ``period_s`` is the age limit in seconds, or 0 for none.
-    - ``max_files`` is the number of old files to keep: 0 keeps all, and -1 keeps none.
-    - If ``path`` is a directory, each file is named after ``name`` with a timestamp.
-    - ``clock`` returns the Unix time in seconds.
+    The constructor raises OSError if the file cannot be opened. Its arguments are:
 
-    The constructor raises OSError if the file cannot be opened.
+    - ``path``: the log file or a directory. In a directory, each log file's name
+      consists of the argument ``name`` and a timestamp.
+    - ``max_bytes``: the size limit, or 0 for none.
+    - ``exact``: whether to rotate before a line would exceed the size limit. Otherwise,
+      a file's last line can exceed the limit.
+    - ``period_s``: the age limit in seconds, or 0 for none.
+    - ``max_files``: the number of old files to keep; 0 keeps all, and -1 keeps none.
+    - ``clock``: a function that returns the Unix time in seconds.
     """
 
     def __init__(

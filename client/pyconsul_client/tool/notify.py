@@ -50,7 +50,10 @@ class Notifier:
         return STATUS_S
 
     def ready(self) -> None:
-        """Report readiness, unless it was already reported since the last reload."""
+        """Notify systemd that the process is ready.
+
+        The notification is sent only once after startup and once after each reload.
+        """
         if not self.is_ready:
             self.is_ready = True
             self.send("READY=1")

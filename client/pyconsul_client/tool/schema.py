@@ -147,12 +147,11 @@ class Block:
     keys: ClassVar[Schema] = {}
 
     def __init_subclass__(cls, group: str = "") -> None:
-        """Collect the configuration keys that a subclass declares or inherits in
-        ``keys``.
+        """Collect a subclass's configuration keys in its class attribute ``keys``.
 
-        ``group`` is the section of the command's help in which the subclass's flags are
-        listed. A key that overrides an inherited key keeps that key's command-line
-        flag, unless it declares its own.
+        Inherited keys are included. A key that overrides an inherited key keeps the
+        inherited command-line flag, unless it declares its own. ``group`` is the
+        section of the command's help in which the subclass's flags are listed.
         """
         own = {
             name: at for name, at in vars(cls).items() if isinstance(at, Key | Blocks)
@@ -193,6 +192,9 @@ def field(
 
     ``read`` parses the value, and ``text`` is the key's description. ``default`` is
     written as in a configuration file, such as ``"250ms"``.
+
+    ``flag`` overrides the name of the key's command-line flag, ``group`` is the flag's
+    section in the help, and ``offers`` supplies its shell completions.
     """
     return _marked(Key(read, default, text, offers), flag, group)
 
@@ -205,7 +207,12 @@ def maybe(
     group: str = "",
     offers: Offers = (),
 ) -> T | None:
-    """Declare an optional key, whose value is ``None`` if it is not set."""
+    """Declare an optional configuration key, whose value is ``None`` if it is not set.
+
+    ``read`` parses the value, and ``text`` is the key's description. ``flag`` overrides
+    the name of the key's command-line flag, ``group`` is the flag's section in the
+    help, and ``offers`` supplies its shell completions.
+    """
     return _marked(Key(read, None, text, offers), flag, group)
 
 
@@ -239,8 +246,8 @@ def named(kind: type[B]) -> dict[str, B]:
 def keep_raw_values(values: Values, text: str, name: str) -> Values:
     """Return a configuration file's parsed ``values`` unchanged.
 
-    This is the default for the ``arrange`` hook, with which a tool can normalize a
-    file's values before they are validated.
+    Functions that read configuration files accept a callback that normalizes each
+    file's values before they are validated. This function is the default callback.
     """
     return values
 
@@ -252,6 +259,9 @@ def read(
 
     Directories are walked in lexical order without following symbolic links. Raises
     SettingsError with the file, line and key of any problem.
+
+    The callback ``arrange`` can normalize each file's values before they are validated
+    against ``schema``.
     """
     merged: Values = {}
     for count, path in enumerate(expand(paths, schema, arrange)):
@@ -277,6 +287,9 @@ def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
 
     For example, ``Log_Level`` becomes ``log_level``. HashiCorp's tools match keys
     case-insensitively.
+
+    ``has_labels`` means that the top-level keys of ``value`` are block labels, which
+    keep their case.
     """
     raw: Any = value
     if isinstance(value, list):
@@ -299,10 +312,12 @@ def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
 def check(
     values: Values, schema: Schema, name: str, where: str = "", *, text: str = ""
 ) -> Values:
-    """Validate and convert raw values according to the schema.
+    """Validate raw configuration ``values`` against ``schema``; return them parsed.
 
-    Errors show the source ``name``, and the key's line number if it is found in
-    ``text``.
+    Raises SettingsError if a key is unknown or its value is invalid. The other
+    arguments serve only the error message: ``name`` is the file's name, ``where`` is
+    the dotted path of the enclosing block, and ``text`` is the file's content, in which
+    the key's line number is looked up.
     """
     if unknown := sorted(set(values) - set(schema)):
         line = _line_of(text, unknown[0])

@@ -59,10 +59,12 @@ def respond(head: bytes, find: StatusHandler) -> bytes:
 async def serving(
     address: str, find: StatusHandler, *, failure: int = ERROR
 ) -> AsyncGenerator[int]:
-    """Serve HTTP for the duration of the block; yield the TCP port, or 0 if none.
+    """Serve a tool's status pages over HTTP while the ``async with`` block runs.
 
-    ``address`` is ``HOST:PORT`` or ``unix:PATH``, or empty to serve nothing. Raises
-    ToolError with the exit status ``failure`` if it cannot listen.
+    ``address`` is ``HOST:PORT`` or ``unix:PATH``, or empty to serve nothing. The
+    callback ``find`` supplies the page for each request. The context manager yields the
+    TCP port, or 0 if there is none. If it cannot listen, it raises ToolError with
+    ``failure`` as the exit status.
     """
     if not address:
         yield 0

@@ -92,10 +92,12 @@ class Supervised:
         return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Convert a shell's exit status 128+N to -N if the supervisor sent it signal N.
+        """Normalize a shell's exit ``status`` after the supervisor signalled it.
 
         A shell exits with 128+N when signal N ends its program, whereas the supervisor
-        represents death by a signal as -N. Any other status is returned unchanged.
+        represents death by signal N as -N. This method therefore returns -N for the
+        status 128+N if the supervisor sent signal N. Any other status is returned
+        unchanged.
         """
         by_signal = (
             self.program.shell

@@ -54,10 +54,11 @@ def spawn(argv: list[str], env: Mapping[bytes, bytes], *, group: bool = True) ->
 class Supervisor(Supervised):
     """Runs and supervises a child process until it exits or a stop signal arrives.
 
-    ``environment`` is called before each start to get the child's environment.
-    ``handlers`` maps signals to the functions that handle them. A signal in ``stops``
-    makes the supervisor stop the child and exit with status 12. Other signals are
-    forwarded to the child, or to its process group if a shell runs it.
+    The constructor's callback ``environment`` is called before each start to get the
+    child's environment. The argument ``handlers`` maps signals to the functions that
+    handle them. The argument ``stops`` lists the signals that make the supervisor stop
+    the child and exit with status 12. Other signals are forwarded to the child, or to
+    its process group if a shell runs it.
     """
 
     def __init__(

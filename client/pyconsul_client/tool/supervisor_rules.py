@@ -1,7 +1,9 @@
 """Sans-IO state machine that decides when to start, signal and restart a child.
 
-The driver reports events (``start``, ``changed``, ``forward_signal``, ``quit``,
-``exited``, ``tick``) and performs the returned actions in order before the next event.
+The caller reports each event, such as the child's exit or an expired timer, by calling
+a method of ``Supervision``. The method returns a list of actions, which the caller must
+perform in order before it reports the next event.
+
 Times are seconds on any monotonic clock. The behaviour follows observations of
 consul-template's exec mode.
 """
@@ -105,8 +107,10 @@ class Supervision:
     ) -> list[Action]:
         """Return the actions to perform after the child's environment has changed.
 
-        ``chance`` is a random number from 0 to 1 that scales the ``splay`` delay.
-        ``force`` restarts the child immediately, even if a reload signal is configured.
+        The child is reloaded or restarted after a random delay. That delay is the
+        ``splay`` setting multiplied by ``chance``, a random number from 0 to 1. If
+        ``force`` is true, the child is restarted immediately, even if a reload signal
+        is configured.
         """
         if not self.running or self._stopping or self._terminating:
             return []  # The next start uses the latest environment.
@@ -139,7 +143,8 @@ class Supervision:
     def quit(self, now: float, status: int = STOPPED) -> list[Action]:
         """Return the actions that stop the child and then exit with ``status``.
 
-        The random ``splay`` delay does not apply.
+        The child is stopped immediately, without the random delay that the ``splay``
+        setting adds to reloads.
         """
         self._exit_status = status
         if not self.running:
@@ -179,10 +184,11 @@ class Supervision:
         return [(EXIT, KILLED if status < 0 else status)]
 
     def tick(self, now: float) -> list[Action]:
-        """Return the actions scheduled for ``deadline``, if that time has passed.
+        """Return the actions to perform if the pending timer has expired by ``now``.
 
-        They restart the child after a backoff, apply a change after the ``splay``
-        delay, or send SIGKILL after the kill timeout.
+        Depending on the timer, the actions restart the child after a backoff, reload or
+        restart it after the random delay that follows a change, or send it SIGKILL
+        after the kill timeout. The list is empty if no timer has expired.
         """
         if self.deadline is None or now < self.deadline:
             return []

@@ -200,10 +200,10 @@ class VaultSettings(Block):
     def attempts(self, *, is_running: bool) -> int:
         """Return how many times to try fetching a Vault secret that has no value yet.
 
-        The result is 1 if retries are disabled, and otherwise the ``retry.attempts``
-        setting, where 0 means unlimited. If that setting is absent, the result is
-        ``DEFAULT_ATTEMPTS``, or 0 if ``is_running`` is true. A tool passes true when it
-        runs as a daemon that can wait for the secret indefinitely.
+        A result of 0 means unlimited attempts. The result is 1 if retries are disabled,
+        and otherwise the ``retry.attempts`` setting. If that setting is absent, a tool
+        that runs as a daemon (``is_running`` is true) gets unlimited attempts, and any
+        other tool gets a fixed default number.
         """
         if not self.retry.enabled:
             return 1

@@ -134,6 +134,10 @@ class Api:
 
         If Vault reports an invalid token and a new one is available, the request is
         repeated once.
+
+        ``private`` maps names to the secret values that must be hidden in error
+        messages. If ``is_urgent`` is true, the request bypasses the limit on concurrent
+        requests.
         """
         token, may_repeat = await self._tokens.current(), True
         while True:

@@ -68,6 +68,8 @@ def find_certificate(
     templates' files. A certificate matches if it has exactly the requested names, its
     private key is present, and the certificate or the key is in ``own``. Return the
     match in the form of Vault's response, or ``None`` if there is not exactly one.
+
+    If ``needs_ca`` is true, the issuer's certificate must also be in the files.
     """
     arguments, keys = dict(request.arguments), others.keys | own.keys
     if "csr" in arguments:

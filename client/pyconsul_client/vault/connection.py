@@ -84,6 +84,8 @@ class Connection:
         Raises ``VaultError`` on failure. ``private`` maps names to secret values.
         Vault's messages can quote the request, so each of these values is replaced by
         its name in errors and warnings.
+
+        If ``is_urgent`` is true, the request bypasses the limit on concurrent requests.
         """
         target = f"v1/{quote(path, safe='/:@+=,', errors='surrogateescape')}"
         if query:

@@ -61,7 +61,11 @@ class Schedule:
 
     @classmethod
     def renewable(cls, ttl: float, left: float, now: float, random: Random) -> Schedule:
-        """Return the schedule of a renewable lease that expires in ``left`` seconds."""
+        """Return the renewal schedule of a lease that expires in ``left`` seconds.
+
+        ``ttl`` is the lease's full duration in seconds, and ``random`` supplies the
+        jitter of the renewal time.
+        """
         expires_at = now + left
         renew_at = expires_at - ttl * (1 - random.uniform(*RENEW_AFTER))
         # While renewals fail, the secret is kept until the lease really ends.

@@ -54,11 +54,12 @@ def digest(text: str) -> str:
 
 
 def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
-    """Return the first Vault credential that ``settings`` configures.
+    """Return the credential with which the tool authenticates to Vault.
 
-    Raises ``VaultError`` if it cannot be read. A file that holds a JWT or an AppRole
-    secret ID is read only if ``for_login`` is set, because such a file can be removed
-    after use.
+    If ``settings`` configures several credentials, the one with the highest precedence
+    is used. Raises ``VaultError`` if it cannot be read. A file that holds a JWT or an
+    AppRole secret ID is read only if ``for_login`` is true, because such a file can be
+    removed after the login.
     """
 
     def secret(setting: str, value: str, path: str) -> str:

@@ -357,8 +357,8 @@ class SecretManager:
 def _remember(secrets: dict[Any, SavedSecret], key: object, saved: SavedSecret) -> None:
     """Store the secret ``saved`` in the dict ``secrets`` under ``key``.
 
-    The oldest entries are evicted first, for as long as they are expired or the dict is
-    full.
+    Before that, the dict's oldest entry is evicted repeatedly, until the dict has space
+    and its oldest entry has not expired.
     """
     now = time.time()
     while secrets:

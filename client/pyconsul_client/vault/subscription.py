@@ -121,12 +121,13 @@ class Subscription:
                 self._wake.set()
 
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
-        """Reschedule this secret's next request after a configuration reload.
+        """Reschedule this secret's next request to Vault after a configuration reload.
 
         A pending retry no longer waits for its backoff. The secret is fetched again if
-        it is one that is kept up to date by periodic reads, or if ``replaces`` is true.
-        Otherwise, a renewable lease is renewed immediately if the last request failed
-        or if Vault's address has changed (``has_moved``).
+        it is normally refreshed by polling, or if the caller forces a new fetch with
+        ``replaces``. Otherwise, its lease is renewed immediately if the lease is
+        renewable and either the last request failed or Vault's address has changed
+        (``has_moved``).
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"

@@ -216,7 +216,11 @@ class TokenKeeper:
                 await wait_until(next_at, self._wake)
 
     async def _poll_file(self, until: float) -> None:
-        """Wait until ``until``, or until the token file has new content."""
+        """Wait until the token file has new content, or until the time ``until``.
+
+        ``until`` is a monotonic time. The wait also ends if the token keeper is woken
+        up.
+        """
         while (now := time.monotonic()) < until and not self._wake.is_set():
             await wait_until(min(until, now + FILE_POLL_S), self._wake)
             try:

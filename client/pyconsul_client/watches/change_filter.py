@@ -50,6 +50,10 @@ class ChangeFilter:
         event watch after a restart. It lists the IDs of the user events that were
         already handled, oldest first. If ``seen`` is given, those events are left out
         of every result, including the first one.
+
+        If ``diff`` is true, the handler gets the difference between results. If
+        ``skip_first`` is true and ``seen`` is not given, the initial result does not
+        invoke the handler.
         """
         self.has_initial_result = False
         """Whether the initial result has been processed."""

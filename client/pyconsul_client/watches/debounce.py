@@ -6,8 +6,9 @@ from __future__ import annotations
 class Burst:
     """A series of changes in quick succession that are handled together.
 
-    It ends after ``quiet`` seconds without a change, or ``most`` seconds after the
-    first change, whichever comes first.
+    The constructor takes two durations in seconds. The series ends when no change has
+    occurred for the duration ``quiet``, or at the latest when the duration ``most`` has
+    passed since its first change.
     """
 
     def __init__(self, quiet: float, most: float, now: float) -> None:

@@ -33,8 +33,9 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 def difference(type: str, old: Any, new: Any) -> Difference | None:
     """Return the ``Difference`` between two watch results, or ``None`` if equal.
 
-    Both results must be in the format that ``payload.shape`` returns. ``old`` is
-    ``None`` if there is no previous result.
+    ``type`` is the watch type, such as ``key``. Both results must already be converted
+    to the payload that a handler receives (see ``payload.shape``). ``old`` is ``None``
+    if there is no previous result.
     """
     before, after = _items_by_name(type, old), _items_by_name(type, new)
     added = sorted(after.keys() - before.keys())

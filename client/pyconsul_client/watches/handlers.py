@@ -44,10 +44,11 @@ class Handler(Protocol):
 
 
 class CommandHandler:
-    """A handler that runs a command with the JSON payload on its stdin.
+    """A watch handler that runs a command with the JSON payload on its stdin.
 
-    ``timeout`` is in seconds, and 0 means no limit. The command inherits stdout and
-    stderr unless ``capture`` is set. In that case, processes that it leaves running are
+    The constructor's ``timeout`` is in seconds, and 0 means no limit. By default, the
+    command inherits stdout and stderr. If the constructor's ``capture`` is true, the
+    output is captured instead, and any processes that the command leaves running are
     killed, because nothing would read their output.
     """
 

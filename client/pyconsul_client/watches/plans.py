@@ -42,10 +42,12 @@ class HttpHandler(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """A validated watch: its query and its handler (``argv`` or ``http``).
+    """A validated watch definition: the API request to watch and the handler to invoke.
 
-    ``given`` has the parameters as they were written. ``path`` and ``params`` are the
-    resulting request, not percent-encoded. Without a handler, changes are printed.
+    The fields ``path`` and ``params`` describe the request and are not percent-encoded.
+    The field ``given`` keeps the watch's parameters as the user wrote them. The handler
+    is a command (field ``argv``) or an HTTP request (field ``http``). Without a
+    handler, changes are printed.
     """
 
     type: str
@@ -64,10 +66,12 @@ def read_plans(
     handlers: bool = True,
     queries: bool = False,
 ) -> list[WatchPlan]:
-    """Parse watch definitions into plans, adding deprecation notes to ``warnings``.
+    """Validate the watch definitions ``watches`` and return a ``WatchPlan`` for each.
 
-    ``handlers`` requires each watch to have a handler. ``queries`` allows the watch
-    type ``query``. Raises OptionsError, with Consul's message, for an invalid watch.
+    Deprecation messages are appended to ``warnings``. If ``handlers`` is true, each
+    watch must have a handler. If ``queries`` is true, watches of prepared queries (type
+    ``query``) are allowed. Raises OptionsError, with Consul's message, for an invalid
+    watch.
     """
     plans = [_read(one, warnings, handlers, queries) for one in watches]
     if len(plans) > _MOST_WATCHES:

@@ -36,11 +36,11 @@ class Watches:
         watch: Callable[[WatchPlan, Watcher], Awaitable[None]],
         over: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create an empty set of watches.
+        """Create an empty set of watches that will run in the task group ``group``.
 
-        ``make`` builds the ``Watcher`` for a plan, and ``watch`` runs that watcher. An
-        exception from ``watch`` cancels the task group. ``over`` is called when the
-        last watch has finished.
+        The other arguments are callbacks. ``make`` builds the ``Watcher`` for a watch
+        definition. ``watch`` runs that ``Watcher``, and any exception that it raises
+        cancels the task group. ``over`` is called when no watch is running any more.
         """
         self._group = group
         self._make = make

@@ -140,8 +140,11 @@ class Watcher:
         slot: EventIdStore | None = None,
         poll_interval: float = 10.0,
     ) -> None:
-        """Set up the watch; a prepared query is polled every ``poll_interval``
-        seconds.
+        """Set up a watch that invokes ``handler`` for the watch definition ``plan``.
+
+        ``how`` holds the watch's options, and ``reports`` receives handler results and
+        errors. ``slot`` is optional storage for the IDs of handled user events. A watch
+        of a prepared query polls every ``poll_interval`` seconds.
         """
         # The view adds the consistency mode itself.
         params = tuple(pair for pair in plan.params if pair[0] != "stale")
@@ -182,6 +185,8 @@ class Watcher:
 
         Return whether the watch ended successfully. Raises OSError if writing the
         handler's output fails.
+
+        If ``stale`` is true, the watch allows stale reads.
         """
         rules = msgspec.structs.replace(self._rules, stale=stale or self._rules.stale)
         warnings = OmissionWarnings(self._reports.wrong)
@@ -266,10 +271,10 @@ class Watcher:
         self._changed.set()
 
     async def _handle(self, call: Invocation) -> tuple[bool, bool]:
-        """Invoke the watch handler, report its result, and return two booleans.
+        """Invoke the watch handler for the change ``call``, and report the result.
 
-        The first is whether the handler succeeded. The second is whether the invocation
-        was for the watch's initial result.
+        Return a pair of booleans: whether the handler succeeded, and whether this
+        invocation was for the watch's initial result.
         """
         done: HandlerResult | None = None
         if self._options.parallel == "replace" and not self._options.once:

@@ -212,10 +212,11 @@ SCHEMA = Settings.keys
 
 
 class Config:
-    """The validated settings of a run, built from the merged configuration values.
+    """The validated settings of an envconsul run.
 
-    ``direct`` means that the child's command was given as command-line arguments, which
-    are used as its exact argv.
+    The constructor takes the merged configuration values. Its argument ``direct`` is
+    true if the child's command was given as command-line arguments, which are then used
+    unchanged as the child's argv.
     """
 
     def __init__(
@@ -496,10 +497,11 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
 
 
 def _with_path(given: Settings | PrefixBlock, *, default: bool) -> bool:
-    """Return whether variable names start with the KV path of their prefix.
+    """Return whether environment variable names must start with the KV prefix's path.
 
-    The ``with_prefix`` setting decides if it is set. Otherwise the legacy ``no_prefix``
-    setting decides. If neither is set, the result is ``default``.
+    The result is the ``with_prefix`` setting in ``given``. If that is not set, the
+    result is the opposite of the legacy ``no_prefix`` setting. If neither is set, the
+    result is ``default``.
     """
     if given.with_prefix is not None:
         return given.with_prefix

@@ -79,11 +79,13 @@ def collect(
     upcase: bool,
     dropped: Callable[[str], None],
 ) -> Variables:
-    """Return the environment variables that the sources derive from ``results``.
+    """Return the environment variables that ``sources`` derive from query ``results``.
 
-    A variable is invalid if its name is empty or contains ``=``, or if its name or
-    value contains NUL. Each invalid variable is omitted, and ``dropped`` is called with
-    the reason.
+    If ``upcase`` is true, names are converted to upper case. If ``sanitize`` is true,
+    invalid characters in names are replaced with underscores.
+
+    A variable is omitted if its name is empty or contains ``=``, or if its name or
+    value contains NUL. The callback ``dropped`` receives the reason for each omission.
     """
     found: Variables = {}
     for source in sources:

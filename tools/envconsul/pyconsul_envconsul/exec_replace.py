@@ -18,9 +18,10 @@ def exec_command(
     environment: Mapping[bytes, bytes],
     ready: Callable[[], None] | None = None,
 ) -> None:
-    """Call ``ready`` and replace this process with the command. Never returns.
+    """Replace this process with the command ``argv``. This function never returns.
 
-    Raises ToolError (exit status 14) if the program cannot be executed.
+    The callback ``ready`` is called just before the replacement. Raises ToolError (exit
+    status 14) if the program cannot be executed.
     """
     # Search envconsul's own PATH, as for a child; the new environment might have none.
     path = _find_executable(argv[0], os.get_exec_path())

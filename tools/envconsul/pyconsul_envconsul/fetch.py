@@ -46,10 +46,12 @@ def fetch_all(
     *,
     once: bool = False,
 ) -> dict[SourceQuery, QueryResult]:
-    """Fetch the result of each distinct query, retrying according to ``backoff``.
+    """Fetch the data of all variable ``sources`` from Consul; return it by query.
 
-    ``waits`` is called before each retry delay. Raises ToolError (exit status 14) when
-    the retries are exhausted or, with ``once``, when the token is denied.
+    A failed request is logged to ``journal`` and retried according to ``backoff``. The
+    callback ``waits`` is called before each retry delay. Raises ToolError (exit status
+    14) when the retries are exhausted, or immediately if ``once`` is true and the ACL
+    token is denied.
     """
     found: dict[SourceQuery, QueryResult] = {}
     for source in sources:
@@ -79,9 +81,10 @@ def fetch_one(
     max_stale: float,
     omissions: OmissionWarnings | None = None,
 ) -> QueryResult:
-    """Fetch the result of one query; raises ClientError.
+    """Fetch the result of the query ``question`` from Consul; raises ClientError.
 
-    A stale result older than ``max_stale`` is fetched again from the leader.
+    A stale result older than ``max_stale`` seconds is fetched again from the leader. If
+    ``omissions`` is given, it is used to warn when ACLs might have hidden results.
     """
     status, headers, body = _get(question, options, stale=max_stale > 0)
     if max_stale > 0 and not _fresh(headers, max_stale):

@@ -50,9 +50,10 @@ FLAGS = [
 
 
 def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
-    """Translate the deprecated flags in ``call`` into current settings.
+    """Return the configuration values that correspond to the deprecated flags in use.
 
-    ``warn`` is called once for each deprecated flag that was given.
+    ``call`` is the parsed command line. ``warn`` is called with a message for each
+    deprecated flag that it contains.
     """
     values: Values = {}
     for name, (_, paths) in _FLAGS.items():

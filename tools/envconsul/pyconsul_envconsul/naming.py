@@ -88,7 +88,11 @@ class Format:
                 raise FormatError(f'format "{source}": {error}') from None
 
     def __call__(self, values: Mapping[str, str]) -> str:
-        """Return the variable name, given the values of ``key`` and ``service``."""
+        """Return the environment variable name that this format produces.
+
+        ``values`` maps the format's placeholders (``key`` and ``service``) to their
+        text.
+        """
         return "".join(piece(values) for piece in self._pieces)
 
 
@@ -142,6 +146,8 @@ def _pipeline(tokens: list[Token], words: tuple[str, ...]) -> Piece:
     """Parse a pipeline (commands separated by ``|``) in a format for variable names.
 
     Parsing consumes ``tokens`` up to their end or a closing parenthesis.
+
+    ``words`` lists the placeholders that the format can use, such as ``key``.
     """
     piece = _command(tokens, words, None)
     while tokens and tokens[0][0] == "|":

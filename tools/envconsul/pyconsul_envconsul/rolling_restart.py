@@ -30,9 +30,10 @@ After this timeout, the slot is freed only when its session expires.
 class RestartSlot:
     """Acquires a semaphore slot that permits this host to restart its child.
 
-    ``on_granted`` is called when the slot is acquired. ``on_over`` is called when the
-    slot has been released or lost, or could not be acquired. Both callbacks run in a
-    background thread, and neither is called after ``stop``.
+    The constructor takes two callbacks. ``on_granted`` is called when the slot is
+    acquired. ``on_over`` is called when the slot has been released or lost, or could
+    not be acquired. Both run in a background thread, and neither is called after this
+    object has been stopped.
     """
 
     def __init__(
@@ -59,9 +60,11 @@ class RestartSlot:
         self._thread.start()
 
     def finish(self, *, hold: bool = True) -> None:
-        """Release the semaphore slot once the ``restart_hold`` delay has passed.
+        """Release the semaphore slot that permitted this host to restart its child.
 
-        If ``hold`` is false, the slot is released immediately.
+        If ``hold`` is true, the release is delayed by the ``restart_hold`` setting, so
+        that the new child can become ready. Otherwise, the slot is released
+        immediately.
         """
         self._holds = hold
         with self._lock:

@@ -94,10 +94,10 @@ class Runner:
                     self._parent.pop(name, None)
 
     def environment(self) -> Mapping[bytes, bytes]:
-        """Return the child's full environment, for a child that is about to start.
+        """Return the full environment for a child process that is about to start.
 
-        The current variables are recorded as delivered, so that only later changes
-        cause a restart.
+        This method also records which variables the child gets, so that the child is
+        restarted only if they change afterwards.
         """
         self._applied = self._variables
         if self._slot is not None and self._slot.granted:
@@ -522,10 +522,11 @@ class Runner:
             self._settle()
 
     def _settle(self) -> None:
-        """Schedule the ``on_change`` action, debounced by the ``wait`` setting.
+        """Schedule the reaction to changed variables, which is a restart by default.
 
-        The action runs ``min`` seconds after the latest change of the variables, but at
-        most ``max`` seconds after the first change.
+        The reaction is debounced by the ``wait`` setting. It runs when the variables
+        have been unchanged for the minimum wait time, or at the latest when the maximum
+        wait time has passed since they first changed.
         """
         least, most = self.config.settle
         now = time.monotonic()

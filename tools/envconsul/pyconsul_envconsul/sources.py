@@ -43,10 +43,11 @@ class Source:
 
 
 class Prefix(Source):
-    """A source with one variable for each key under a KV path.
+    """A source of environment variables, with one variable per key under a KV path.
 
-    The path matches whole segments unless ``raw`` is set. With ``tree``, a JSON object
-    or array value gives one variable per leaf.
+    The path matches only whole path segments, unless the constructor's ``raw`` option
+    is true. If its ``tree`` option is true, a value that is a JSON object or array
+    gives one variable for each scalar inside it.
     """
 
     def __init__(
@@ -81,9 +82,10 @@ class Prefix(Source):
 
 
 class Key(Source):
-    """A source that stores the value of one KV key in the variable ``name``.
+    """A source that stores the value of one KV key in an environment variable.
 
-    With ``tree``, a JSON object or array gives one variable per leaf.
+    If the constructor's ``tree`` option is true, a value that is a JSON object or array
+    gives one variable for each scalar inside it.
     """
 
     def __init__(self, name: str, path: str, *, tree: bool = False) -> None:

@@ -119,9 +119,10 @@ def batches(
 def fits(
     batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
 ) -> bool:
-    """Return whether ``batch`` leaves enough space in its transaction for ``mark``.
+    """Return whether the write ``mark`` fits into one transaction with ``batch``.
 
-    ``mark`` is the write that updates the job's status key.
+    ``mark`` updates the KV key in which the job records its progress. The transaction
+    must stay within the size limit and have at most ``most`` operations.
     """
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY
@@ -132,10 +133,11 @@ def encode(
     mark: UnconditionalWrite | None = None,
     fence: Fence | None = None,
 ) -> bytes:
-    """Return the body of ``PUT /v1/txn`` for a batch of operations.
+    """Return the body of ``PUT /v1/txn`` for a batch of KV operations.
 
-    The status key write ``mark`` and the leader lock check ``fence`` are appended, in
-    that order, if they are given.
+    Two optional operations are appended, in this order: ``mark`` is a write that
+    records the job's progress, and ``fence`` checks that this replicator still holds
+    the leader lock.
     """
     ops = [_Op(_kv(operation)) for operation in batch]
     if mark is not None:

@@ -412,9 +412,10 @@ def _check_overlaps(pairs: list[PrefixMapping]) -> None:
 
 
 def _check_directions(given: Keys, pairs: list[PrefixMapping], rules: Rules) -> None:
-    """Raise SettingsError if a setting rules out origin tags or two-way replication.
+    """Raise SettingsError if the replicator's settings are incompatible.
 
-    For example, the ``origin`` setting cannot be combined with two-way replication, and
+    This function checks the settings that restrict the direction of replication. For
+    example, the ``origin`` setting cannot be combined with two-way replication, and
     two-way replication supports only one destination.
     """
     if rules.origin and (given.conflict or rules.locks != "skip"):

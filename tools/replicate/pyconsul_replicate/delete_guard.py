@@ -83,11 +83,11 @@ class DeleteGuard:
         return min((at for at in times if at > self._checked_at), default=float("inf"))
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
-        """Return the planned deletes whose source keys have been missing long enough.
+        """Return the ``deletes`` whose source keys were missing for a grace period.
 
-        The ``delete_after`` setting gives this grace period. Set ``whole`` if
-        ``deletes`` comes from a comparison of the entire KV tree. Any waiting delete
-        that is no longer in ``deletes`` is then cancelled.
+        The ``delete_after`` setting gives the grace period. ``whole`` must be true if
+        ``deletes`` comes from a comparison of the entire KV tree. In that case, a
+        delete from an earlier call is cancelled if it is absent from ``deletes``.
         """
         grace = self._rules.delete_after
         if not grace:
@@ -120,10 +120,12 @@ class DeleteGuard:
     async def confirm(
         self, deletes: list[Delete], context: PassContext
     ) -> tuple[list[Delete], str]:
-        """Check deletes against consistent reads of the source and the delete limits.
+        """Check whether the planned ``deletes`` of destination keys are safe to apply.
 
-        Returns the confirmed deletes and ``""``. If the deletes are blocked, it returns
-        an empty list and the reason.
+        Consistent reads must confirm that each key is missing at the source, and the
+        deletes must pass the checks against mass deletion. Returns a pair: the
+        confirmed deletes and ``""``, or an empty list and the reason why the deletes
+        are blocked.
         """
         if not deletes:
             return [], ""

@@ -117,9 +117,9 @@ class Job:
     async def check_loop(self) -> None:
         """Raise SetupError if the source is itself replicated from the destination.
 
-        The caller repeats this check after a replication pass. If two jobs start
-        simultaneously in opposite directions, one of them then finds the other's status
-        key.
+        A job in the opposite direction is detected by the status key that it writes.
+        Two jobs that start simultaneously have not written their status keys yet, so
+        the caller repeats this check after a replication pass.
         """
         settings = self.settings
         if not settings.allow_loop:
@@ -214,9 +214,11 @@ class Job:
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
     ) -> bool:
-        """Replicate the source keys that were changed or removed.
+        """Replicate the ``changed`` source entries and the ``removed`` source keys.
 
-        Returns ``False`` if the whole tree must be compared again.
+        ``index`` is the source's Consul index for these changes. Returns ``True`` on
+        success, or ``False`` if the caller must compare the whole source and
+        destination trees again.
         """
         if len(removed) > SINGLE_READS_MAX:
             return False  # The delete limit must be checked against the whole tree.
@@ -351,9 +353,10 @@ class Job:
     async def _commit(
         self, group: list[Operation], mark: UnconditionalWrite | None
     ) -> bool:
-        """Commit a transaction, retrying it without any operations whose CAS check
-        fails.
+        """Commit the KV operations ``group`` to the destination in one transaction.
 
+        ``mark`` is an optional write that records the job's progress. If check-and-set
+        operations fail, the transaction is retried without them and without ``mark``.
         Returns ``True`` if no operation had to be dropped.
         """
         clean, deleted = True, 0

@@ -106,10 +106,11 @@ class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """The rules for excluding, rewriting and deleting keys.
+    """The settings that control which keys are excluded, rewritten and deleted.
 
-    A ``max_deletes`` of ``None`` means 100 or a tenth of the destination's keys,
-    whichever is larger.
+    The field ``max_deletes`` limits the deletes in one replication pass. If it is
+    ``None``, the limit is 100 or a tenth of the destination's keys, whichever is
+    larger.
     """
 
     excludes: tuple[str, ...] = ()

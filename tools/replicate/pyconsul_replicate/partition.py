@@ -41,12 +41,12 @@ class Piece(msgspec.Struct, frozen=True):
 def partition(
     tree: str, keys: Sequence[str], *, target: int = TARGET, most: int = MAX_PIECES
 ) -> list[Piece]:
-    """Split the prefix ``tree`` into sub-prefixes that together cover ``keys``.
+    """Split the KV prefix ``tree`` into sub-prefixes that can be watched separately.
 
-    ``keys`` must be sorted and start with ``tree``. The result has at most ``most``
-    pieces and aims for at most ``target`` keys in each. If there is only one piece, it
-    is the whole tree. Otherwise, a key that is created later might be outside all
-    pieces.
+    ``keys`` lists the existing keys under ``tree`` in sorted order, and the
+    sub-prefixes cover all of them. There are at most ``most`` sub-prefixes, ideally
+    with at most ``target`` keys each. A result with a single item covers the whole
+    tree. With several items, a key that is created later might match none of them.
     """
     heap = [(-len(keys), tree, False, 0, len(keys))]
     done: list[Piece] = []

@@ -123,10 +123,10 @@ class KeyFilter:
         return pair.covers_destination(key) and self.includes(pair.to_source(key))
 
     def selects_destination(self, there: Entry) -> bool:
-        """Return whether a destination entry matches the ``filter`` expression.
+        """Return whether the destination entry ``there`` passes the ``filter`` rule.
 
-        The entry is tested under its source key name. This decides whether an entry
-        that is missing at the source can be deleted.
+        The filter is evaluated with the key name that the entry would have at the
+        source. The replicator does not delete destination entries that fail the filter.
         """
         content = self.content
         if not content.has_filter:
@@ -156,7 +156,9 @@ def plan(
 ) -> Plan:
     """Return the writes and deletes that make the destination match the source.
 
-    ``destination`` must hold all keys of the destination tree.
+    ``pair`` maps source keys to destination keys. ``source`` holds the source's
+    entries, and ``destination`` must hold all entries of the destination tree.
+    ``accept`` selects the keys to replicate; by default, it is built from ``rules``.
     """
     accept = accept or KeyFilter(pair, rules)
     found = Plan()
@@ -202,6 +204,9 @@ def plan_changes(
 ) -> Plan:
     """Return the writes and deletes for the source keys that were changed or
     removed.
+
+    ``destination`` holds the known state of each destination key, and ``accept``
+    selects the keys to replicate.
     """
     found = Plan()
     for given in changed:
@@ -253,13 +258,18 @@ def delete_block_reason(
     recent: int = 0,
     clusters: tuple[str, str] = ("", ""),
 ) -> str:
-    """Return why a pass's deletes must be blocked, or ``""`` if they are safe.
+    """Return why a replication pass's deletes are unsafe, or ``""`` if they are safe.
 
-    ``recent`` is the number of recent deletes. ``clusters`` holds the source's current
-    and previous trust domain, with ``""`` for an unknown one. ``source_index`` is the
-    current index of the source's whole KV store, and ``last_index`` is the highest
-    index seen before. If the index has decreased, the source is stale, restored or a
-    different cluster, so a missing key does not prove that the key was deleted.
+    Unless ``rules`` allows mass deletion, the deletes are unsafe in these cases:
+
+    - The source has no keys.
+    - The index of the source's whole KV store (``source_index``) is below the highest
+      index seen before (``last_index``). The source is then stale, restored or a
+      different cluster, so a missing key does not prove that the key was deleted.
+    - The source's current and previous trust domains (``clusters``) differ. An unknown
+      trust domain is ``""`` and is not compared.
+    - The number of planned ``deletes`` plus the number of ``recent`` deletes exceeds
+      the delete limit.
     """
     if not deletes or rules.allow_mass_delete:
         return ""
@@ -284,10 +294,12 @@ def delete_block_reason(
 def _prepare_entry(
     entry: Entry, rules: Rules, accept: KeyFilter, found: Plan
 ) -> Entry | None:
-    """Return a source entry as it must be written to the destination.
+    """Return a source entry in the form in which it is written to the destination.
 
-    The rewrite rules and the origin tag are applied. If the entry is skipped, the
-    reason is recorded in ``found`` and the result is ``None``.
+    The key filter ``accept`` rewrites the value and, if origin tags are enabled, marks
+    the flags with the source datacenter. If the entry must not be replicated, the
+    result is ``None``, and its key is listed as skipped in the replication plan
+    ``found``.
     """
     if not accept.content.selects(entry):
         found.filtered_out.append(entry.key)

@@ -49,10 +49,11 @@ async def check_loop(
 ) -> None:
     """Raise SetupError if the source is itself replicated from the destination.
 
-    The check reads the status keys that replication jobs have written at the source.
-    ``own`` is a status key to ignore. ``marked`` means that this job tags its copies
-    with their origin. Two jobs in opposite directions do not form a loop if both tag
-    their copies.
+    Every replication job writes a status key under ``status_dir`` at its destination.
+    This check reads those keys from the source's KV store ``store``, except for the key
+    named ``own``. ``marked`` is true if this job tags the keys that it copies with
+    their origin. Two jobs in opposite directions do not form a loop if both tag their
+    copies.
     """
     source, into = datacenters
     try:

@@ -213,7 +213,11 @@ class Runner:
 
 
 async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger) -> int:
-    """Run the jobs until stopped, reloading the settings on the reload signal."""
+    """Run the replication jobs until they end; return the exit status.
+
+    ``config`` holds the initial settings. On the reload signal, the callback ``load``
+    reads the settings again.
+    """
     loop = asyncio.get_running_loop()
     stop, reload = asyncio.Event(), asyncio.Event()
     values = config.values

@@ -166,11 +166,12 @@ class Store:
         batch: Sequence[Operation | UnconditionalWrite],
         mark: UnconditionalWrite | None,
     ) -> tuple[dict[str, int], dict[int, str]]:
-        """Commit ``batch`` and the status key write ``mark`` in one transaction.
+        """Commit the KV operations ``batch`` in one transaction.
 
-        Returns the new index of each written key, and the error of each failed
-        operation by its position. Raises LeadershipLostError if the leader lock is no
-        longer held.
+        ``mark`` is an optional extra write that records the job's progress. Returns two
+        dicts: the new index of each written key, and the error of each failed operation
+        by its position in the transaction. Raises LeadershipLostError if this
+        replicator no longer holds the leader lock.
         """
         fence = self.fence
         response = await self.agent.put("/v1/txn", encode(batch, mark, fence))

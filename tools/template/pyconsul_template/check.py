@@ -69,7 +69,7 @@ def _detected_languages(settings: Settings) -> Iterator[str]:
 
 
 def _callers(settings: Settings, *calls: re.Pattern[str]) -> list[TemplatePlan]:
-    """Return the configured templates whose text matches any regex in ``calls``."""
+    """Return the configured templates whose text matches any of the given regexes."""
     return [
         plan
         for plan in settings.templates

@@ -156,10 +156,13 @@ class PassApplier:
     async def _write_large(self, copy: Copy) -> None:
         """Copy a value that is too large for a transaction, using a plain KV PUT.
 
-        If the copy overwrites the losing version of a conflict, that version is backed
-        up first. The status key is updated after the copy. A crash between the copy and
-        that update is harmless, unless the key then changes in the other cluster. Such
-        a change is treated as a conflict.
+        If the copy resolves a conflict, the value that it overwrites is backed up
+        first.
+
+        The copy is recorded in the job's status key by a separate, later write. If the
+        process crashes between the two writes and the key then changes in the other
+        cluster, that change is treated as a conflict. Otherwise, such a crash is
+        harmless.
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:

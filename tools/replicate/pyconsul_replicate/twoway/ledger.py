@@ -1,13 +1,16 @@
-"""Store the state of two-way replication in a status key in each cluster.
+"""Load and store the state of two-way replication.
 
-The state records which key versions are settled, which means that the other cluster has
-them. Every transaction includes a check-and-set of its cluster's status key. The stored
-state is therefore as recent as the data. If two replicator instances write
-concurrently, one of them fails the check and compares the clusters again.
+The state records which key versions of each cluster the other cluster already has. Each
+cluster stores a copy of the state in a KV key, called the status key. The two copies
+are merged when they are loaded.
 
-The contents of the two status keys are merged when they are loaded. The state becomes
-invalid if a cluster was restored or the exclusion rules changed. In that case,
-``Epoch`` is incremented and no version counts as settled.
+Every transaction that replicates data also updates the status key with check-and-set,
+so the stored state is as recent as the data. If two replicators write concurrently, the
+check fails for one of them, which then compares the clusters again.
+
+The state becomes invalid if a cluster is restored or the exclusion rules change. The
+state's ``Epoch`` counter is then incremented, and all key versions count as
+unreplicated.
 """
 
 from __future__ import annotations
@@ -212,10 +215,12 @@ class Ledger:
         operations: Sequence[Operation | UnconditionalWrite],
         facts: tuple[SettledVersions, SettledVersions],
     ) -> dict[int, str]:
-        """Commit operations in one transaction that also updates ``side``'s status key.
+        """Commit KV ``operations`` to one cluster, together with the replication state.
 
-        ``facts`` is the sync state to store. Returns the error of each failed operation
-        by its position. Raises ConcurrentWriterError if another instance has written
+        ``side`` is 0 for the source cluster and 1 for the destination. ``facts``
+        records which key versions both clusters have. It is written to the cluster's
+        status key in the same transaction. Returns the error of each failed operation
+        by its position. Raises ConcurrentWriterError if another replicator has written
         the status key.
         """
         known = [

@@ -1,21 +1,20 @@
-"""The two-way merge, which decides what to copy or delete on each side. No I/O.
+"""Decide which keys two-way replication must copy or delete in each cluster.
 
-A *version* is a key at one side with its ``ModifyIndex``. It is *settled* when the
-other side has copied it, originated it, or has equal content. Settled versions
-are facts that stay true, so losing some of them can make a change look like a
-conflict, but never the reverse. The rest is a three-way merge:
+A key version is a key in one cluster together with its ``ModifyIndex``. A version is
+called *settled* if the other cluster has copied it, originated it, or has equal
+content. Each key is handled as follows:
 
-=============  =============  ==============================================
-one side       the other      result
-=============  =============  ==============================================
-equal          equal          both are settled
-not settled    settled        it is copied to the other side
-absent         settled        the delete is applied to the other side
-absent         not settled    it is new, or a write that overrides a delete
-not settled    not settled    a conflict: the policy decides
-=============  =============  ==============================================
+- If both clusters have equal content, both versions become settled.
+- If only one of the two versions is unsettled, it is copied to the other cluster.
+- If both versions are unsettled, they conflict, and the conflict policy decides.
+- If the key exists in only one cluster and is settled there, the other cluster has
+  deleted it, so the remaining version is deleted too.
+- If the key exists in only one cluster and is unsettled there, it is copied. It is
+  either a new key or a write that overrides a delete.
 
-Indexes of two clusters are never compared with each other.
+A settled version never becomes unsettled. Losing the record of settled versions can
+therefore make a change look like a conflict, but cannot hide a conflict. Indexes of
+different clusters are never compared. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -52,10 +51,11 @@ def other_side(side: Side) -> Side:
 class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     """Records which key versions of one cluster the other cluster already has.
 
-    Such a version is called settled. A version is settled if its (ModifyIndex, key)
-    pair sorts before (``index``, ``before``) and it is not listed in ``open``. A
-    version is also settled if its ModifyIndex is in ``own``, which lists the
-    replicator's own transactions.
+    Such versions are called settled. The fields ``index`` and ``before`` form a
+    high-water mark: a version is settled if its (ModifyIndex, key) pair sorts before
+    that mark, unless the field ``open`` lists it as an exception. The field ``own``
+    lists the indexes of the replicator's own transactions, whose versions are also
+    settled.
     """
 
     index: int = 0
@@ -90,9 +90,11 @@ class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_default
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """A planned copy of a KV entry into the cluster ``side``.
+    """A planned copy of a KV entry from one cluster to the other.
 
-    The write succeeds only if the key's ModifyIndex in that cluster is still ``index``.
+    The field ``side`` is the cluster to write to: 0 for the source and 1 for the
+    destination. The write succeeds only if the key's ModifyIndex in that cluster still
+    equals the field ``index``.
     """
 
     side: Side
@@ -104,9 +106,10 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """A planned delete of a key in the cluster ``side``.
+    """A planned delete of a key in one of the two replicated clusters.
 
-    The delete succeeds only if the key's ModifyIndex in that cluster is still
+    The field ``side`` is 0 for the source cluster and 1 for the destination. The delete
+    succeeds only if the key's ModifyIndex in that cluster still equals the field
     ``index``.
     """
 
@@ -190,6 +193,10 @@ def merge(
 
     The result lists the copies and deletes that make the clusters equal, and the
     conflicts that ``policy`` leaves unresolved.
+
+    ``rows`` holds each cluster's entries, and ``facts`` records which of them are
+    already replicated. ``watched`` tracks the order in which changes were seen. If
+    ``delete`` is false, no deletes are planned.
     """
     fresh = tuple(_unsettled(rows[side], facts[side]) for side in SIDES)
     waiting = (fresh[0], fresh[1])
@@ -231,10 +238,11 @@ def _decide(
 ) -> None:
     """Decide how to sync a key that differs between the source and the destination.
 
-    The resulting copy, delete or conflict is added to ``found``. ``ends`` holds the
-    key's entry in each cluster, or ``None`` where the key is missing. ``new`` tells for
-    each cluster whether its entry has yet to be replicated. If both entries are new,
-    they conflict, and the conflict policy ``policy`` applies.
+    The resulting copy, delete or conflict is added to the merge result ``found``.
+    ``ends`` holds the key's entry in each cluster, or ``None`` where the key is
+    missing. ``new`` tells for each cluster whether its entry is still unreplicated. If
+    both entries are unreplicated, the conflict ``policy`` applies, and ``watched``
+    tells which change was seen last. If ``delete`` is false, no delete is planned.
     """
     for side in SIDES:
         here, there = ends[side], ends[other_side(side)]
@@ -301,10 +309,11 @@ def advance_facts(
 ) -> SettledVersions:
     """Return an updated record of which key versions the other cluster has.
 
-    All versions up to the index ``newest`` are added to ``facts``, except the
-    unreplicated versions in ``waiting``. ``waiting`` must be sorted by index. If it is
-    too large for the status key, the record covers only the versions before the first
-    entry that does not fit.
+    ``facts`` is the previous record. The new record covers all versions up to the index
+    ``newest``, except those in ``waiting``, which lists the unreplicated versions
+    sorted by index. The record can store only a limited number of exceptions. If
+    ``waiting`` has more, the record ends before the earliest exception that it cannot
+    store.
     """
     still: dict[str, int] = {}
     top, before, room = 0, "", MAX_OPEN_BYTES

@@ -270,8 +270,10 @@ class TwoWayJob:
     async def _removes(
         self, side: Side, rows: Rows, found: Merge
     ) -> tuple[list[Remove], str, int]:
-        """Check the planned deletes on ``side`` with the delete guard.
+        """Check which of the planned deletes in one cluster are safe to apply.
 
+        ``side`` is 0 for the source cluster and 1 for the destination. ``found`` is the
+        merge result that lists the deletes, and ``rows`` holds both clusters' entries.
         Returns the confirmed deletes, the reason if deletes are blocked, and the number
         of blocked deletes.
         """
@@ -331,7 +333,7 @@ class TwoWayJob:
         self._guards[side].record_deletes(deleted)
 
     def _warn(self, found: Merge) -> None:
-        """Log one warning for each skipped key."""
+        """Log a warning for each key that the merge result ``found`` skips."""
         on_commit = {(key, _HELD) for key in found.held}
         on_commit |= {(key, _OPEN) for key in found.open}
         fresh = sorted(on_commit - self._warned)

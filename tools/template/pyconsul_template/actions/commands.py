@@ -120,8 +120,9 @@ class Commands:
         """Run the scheduled template commands and any retries that are due.
 
         If the service that was last reloaded is not healthy yet, the commands are
-        postponed. ``at_end`` means that the tool is stopping, so they run regardless.
-        Raises ``RunError`` if a command fails and its failure is fatal.
+        postponed. ``at_end`` is true when the tool is stopping, and the commands then
+        run without waiting for that service. Raises ``RunError`` if a command fails and
+        its failure is fatal.
         """
         now = anyio.current_time()
         for command, retry in list(self._retries.items()):
@@ -154,11 +155,11 @@ class Commands:
         return min((retry.at for retry in self._retries.values()), default=None)
 
     async def _may_run(self, at_end: bool) -> bool:
-        """Return whether the next command can run now.
+        """Return whether the next template command can run now.
 
-        A command must wait until the previously reloaded service is healthy, unless
-        ``at_end`` is set. With ``-once``, this method does the waiting and then returns
-        ``True``.
+        A command can run if the previously reloaded service is healthy, or if the tool
+        is stopping (``at_end``). If the tool was started with ``-once``, this method
+        waits for the service and then returns ``True``.
         """
         if at_end or not self.gate.is_closed:
             return True
@@ -223,7 +224,7 @@ class Commands:
                 self.gate.close(due.health)
 
     def environment(self, plan: TemplatePlan, changed: list[Path]) -> dict[str, str]:
-        """Return extra environment variables for a template's command or ``check``.
+        """Return environment variables for a template's reload or check command.
 
         They include ``CT_TEMPLATE`` (the template's name), ``CT_DESTINATION`` (its
         output file) and ``CT_CHANGED`` (the paths in ``changed``, one per line).

@@ -64,9 +64,11 @@ class Groups:
         self._held: dict[str, _Deferred] = {}
 
     def accept(self, change: Change, now: float) -> bool:
-        """Delay the command of a changed file until its notify group is ready.
+        """Postpone the command for a changed file if its template is in a group.
 
-        Returns ``False``, and delays nothing, if the file's template is in no group.
+        Templates in the same notify group run their commands together, after all their
+        files are written. Returns ``True`` if the command was postponed, or ``False``
+        if the template is in no group.
         """
         name = change.plan.group
         if not name:
@@ -88,10 +90,11 @@ class Groups:
         return name in self._held
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Return the file changes of each notify group whose delay has ended.
+        """Remove and return the file changes whose postponed commands must run now.
 
-        The changes are removed from their groups, and the caller must run their
-        commands.
+        Commands are postponed per notify group, which is a set of templates whose
+        commands run together. ``timers`` reports which templates still have a render
+        pending. The caller must run the commands of the returned changes.
         """
         found: list[Change] = []
         for name in list(self._held):
@@ -108,9 +111,10 @@ class Groups:
         return [change for one in held.values() for change in one.changes.values()]
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which a notify group's commands can run.
+        """Return the earliest time at which postponed template commands can run.
 
-        Returns ``None`` if no group has delayed commands with a known deadline.
+        ``timers`` reports which templates still have a render pending. Returns ``None``
+        if no command is postponed, or if no such time is known yet.
         """
         times = (self._release_at(name, timers) for name in self._held)
         return min((at for at in times if at is not None), default=None)

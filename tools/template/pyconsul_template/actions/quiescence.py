@@ -48,6 +48,9 @@ class Quiescence:
         """Return the time at which the debounce delay of the pending changes ends.
 
         Returns ``None`` if no change is pending.
+
+        ``timers`` reports when each template's next render is due, which can extend the
+        delay.
         """
         if self._first_at is None:
             return None
@@ -61,8 +64,9 @@ class Quiescence:
 def limit_s(window_s: float, waits: Iterable[float]) -> float:
     """Return the maximum seconds by which debouncing can delay a group of templates.
 
-    ``window_s`` is the time for which the templates must stay unchanged, and ``waits``
-    holds the maximum of each template's ``wait`` setting. The result is ``WINDOWS_MAX``
-    times ``window_s``, or the longest wait plus ``window_s`` if that is larger.
+    ``window_s`` is the time for which the templates must stay unchanged. ``waits``
+    holds each template's own maximum wait time. The result is the larger of two values:
+    a fixed multiple of ``window_s``, and ``window_s`` plus the longest of the
+    ``waits``.
     """
     return max([window_s * WINDOWS_MAX, *(wait + window_s for wait in waits)])

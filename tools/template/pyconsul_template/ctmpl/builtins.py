@@ -69,7 +69,7 @@ def _position(key: Any, size: int, *, is_bound: bool = False) -> int:
 def slice_(value: Any, *bounds: Any) -> Any:
     """Implement Go's ``slice`` function, which returns ``value[start:end]``.
 
-    ``bounds`` holds the optional indexes. Strings are sliced by bytes.
+    The optional arguments after ``value`` are the indexes. Strings are sliced by bytes.
     """
     if value is None:
         raise GoExecError("slice of untyped nil")

@@ -41,11 +41,11 @@ _ZEROS: dict[str, Callable[[], Any]] = {"S": Strings, "l": list, "m": dict, "p":
 
 
 def _has_type(kind: str, value: Any) -> bool:
-    """Return whether a template function's argument has the Go type of its parameter.
+    """Return whether a template function's argument ``value`` has the required Go type.
 
     ``kind`` is a one-letter code for that type, such as ``i`` for int. The caller has
-    already checked the Python class of ``value``, so this function only tells apart Go
-    types that the class check cannot.
+    already checked the Python class of ``value``. This function distinguishes the Go
+    types for which that check is not enough.
     """
     match kind:
         case "l":

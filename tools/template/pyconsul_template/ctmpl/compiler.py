@@ -82,7 +82,8 @@ class Position(Struct, frozen=True):
 class Program(Struct, frozen=True):
     """A Go template that has been compiled to Python code objects.
 
-    Executing ``codes`` defines one Python function for each entry of ``bodies``.
+    Executing the code objects defines a Python function for the template's main body
+    and one for each ``define`` block.
     """
 
     codes: tuple[CodeType, ...]
@@ -113,8 +114,9 @@ def compile_tree(
 ) -> Program:
     """Compile the syntax tree of a Go template to Python code.
 
-    ``strict`` makes a missing map key an error. Only the signatures of ``functions``
-    are used, so all templates with the same text can share the result.
+    If ``strict`` is true, a missing map key is an error. ``functions`` holds the
+    available template functions by name. The compiled code depends only on their
+    signatures, so all templates with the same text can share it.
     """
     return _Compiler(tree, functions, strict=strict).program()
 
@@ -367,9 +369,12 @@ class _Compiler:
         self._depth -= 1
 
     def _cached_range(self, node: Branch, lookup: Command, dot: str) -> None:
-        """Generate the code for a ``range`` loop that caches its output.
+        """Generate code that runs the ``range`` loop ``node`` and caches its output.
 
-        The cached output is reused for as long as ``lookup`` returns the same list.
+        ``lookup`` is the template function call that returns the list to iterate over.
+        The cached output is reused for as long as that call returns the same list.
+        ``dot`` names the Python variable that holds the template's current value
+        (``.``).
         """
         cache, known = self._new("C"), self._new("m")
         items, inner = self._new("r"), self._new("d")
@@ -469,6 +474,8 @@ class _Compiler:
 
         ``dot`` is the name of the Python variable that holds the template's current
         value (``.``).
+
+        ``mark`` identifies the template position to report if the evaluation fails.
         """
         match node:
             case Literal():
@@ -524,8 +531,11 @@ class _Compiler:
     ) -> str:
         """Return the Python expression that calls the template function ``name``.
 
-        ``final`` is the expression of the piped value, if any. ``given`` maps the
-        positions of already evaluated arguments to their Python names.
+        ``nodes`` are the call's arguments, and ``given`` maps the positions of those
+        that are already evaluated to their Python variables. ``final`` is the
+        expression of the value piped into the call, if any. ``dot`` names the variable
+        that holds the template's current value (``.``). ``mark`` identifies the
+        template position to report if the call fails.
         """
         function = self._functions[name]
         count = len(nodes) + (final is not None)

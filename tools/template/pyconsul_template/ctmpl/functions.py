@@ -61,9 +61,10 @@ class Environment:
         self._writes.clear()
 
     def commit(self) -> tuple[Written, ...]:
-        """Write the files that ``writeToFile`` queued, and return those that changed.
+        """Write the files that the template queued by calling ``writeToFile``.
 
-        Call this only after a render that had all its data.
+        Return the files whose content changed. Call this method only after a render for
+        which all Consul and Vault data was available.
         """
         return tuple(filter(None, map(apply_write, self._writes)))
 

@@ -356,7 +356,10 @@ def timestamp(layout: str = "", zone: str = "UTC") -> str:
 
 
 def merge_map(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
-    """Merge two maps recursively; non-empty values of the first map take precedence."""
+    """Merge two maps recursively, keeping the non-empty values of ``low``.
+
+    A value from ``high`` is used only where ``low`` has no value or an empty one.
+    """
     merged = dict(low)
     for key, value in high.items():
         old = merged.get(key)
@@ -370,7 +373,7 @@ def merge_map(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
 
 
 def merge_map_override(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
-    """Merge two maps; values of the second map take precedence."""
+    """Merge two maps; a value in ``high`` overrides the same key's value in ``low``."""
     return shared.merge_map(low, high)
 
 
