@@ -50,9 +50,9 @@ def block_settings(block: str, flag: str) -> dict[str, str]:
     """Return the names of the connection settings that error messages tell users to
     check.
 
-    ``block`` is the configuration block that holds those settings. For example, the
-    block ``source`` maps ``token_file`` to ``source.token_file``. ``flag`` is the
-    command-line flag that sets the block's address.
+    The result maps a topic, such as ``token_file``, to the name of its setting in the
+    configuration block ``block``, such as ``source.token_file`` for the block
+    ``source``. ``flag`` is the command-line flag that sets the block's address.
     """
     return {
         "address": f"{flag} or {block}.address",
@@ -144,7 +144,12 @@ def advice_for(
 def explained(
     error: BaseException, path: str, settings: Mapping[str, str] = TOOL_SETTINGS
 ) -> str:
-    """Return the message of a failed read of ``path``, followed by any advice."""
+    """Return the message of ``error``, followed by advice on how to fix it, if there is
+    any.
+
+    ``path`` is the HTTP API path that could not be read. ``settings`` holds the names
+    of the connection settings that the advice can tell the user to check.
+    """
     advice = advice_for(error, read_permission(path), settings)
     return f"{error}; {advice}" if advice else str(error)
 
@@ -184,11 +189,12 @@ def is_single_key(path: str, params: Iterable[tuple[str, str]]) -> bool:
 def omission(
     headers: Mapping[str, str], body: bytes, *, has_token: bool, is_key: bool
 ) -> str:
-    """Return why ACLs might have hidden results from a response, or else ``""``.
+    """Return a code for why ACLs might have hidden results from an HTTP API response.
 
-    The reason is ``FILTERED`` if the agent reports filtering. It is ``ANONYMOUS`` if a
-    list request without a token got an empty result under the default ACL policy
-    ``deny``.
+    The code is ``FILTERED`` if the agent's headers report filtering. It is
+    ``ANONYMOUS`` if a list request without a token got an empty result under the
+    default ACL policy ``deny``. Otherwise it is ``""``. ``has_token`` says whether the
+    request had an ACL token, and ``is_key`` says whether it read a single KV key.
     """
     if headers.get("x-consul-results-filtered-by-acls") == "true":
         return FILTERED

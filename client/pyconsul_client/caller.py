@@ -76,7 +76,8 @@ class Caller:
 
         Any status other than 200 raises ApiError, with one exception: if
         ``missing_allowed`` is true, a 404 gives the caller's fallback value
-        ``missing``.
+        ``missing``. ``how`` holds the read options, such as the datacenter and the
+        blocking query index.
         """
         extra = [*params, *self._read_params(how)]
         within = REQUEST_TIMEOUT

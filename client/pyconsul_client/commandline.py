@@ -416,9 +416,12 @@ class Command(click.Command):
     def _parse_flag(
         self, ctx: Flags, known: Mapping[str, Flag], word: str, after: list[str]
     ) -> int:
-        """Parse the flag ``word``, and return how many further arguments it consumed.
+        """Parse the command-line flag ``word`` and store its value in the context
+        ``ctx``.
 
-        The result is 1 if the flag's value is the next argument, and 0 otherwise.
+        ``known`` maps flag names to their definitions, and ``after`` holds the
+        arguments that follow ``word``. Return 1 if the next argument was consumed as
+        the flag's value, and 0 otherwise.
         """
         name = word[2:] if word[1] == "-" else word[1:]
         if not name or name[0] in "-=":

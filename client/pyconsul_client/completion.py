@@ -78,9 +78,10 @@ def register_completion_classes() -> None:
 def suggest(
     offers: str | tuple[str, ...], ctx: click.Context, incomplete: str
 ) -> list[CompletionItem]:
-    """Return the completions of ``incomplete`` from a word list or a named source.
+    """Return the shell completions for the partly typed argument ``incomplete``.
 
-    The sources are files, folders, keys, nodes, services and datacenters.
+    ``offers`` is either a tuple of candidate words or a string that says what to
+    complete: files, folders, keys, nodes, services or datacenters.
     """
     if offers in _FILES:
         return [CompletionItem(incomplete, type=_FILES[str(offers)])]

@@ -55,10 +55,12 @@ class ApiError(ClientError):
 
 
 def ends_single_read(error: ClientError) -> bool:
-    """Return whether a command that reads only once must exit on this error, not retry.
+    """Return whether a command that reads only once should exit on ``error`` instead of
+    retrying.
 
-    An unknown datacenter is an example. A daemon waits for that datacenter to join, but
-    a script would hang forever on a mistyped name.
+    This is true for errors that are not retryable, and for an unknown datacenter. A
+    daemon waits for an unknown datacenter to join, but a script that did so would hang
+    forever on a mistyped name.
     """
     if isinstance(error, ApiError) and "No path to datacenter" in error.text:
         return True

@@ -171,7 +171,11 @@ class FlagSet(Flags):
         self._command.parse_args(self, list(argv))
 
     def get_help(self) -> NoReturn:
-        """Raise HelpRequested, so that the caller of :meth:`parse` prints the help."""
+        """Override click's help hook so that ``-h`` raises HelpRequested.
+
+        This method returns no help text. The caller of :meth:`parse` catches the
+        exception and prints the help.
+        """
         raise HelpRequested
 
     def help(self, usage: str) -> str:

@@ -45,9 +45,10 @@ class Limit(int):
         return True
 
     def is_below(self, size: int) -> bool:
-        """Return whether ``size`` exceeds the limit.
+        """Return whether this limit is below ``size``, meaning that ``size`` is too
+        large.
 
-        If it does, increment the counter of how often the limit was reached.
+        If so, increment the counter of how often the limit was reached.
         """
         if size <= self:
             return False

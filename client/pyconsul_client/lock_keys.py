@@ -28,9 +28,10 @@ CONSISTENT = Read(consistent=True)
 class Attempt(msgspec.Struct, frozen=True):
     """The outcome of one attempt to acquire a lock.
 
-    If ``held`` is true, ``index`` is the fencing token. Otherwise, ``index`` is the
-    index for the next blocking query. An ``index`` of 0 means that the lock is free but
-    could not be acquired, as during a lock delay. The caller must then pause before
+    If the lock was acquired, ``held`` is true and ``index`` is a fencing token, which
+    increases from one holder to the next. Otherwise, the caller waits for a change by
+    passing ``index`` to a blocking query. An ``index`` of 0 means that the lock is free
+    but could not be acquired, as during a lock delay, so the caller must pause before
     trying again.
     """
 
@@ -64,7 +65,12 @@ class Claim(Protocol):
         ...
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Return whether the session holds the lock, and the index to block on next."""
+        """Return whether ``session`` holds the lock, and the index for the next
+        blocking query.
+
+        If ``index`` is not 0, first wait up to ``wait`` seconds for a change after that
+        index.
+        """
         ...
 
     async def release(self, session: str) -> None:
@@ -116,7 +122,12 @@ class Mutex:
         return Attempt(False, seen)
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Return whether the session holds the key, and the index to block on next."""
+        """Return whether ``session`` holds the key, and the index for the next blocking
+        query.
+
+        If ``index`` is not 0, first wait up to ``wait`` seconds for a change after that
+        index.
+        """
         found = await self._kv.get(self._key, _reading(index, wait))
         pair = found.value
         return pair is not None and pair.session == session, found.index
@@ -199,7 +210,12 @@ class Semaphore:
             index = 0
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Return whether the session holds a slot, and the index to block on next."""
+        """Return whether ``session`` holds a slot, and the index for the next blocking
+        query.
+
+        If ``index`` is not 0, first wait up to ``wait`` seconds for a change after that
+        index.
+        """
         contest = await self._read(index, wait)
         return session in contest.holders, contest.index
 

@@ -79,8 +79,8 @@ def now() -> float:
 class Lease:
     """Tracks, on the local clock, until when a lock's session is known to be valid.
 
-    That time is one TTL after the last successful renewal request was sent. Once
-    ``left`` has reported the session as expired, a later renewal has no effect.
+    The lease lasts for one TTL after the last successful renewal request was sent. Once
+    the lease has been seen to be expired, a later renewal cannot revive it.
     """
 
     __slots__ = ("_over", "_ttl", "_until")
@@ -337,7 +337,8 @@ class Lock:
     async def _renew_while_waiting(self) -> None:
         """Keep renewing the session while this client waits for the lock.
 
-        If the session expires, ``_attempts`` creates a new session.
+        If the session expires, the loop that tries to acquire the lock creates a new
+        session.
         """
         while True:
             if self.session and self._lease.left(self._clock()) > 0:

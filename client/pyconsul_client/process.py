@@ -250,10 +250,11 @@ class Child:
         errors: Tail | None = None,
         within: float | None = None,
     ) -> int | None:
-        """Write the child's input, collect its output and return its exit status.
+        """Write ``stdin`` to the child process, wait for it to exit and return its exit
+        status.
 
-        Returns ``None``, and leaves the child running, if it does not exit in
-        ``within`` seconds.
+        The buffers ``output`` and ``errors`` collect its stdout and stderr. If the
+        child does not exit in ``within`` seconds, return ``None`` and leave it running.
         """
         code: int | None = None
         with anyio.move_on_after(within):
@@ -344,11 +345,13 @@ async def run(
 ) -> Outcome:
     """Run a command to completion, with a timeout of ``within`` seconds.
 
-    ``output`` captures stdout, and also stderr unless ``errors`` is given. Streams that
-    are not captured are inherited. After a timeout or cancellation, the command has
-    ``grace`` seconds between SIGTERM and SIGKILL. ``sweep`` also kills the processes
-    that it leaves in its group. A failure of the command is reported in the result and
-    is never raised.
+    The buffer ``output`` captures stdout, and also stderr unless the buffer ``errors``
+    is given. Streams that are not captured are inherited. After a timeout or
+    cancellation, the command has ``grace`` seconds between SIGTERM and SIGKILL. If
+    ``sweep`` is true, any processes that remain in the command's process group after it
+    exits are killed. ``started`` is called with the child process once it is running.
+
+    A failure of the command is reported in the result and is never raised.
     """
     merged = subprocess.STDOUT if output is not None else None
     try:

@@ -45,7 +45,9 @@ class CatalogApi:
         )
 
     async def node(self, name: str, how: Read = PLAIN) -> Found[NodeServices | None]:
-        """Return a node and its services; the value is ``None`` for an unknown node."""
+        """Return a node and its services. The result's ``value`` is ``None`` if there
+        is no such node.
+        """
         return await self._caller.read(f"/v1/catalog/node/{name}", _NODE, (), how)
 
     async def register(self, registration: Mapping[str, Any]) -> None:

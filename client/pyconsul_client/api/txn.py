@@ -20,8 +20,8 @@ def kv_op(verb: str, key: str, value: bytes | None = None, **fields: Any) -> Any
     """Build a KV operation for a transaction.
 
     ``verb`` is the operation, such as ``set``, ``cas``, ``lock``, ``get`` or
-    ``delete``. ``fields`` are additional HTTP API fields, such as ``Index``,
-    ``Session`` or ``Flags``.
+    ``delete``. Any extra keyword arguments become fields of the operation and use the
+    HTTP API's names, such as ``Index``, ``Session`` or ``Flags``.
     """
     body: dict[str, Any] = {"Verb": verb, "Key": key, **fields}
     if value is not None:

@@ -1,5 +1,6 @@
-"""The state machine and the I/O loop that keep a query's result up to date.
+"""Code that keeps a query's result up to date by repeating blocking queries.
 
-They use blocking queries, and implement the live queries (``View`` objects) of
+``core.py`` is the sans-IO state machine that plans the requests, and ``driver.py``
+sends them. Applications use them through the live queries (``View`` objects) of
 ``view.py``.
 """

@@ -192,12 +192,16 @@ class ViewCore:
         digest: bytes,
         decoded: Callable[[], Any],
     ) -> Verdict:
-        """Process the response to the pending request, and return a ``Verdict``.
+        """Process the agent's response to a live query's request, and return a
+        ``Verdict``.
 
         The verdict says whether the data changed, stayed the same, or the response was
-        discarded as untrustworthy. An accepted response updates ``index``, ``data`` and
-        ``ready``. ``digest`` is a hash of the body. ``decoded`` returns the decoded
-        body, and is called only if the digest has changed.
+        discarded as possibly outdated. An accepted response updates the stored index
+        and data, and marks the query as ready.
+
+        ``freshness`` holds the response's index and staleness headers, and ``digest``
+        is a hash of its body. ``decoded`` is a function that returns the decoded body.
+        It is called only if the hash has changed.
         """
         request = self._pending
         assert request is not None, "a response without a request"
@@ -240,10 +244,12 @@ class ViewCore:
         retryable: bool = True,
         retry_after: float | None = None,
     ) -> float:
-        """Record a failed request and return the backoff delay in seconds.
+        """Record that a live query's request failed, and return the backoff delay in
+        seconds.
 
-        The index is reset, because the agent might have lost its state. The data is
-        kept.
+        The blocking query index is reset, because the agent might have lost its state.
+        The last result is kept. An error that is not ``retryable`` gets a longer
+        minimum delay. ``retry_after`` is the delay that the agent requested, if any.
         """
         self._pending = None
         self._failures += 1
@@ -261,10 +267,11 @@ class ViewCore:
         return delay
 
     def unanswered(self) -> None:
-        """Forget the last planned request, without a backoff or a reset of the index.
+        """Discard the pending request without counting it as a failure.
 
-        The caller uses this instead of ``failed`` when the agent rejected the
-        connection because of its connection limit.
+        The caller uses this method when the agent has rejected the connection because
+        of its connection limit. Unlike ``failed``, it causes no backoff and keeps the
+        blocking query index.
         """
         self._pending = None
 

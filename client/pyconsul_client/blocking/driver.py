@@ -155,8 +155,8 @@ class View:
     def first(self) -> Ask:
         """Return the parameters of this live query's initial, non-blocking request.
 
-        The caller sends the request, and passes its response to ``take`` or its error
-        to ``fail``.
+        The caller sends the request, and then calls ``View.take`` with the response or
+        ``View.fail`` with the error.
         """
         return self.core.ask(anyio.current_time(), may_block=False)
 

@@ -75,12 +75,13 @@ def _match(match: Match, schema: Schema) -> Predicate:
 
 
 def _select(match: Match, chosen: Field, depth: int) -> Predicate:
-    """Compile one comparison of a filter expression into a predicate function.
+    """Compile the filter comparison ``match`` into a predicate function.
 
-    The comparison ``match`` has a dotted selector, such as ``Service.Meta.env``, and
-    this function recurses once per part. ``depth`` is the number of parts already
-    resolved, and ``chosen`` is the field that they lead to. The returned predicate
-    takes the object that contains that field.
+    The comparison has a dotted selector, such as ``Service.Meta.env``, and this
+    function recurses once for each part of the selector. ``depth`` is the number of
+    parts resolved so far, and ``chosen`` is the schema field that those parts select.
+    The returned predicate takes the object that has the field ``chosen``, and returns
+    whether the comparison is true.
     """
     get = chosen.get
     if depth == len(match.selector):

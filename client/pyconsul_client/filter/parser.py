@@ -155,8 +155,10 @@ class _Parser:
         return False
 
     def words(self, *texts: str) -> bool:
-        """Consume a sequence of keywords, each after whitespace; backtrack on
-        failure.
+        """Consume the given keywords from the input, each preceded by whitespace.
+
+        Return whether all of them were found. If not, the parser's position is left
+        unchanged.
         """
         start = self.at
         for text in texts:

@@ -208,7 +208,10 @@ def compile_regex(pattern: str) -> Regex:
 
 @lru_cache(256)
 def _replacement(regex: Regex, text: str) -> Replacement:
-    """Parse a replacement string; references to unknown groups become empty."""
+    """Parse the replacement string ``text`` into literal strings and group numbers.
+
+    A reference such as ``$1`` is dropped if ``regex`` has no such group.
+    """
     found: list[str | int] = []
     at = 0
     for match in _GROUP.finditer(text):
@@ -237,9 +240,11 @@ def _is_inside(data: bytes, at: int) -> bool:
 def _in_chars(
     data: bytes, begin: int, chars: int, span: tuple[int, int]
 ) -> tuple[int, int]:
-    """Convert a span from byte offsets in ``data`` to character offsets.
+    """Convert ``span``, a pair of byte offsets in the UTF-8 ``data``, to character
+    offsets.
 
-    ``chars`` is the known character offset of the byte offset ``begin``.
+    To avoid decoding from the start, the caller passes an earlier position, both as the
+    byte offset ``begin`` and as the character offset ``chars``.
     """
     if span[0] < 0:
         return span

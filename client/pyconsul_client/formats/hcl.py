@@ -328,11 +328,13 @@ class _Parser:
     def _same_labels(
         self, found: dict[str, Any], name: str, labelled: bool, path: str
     ) -> None:
-        """Raise ``HclError`` if HCL blocks called ``name`` occur with and without
+        """Raise ``HclError`` if HCL blocks called ``name`` occur both with and without
         labels.
 
-        For example, ``a "x" {}`` cannot be mixed with ``a {}``, unless the parser was
-        created with ``mixed``.
+        For example, ``a "x" {}`` cannot be mixed with ``a {}``, unless the parser is
+        configured to allow this. ``found`` is the object that contains the blocks,
+        ``labelled`` says whether the current block has labels, and ``path`` is its
+        location for the error message.
         """
         seen = self._labelled.setdefault((id(found), name), [])
         seen.append(labelled)

@@ -340,11 +340,11 @@ def _has_type(one: Interface, kind: str) -> bool:
 
 
 def _flag_test(names: Sequence[str]) -> Callable[[Interface], bool]:
-    """Return a predicate that selects addresses by the flags in ``names``.
+    """Return a predicate that selects network addresses by the flags in ``names``.
 
-    An address matches if its interface has all of the named interface flags, or if the
-    address has any of the named address flags. So ``up|forwardable`` selects the
-    interfaces that are up, plus forwardable addresses.
+    A flag describes either an interface (such as ``up``) or an address (such as
+    ``forwardable``). An address matches if its interface has all of the listed
+    interface flags, or if the address itself has any of the listed address flags.
     """
     of_interface = [name for name in names if name in FLAGS or name == "down"]
     of_address = [_ADDRESS_FLAGS[name] for name in names if name in _ADDRESS_FLAGS]

@@ -53,8 +53,8 @@ class YamlError(ValueError):
 def parse_yaml(text: str, read: Callable[[ScalarEvent], Any] | None = None) -> Any:
     """Parse the first document of a YAML text; an empty document gives ``{}``.
 
-    ``read`` converts each scalar, in place of :func:`scalar`. Raises YamlError if the
-    text is invalid.
+    ``read`` is an optional function that converts each YAML scalar to a Python value,
+    and replaces the default conversion. Raises YamlError if the text is invalid.
     """
     try:
         value = _Reader(text, read or scalar).document()

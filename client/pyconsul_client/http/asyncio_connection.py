@@ -55,9 +55,9 @@ class ResponseParser:
     """An incremental parser for one HTTP response.
 
     Call ``feed`` with each chunk of received bytes, and call ``end`` at EOF. By
-    default, it is an error if the body is truncated or exceeds ``max_body``. If
-    ``tail`` is set, only the last ``tail`` bytes of the body are kept, and a truncated
-    or oversized body completes the response without an error.
+    default, it is an error if the body is truncated or exceeds the size limit. If the
+    parser is created with ``tail=N``, it keeps only the last N bytes of the body, and a
+    truncated or oversized body completes the response without an error.
     """
 
     __slots__ = (
@@ -109,7 +109,9 @@ class ResponseParser:
 
     @property
     def body(self) -> bytes:
-        """The response body, or its last ``tail`` bytes if ``tail`` is set."""
+        """The response body, or only its last N bytes if the parser was created with
+        ``tail=N``.
+        """
         parts = self._parts
         body = parts[0] if len(parts) == 1 else b"".join(parts)
         return body[-self._tail :] if self._tail else body

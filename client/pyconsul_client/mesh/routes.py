@@ -117,10 +117,12 @@ class Target:
 def targets(
     chain: Chain, here: str, draw: Callable[[], float], gateways: str = ""
 ) -> list[Target]:
-    """Return a connection's primary target, followed by its failover targets.
+    """Return a connection's primary target in a discovery chain, then its failover
+    targets.
 
-    ``draw`` returns a random number from 0 to 1 that selects a splitter's branch.
-    ``gateways`` overrides the chain's mesh gateway mode.
+    ``here`` is the local datacenter. ``draw`` returns a random number from 0 to 1,
+    which selects the branch of a service splitter. ``gateways``, if set, is a mesh
+    gateway mode that overrides the mode in the chain.
     """
     node = chain.nodes[chain.start_node]
     while node.resolver is None:
@@ -133,7 +135,12 @@ def targets(
 
 
 def every_target(chain: Chain, here: str, gateways: str = "") -> set[Target]:
-    """Return every target that ``targets`` can return for this chain."""
+    """Return all targets, including failover targets, that a discovery chain can route
+    to.
+
+    ``here`` is the local datacenter. ``gateways``, if set, is a mesh gateway mode that
+    overrides the mode in the chain.
+    """
     resolvers = [node.resolver for node in chain.nodes.values() if node.resolver]
     return {
         end

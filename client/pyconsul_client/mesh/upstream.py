@@ -47,8 +47,9 @@ class _PreparedQueryResult(Record, frozen=True, kw_only=True):
 class Upstream:
     """Selects healthy instances of an upstream service or prepared query.
 
-    Instances with fewer open connections are preferred. The caller counts each new
-    connection in ``open`` and calls ``connection_closed`` when it closes.
+    Instances with fewer open connections are preferred. To keep these counts, the
+    caller increments the counter ``Upstream.open`` for the address of each new
+    connection, and calls ``Upstream.connection_closed`` when the connection closes.
     """
 
     def __init__(
@@ -219,9 +220,10 @@ class Upstream:
     def _sample(
         self, target: Target, entries: list[ServiceEntry]
     ) -> list[UpstreamAddress]:
-        """Return the addresses of up to ``TRIES`` randomly chosen instances.
+        """Return the addresses of a few instances, chosen at random from ``entries``.
 
-        The addresses are sorted by their number of open connections, fewest first.
+        ``target`` is the discovery chain target that they belong to. The addresses are
+        sorted by their number of open connections, fewest first.
         """
         tried = self._random.sample(entries, min(TRIES, len(entries)))
         places = [self._place(target, entry) for entry in tried]

@@ -167,12 +167,11 @@ class PageRequest:
         /,
         **fields: Any,
     ) -> T:
-        """Call a read RPC for data that a UI page can do without, and return its
-        result.
+        """Call a read RPC for optional data on a UI page, and return its result.
 
-        If the call fails or times out, return the caller's fallback value ``default``.
-        The timeout is short because some calls take seconds to fail when there is no
-        leader.
+        If the RPC fails or times out, return the fallback value that the caller passed
+        as the first argument. The timeout is short because some RPCs take seconds to
+        fail when the cluster has no leader.
         """
         try:
             async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
@@ -181,10 +180,13 @@ class PageRequest:
             return default
 
     def need(self, found: object, rule: str) -> None:
-        """Raise ``DeniedError`` if ACLs are enabled and ``found`` is empty.
+        """Raise ``DeniedError`` if ACLs are enabled and the query result ``found`` is
+        empty.
 
-        Use this for lists that always have items, such as the nodes. ACLs filter lists
-        silently, so an empty list means that the token lacks the ACL rule ``rule``.
+        Use this for lists that always have items, such as the list of nodes. ACLs
+        filter lists silently, so such a list is empty only if the token lacks
+        permission. ``rule`` is the required ACL rule, which the error page shows to the
+        user.
         """
         if not found and self.options.acl_enabled:
             raise DeniedError(rule)

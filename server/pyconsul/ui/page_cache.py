@@ -1,9 +1,11 @@
-"""A cache of rendered UI pages, shared by identical requests and refreshed on change.
+"""A cache of rendered UI pages, which identical requests share.
 
-The cache watches the data from which each page was rendered. While a browser is
-long-polling a page, changes cause it to be rendered again, at most once per
-``MIN_RENDER_INTERVAL_S``. The long poll returns if the new content differs. A page is
-dropped when the ACL token that requested it changes or expires.
+The cache watches the data from which each page was rendered. A browser gets live
+updates by long-polling its page. If the data changes during a long poll, the page is
+rendered again, subject to a rate limit, and the poll returns if the HTML has changed.
+
+A page is removed from the cache when the ACL token that requested it changes or
+expires.
 """
 
 from __future__ import annotations
@@ -75,9 +77,12 @@ class PageCache(Cache["CachedPage"]):
     async def wait(
         self, key: Hashable, source: PageSource, index: str
     ) -> PageContent | None:
-        """Wait until a page's content hash differs from ``index``, and return the page.
+        """Wait until a cached UI page differs from the browser's version, and return
+        it.
 
-        Return ``None`` on timeout.
+        ``index`` is the content hash of the browser's version. ``key`` is the page's
+        cache key, and ``source`` is used to render the page if necessary. Return
+        ``None`` on timeout.
         """
         view = self.entries.get(key)
         made = (view and view.content) or await self.show(key, source)

@@ -149,7 +149,8 @@ class Site:
 
         The handler is ``view`` if given, and otherwise ``page.view``. Return the
         request ``visit`` together with the resulting content. If the handler raises
-        ``ConsulError``, the content is an error page.
+        ``ConsulError``, the content is an error page. ``strict`` forbids stale reads.
+        If ``version`` is given, it watches the data that the handler reads for changes.
         """
         visit.replies = []
         visit.version = version

@@ -1,12 +1,15 @@
-"""A sans-IO yamux session: many ordered byte streams on one connection.
+"""A sans-IO session of yamux, which carries many byte streams on one connection.
 
-``receive`` and ``tick`` take bytes and ``now`` (seconds on a monotonic clock) and
-return events; ``take_output`` returns the bytes to send. Each stream has a flow control
-window in each direction, and data beyond the peer's window is buffered here.
+The caller passes received bytes to ``Session.receive`` and calls ``Session.tick``
+periodically. Both methods take the monotonic time in seconds and return events.
+``Session.take_output`` returns the bytes to send.
 
-A stream opens with SYN and ACK. Each side closes its half with FIN, and the stream is
-removed once both have done so. RST removes it immediately. Frames for removed streams
-are discarded, because they may have been sent before the peer saw the RST.
+Each stream has a flow control window in each direction. The session buffers outgoing
+data that exceeds the peer's window.
+
+A stream is opened with the SYN and ACK flags. It is removed once both sides have sent
+FIN, or as soon as one side sends RST. Frames for a removed stream are discarded,
+because the peer might have sent them before it saw the RST.
 """
 
 from __future__ import annotations

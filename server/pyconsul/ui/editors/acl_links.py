@@ -61,7 +61,11 @@ class NameSelector:
 def name_selector(
     name: str, title: str, chosen: Iterable[str], known: Iterable[str]
 ) -> NameSelector:
-    """Build a form field that offers the ``known`` names, with ``chosen`` selected."""
+    """Build the form field with which a user selects ACL policies or roles by name.
+
+    ``name`` is the field's HTML name and ``title`` is its label. ``known`` lists the
+    names to offer, and ``chosen`` lists the names that are already selected.
+    """
     held, every = list(chosen), sorted(known)
     if len(every) > MAX_CHECKBOXES:
         return NameSelector(name, title, held, (), every[:500])
@@ -139,7 +143,8 @@ def policy_grants(policy: ACLPolicy, role: str = "") -> list[Grant]:
     """Return one ``Grant`` for each rule of an ACL policy.
 
     If the rules cannot be parsed, return a single ``Grant`` that holds the error
-    message.
+    message. ``role`` names the ACL role through which a token has the policy, if there
+    is one.
     """
     try:
         rules = parse(policy.rules)
@@ -156,7 +161,8 @@ def identity_grants(
 ) -> list[Grant]:
     """Return the ACL rules that a token's or role's service and node identities grant.
 
-    ``here`` is the datacenter in which the identities are evaluated.
+    ``holder`` is the token or role, and ``here`` is the datacenter in which its
+    identities are evaluated. ``role`` is the role name to show with each rule, if any.
     """
     found: list[Grant] = []
     for service in holder.service_identities or ():

@@ -48,10 +48,12 @@ async def list_tokens(
 async def read_record(
     visit: PageRequest, what: str, method: str, args: Any, field: str
 ) -> Any:
-    """Read the ACL record whose ID or name is in the URL.
+    """Read the ACL record whose ID or name is in the URL of the page request ``visit``.
 
-    Return ``None`` if the URL contains no ID or name, as on the page that creates a
-    record.
+    This calls the RPC ``method`` with a request of the type ``args``, and puts the ID
+    or name in the request field ``field``. ``what`` names the record type, such as
+    ``token``, in the ``NotFoundError`` that is raised for a missing record. Return
+    ``None`` if the URL has no ID or name, as on the page that creates a record.
     """
     if not visit.names:
         return None

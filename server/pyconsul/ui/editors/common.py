@@ -56,10 +56,11 @@ async def attempt_if_unchanged(
     write: Callable[[], Awaitable[Any]],
     changed: str = SAVE_CONFLICT,
 ) -> WriteResult:
-    """Run ``write`` unless the record has changed since the form was loaded.
+    """Run ``write`` to save a record, unless another client has changed the record.
 
-    ``began`` is the record's current fingerprint, which must equal the fingerprint in
-    the form. If it differs, the result has the error message ``changed``.
+    ``began`` is a hash of the record's current version. It is compared with the hash
+    that was put in ``form`` when the form was loaded. If the two hashes differ, nothing
+    is written, and the result has the error message given in ``changed``.
     """
     if form.get("began") != began:
         return WriteResult(error=changed)

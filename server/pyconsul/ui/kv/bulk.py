@@ -87,7 +87,12 @@ async def _confirmation_context(
 
 
 async def confirm_delete(visit: PageRequest, name: str, problem: str = "") -> Outcome:
-    """Show the confirmation page that lists the keys to delete."""
+    """Show the page that asks the user to confirm deleting the KV key or prefix
+    ``name``.
+
+    The page lists the affected keys. ``problem`` is the error message of a failed
+    attempt.
+    """
     entries = await affected_entries(visit, name)
     context = await _confirmation_context(visit, name, entries, problem=problem)
     size = await in_thread(lambda: sum(100 + len(one.value) for one in entries))
@@ -125,7 +130,12 @@ async def delete(visit: PageRequest, name: str, form: Form) -> Outcome:
 async def move_form(
     visit: PageRequest, name: str, to: str = "", problem: str = "", there: int = 0
 ) -> Outcome:
-    """Show the form that asks for the destination of a copy or move."""
+    """Show the form that asks where to copy or move the KV key or prefix ``name``.
+
+    ``to`` is the destination to fill in, and ``problem`` is the error message of a
+    failed attempt. ``there`` is the number of keys that already exist at the
+    destination.
+    """
     entries = await affected_entries(visit, name)
     context = await _confirmation_context(visit, name, entries, problem=problem)
     context |= {"to": to or name, "there": there}
@@ -183,10 +193,12 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
 
 
 async def apply_stored_edits(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Apply KV edits that an earlier request saved in the UI's in-memory undo store.
+    """Undo an earlier KV operation, or carry out an import that the user has confirmed.
 
-    The submitted form gives the ID of the saved edits. They either undo an earlier
-    operation or carry out an import that the user has now confirmed.
+    In both cases, an earlier request saved the necessary KV edits in the agent's
+    memory, and ``form`` contains the ID under which they were saved. Afterwards, the
+    browser is redirected to the key or prefix ``name``, or to the parent prefix if that
+    key is gone.
     """
     done = UNDO_STORE.get(visit, form.get("id"))
     if done is None or not done.back:
@@ -236,16 +248,22 @@ async def download(visit: PageRequest) -> Outcome:
 
 
 async def import_form(visit: PageRequest, folder: str, problem: str = "") -> Outcome:
-    """Show the form for uploading a file of keys to import."""
+    """Show the form for uploading a file of KV entries to import.
+
+    ``folder`` is the KV prefix that the user is browsing. ``problem`` is the error
+    message of a failed upload.
+    """
     context = await layout_context(visit, folder)
     context |= {"plan": None, "problem": problem}
     return TemplateResponse("key_import.html", lambda: context, 400 if problem else 200)
 
 
 async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome:
-    """Show the keys that importing the uploaded file would change.
+    """Show the KV keys that importing the uploaded file would change, without writing
+    them.
 
-    The edits are kept in the undo store until the user confirms the import.
+    The planned writes are kept in the agent's memory until the user confirms the
+    import.
     """
     data, first = form.files.get("file", b""), form.get("below").strip()
     if first and not first.endswith("/"):

@@ -147,12 +147,14 @@ async def _apply_transaction(
 async def delete_tree(
     visit: PageRequest, folder: str, back: Sequence[Edit]
 ) -> Sequence[Edit]:
-    """Delete all KV keys under the prefix ``folder`` atomically; return the undo edits.
+    """Delete all KV keys under the prefix ``folder`` atomically.
 
-    The caller passes in ``back`` one edit per existing key, which would recreate that
-    key. If the keys fit in one transaction, each is deleted with check-and-set. A
-    larger prefix is deleted with ``delete-tree``, which also deletes any keys that were
-    written after the prefix was read.
+    ``back`` must hold one edit per existing key, which would recreate that key. The
+    return value is the list of edits that undo the deletion.
+
+    If the keys fit in one transaction, each is deleted with check-and-set. A larger
+    prefix is deleted with the ``delete-tree`` operation, which also deletes any keys
+    that were written after the caller read the prefix.
     """
     if len(back) <= MAX_OPERATIONS:
         return await apply_edits(

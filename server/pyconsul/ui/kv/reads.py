@@ -34,7 +34,8 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyI
     """Return a sorted index of all KV key names that the user's token can list.
 
     If ACLs deny listing the whole KV store, the index has only the keys under the
-    prefix ``folder``.
+    prefix ``folder``. With ``follow``, the UI page is rendered again when the list of
+    keys changes.
     """
     try:
         keys: Sequence[str] = await visit.read(
@@ -52,7 +53,10 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyI
 
 
 async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry | None:
-    """Return a key's entry, or ``None`` if the key does not exist."""
+    """Return a key's KV entry, or ``None`` if the key does not exist.
+
+    With ``follow``, the UI page is rendered again when the key changes.
+    """
     row: Row | None = await visit.read(
         "KVS.Get",
         KeyRequest,
@@ -141,7 +145,8 @@ async def layout_context(
     """Return the template variables that all Key/Value pages share.
 
     They describe the sidebar tree, the breadcrumbs and the notice that offers to undo
-    the last operation.
+    the last operation. ``name`` is the key or prefix that the page shows. ``known`` is
+    the index of all key names, which is fetched if the caller does not pass it.
     """
     folder = name[: name.rstrip("/").rfind("/") + 1] if name[-1:] != "/" else name
     if known is None:

@@ -118,7 +118,11 @@ async def _form(
 ) -> Outcome:
     """Render a KV key's edit form, filled in with the user's unsaved text in ``draft``.
 
-    If an attempt to save the value has failed, the form also shows the reason.
+    After a failed attempt to save, ``problem`` is the error message and ``rule`` is the
+    ACL rule that the token lacks. ``ask`` selects a warning that the user must confirm
+    before saving: ``locked`` for a locked key, or ``json`` for invalid JSON. ``stale``
+    means that another client has changed the key since editing began. ``review`` shows
+    the diff even if the text is unchanged. ``status`` is the HTTP status.
     """
     locks = await holders(visit, (draft.entry,))
     ages = await key_ages(visit)
@@ -224,9 +228,12 @@ async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
 async def write(
     visit: PageRequest, key: str, entry: DirEntry | None, value: bytes
 ) -> str:
-    """Write a key's value with check-and-set, and store how to undo the write.
+    """Write ``value`` to a KV key with check-and-set, and remember how to undo the
+    write.
 
-    Return the ID of the new entry in the undo store.
+    ``entry`` is the key's existing entry, or ``None`` for a new key. Return an ID with
+    which the next page looks up the confirmation message and any edits that undo the
+    write.
     """
     limit = visit.options.kv_max_value_size
     if len(value) > limit:

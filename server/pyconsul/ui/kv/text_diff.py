@@ -276,10 +276,11 @@ def diff(old: str, new: str) -> Diff:
 
 
 def _note_missing_newline(line: Line, old: int, new: int, text: str) -> Line:
-    """Append "(no newline at end)" to a changed diff line that ends its text without a
-    newline.
+    """Append "(no newline at end)" to a diff line if it is a text's unterminated last
+    line.
 
-    Any other line is returned unchanged.
+    Only added and removed lines get the note. ``old`` and ``new`` are the numbers of
+    the last lines of the old and new texts, and ``text`` is the new text.
     """
     last = line.new == new if text and not text.endswith("\n") else line.old == old
     if line.kind not in "+-" or not last:

@@ -32,9 +32,10 @@ class UndoEntry:
 
 
 class UndoStore:
-    """The undo information of recent UI operations, stored under random IDs.
+    """An in-memory store of the edits that would undo recent KV changes made in the UI.
 
-    An entry can be retrieved only with the ACL token that created it.
+    Each operation is stored under a random ID, and can be retrieved only with the ACL
+    token that performed the operation.
     """
 
     def __init__(self) -> None:
@@ -62,10 +63,12 @@ class UndoStore:
         return name
 
     def get(self, visit: PageRequest, name: str) -> UndoEntry | None:
-        """Return the undo entry with the ID ``name``.
+        """Return the stored KV operation with the ID ``name``, so that it can be
+        undone.
 
-        Return ``None`` if it has expired, or was created with another ACL token or in
-        another datacenter.
+        Return ``None`` if the stored operation has expired, or if the page request
+        ``visit`` has a different ACL token or datacenter than the request that
+        performed the operation.
         """
         self._expire()
         done = self._entries.get(name)
@@ -77,7 +80,7 @@ class UndoStore:
         return done
 
     def drop(self, name: str) -> None:
-        """Remove an entry after its edits were applied."""
+        """Remove the stored KV edits with the ID ``name`` after they are applied."""
         self._entries.pop(name, None)
 
     def _expire(self) -> None:

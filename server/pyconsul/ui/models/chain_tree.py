@@ -75,11 +75,13 @@ class _Builder:
         )
 
     def after(self, node_id: str) -> tuple[str, list[Step]]:
-        """Convert a discovery chain node to display steps: its routes, splits or
-        target.
+        """Convert the discovery chain node ``node_id`` to ``Step`` objects for the UI's
+        tree.
 
-        Return ``(config entry, steps)``. The config entry is the ``KIND/NAME`` of the
-        router or splitter that defines the node, or ``""``.
+        Return a pair. Its first item is the ``KIND/NAME`` of the router or splitter
+        config entry that defines the node, or ``""`` for other nodes. Its second item
+        is a list with one ``Step`` for each of the node's routes or traffic splits, or
+        for its target.
         """
         node = (self.chain.nodes or {}).get(node_id)
         self.left -= 1

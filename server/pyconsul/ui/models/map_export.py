@@ -86,7 +86,9 @@ def services_svg(
 ) -> str:
     """Return an SVG diagram of the service topology, with callers on the left.
 
-    The ``(source, destination)`` pairs in ``denied`` are drawn as dotted lines.
+    ``spots`` maps each service name to its health status, and ``calls`` maps it to its
+    upstream services. The ``(source, destination)`` pairs in ``denied`` are drawn as
+    dotted lines.
     """
     drawn, alone = _partition_connected(spots, calls)
     levels = _levels(calls, drawn)
@@ -132,6 +134,8 @@ def _partition_connected(
     """Split the service names into two sorted lists: connected and isolated services.
 
     A service is connected if it has an upstream or is the upstream of another service.
+    ``spots`` is keyed by the service names, and ``calls`` maps a service to its
+    upstreams.
     """
     near = {*calls, *(name for some in calls.values() for name in some)}
     return sorted(near), sorted(spots.keys() - near)
@@ -172,7 +176,11 @@ def services_text(
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:
-    """Format the service topology as text, listing upstreams under each service."""
+    """Format the service topology as text, listing upstreams under each service.
+
+    ``spots`` maps each service name to its health status, and ``calls`` maps it to its
+    upstreams. The ``(source, destination)`` pairs in ``denied`` are marked as denied.
+    """
     lines: list[str] = []
     for name in sorted(calls):
         lines.append(f"{name}  {spots[name].says}")

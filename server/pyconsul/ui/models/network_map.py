@@ -81,12 +81,16 @@ def build_network_map(
     metas: Mapping[str, Mapping[str, str] | None],
     middle: str = "",
 ) -> NetworkMap | None:
-    """Build a network map that is centred on the node named ``middle``.
+    """Build the UI's map of nodes by round-trip time, centred on the node named
+    ``middle``.
 
-    If that node has no coordinate, the map is centred on the largest group of nodes,
-    such as a zone. Return ``None`` for fewer than two nodes. The last map is cached,
-    because pages are rendered again on every check change, which rarely affects the
-    map.
+    ``coordinates``, ``states`` and ``metas`` map each node name to its network
+    coordinate, health state and metadata. If ``middle`` has no coordinate, the map is
+    centred on the largest group of nodes, such as a zone. Return ``None`` for fewer
+    than two nodes.
+
+    The most recent map is cached, because pages are rendered again whenever a health
+    check changes, which rarely affects the map.
     """
     global _last
     given = coordinates, states, metas, middle
@@ -228,7 +232,12 @@ def _step(wanted: float) -> float:
 def _place_label(
     others: list[Label], dots: Sequence[Dot], label: Label, below: int
 ) -> Label:
-    """Position a map label above or below its nodes, avoiding dots and other labels."""
+    """Return ``label`` moved to a free position above or below its group of nodes on
+    the map.
+
+    The position avoids the node markers in ``dots`` and the labels in ``others``.
+    ``below`` is the first y coordinate to try underneath the group.
+    """
     # On phones a character is about 14 units wide. The RTT follows the name.
     half = 7 * (len(label.name) + (7 if label.away else 0))
     x = min(max(label.x, half), max(WIDTH - half, half))

@@ -85,10 +85,13 @@ async def view(visit: PageRequest) -> Outcome:
         def add(
             kind: str, names: Iterable[str], place: Describe, more: str = ""
         ) -> None:
-            """Add the group of search results for one resource type.
+            """Add the matches for one resource type, such as services, to the search
+            results.
 
-            ``place`` returns a name's URL and detail text. It is called only for the
-            names that are shown.
+            ``kind`` is the resource type and ``names`` lists the names to search.
+            ``place`` is a function that returns a name's URL and detail text, and is
+            called only for the names that are shown. ``more`` is the URL of the page
+            that lists all matches.
             """
             matches, count = best_matches(names, words)
             if matches:
