@@ -112,10 +112,11 @@ def interpolate(text: str, facts: IdentityAttributes) -> str:
 
 
 def bound_name(kind: str, text: str, facts: IdentityAttributes) -> tuple[str, bool]:
-    """Fill in the variables of a binding rule's ``BindName``.
+    """Fill in the variables of an ACL binding rule's ``BindName``.
 
-    Returns the resulting name and a flag that is true if the name is valid for the bind
-    type ``kind``.
+    ``text`` is the bind name, and ``facts`` holds the attributes of the client that is
+    logging in. Returns the resulting name and a flag that is true if the name is valid
+    for the rule's bind type ``kind``, such as ``role``.
     """
     name = interpolate(text, facts)
     if kind != ROLE:

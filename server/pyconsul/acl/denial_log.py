@@ -31,9 +31,10 @@ def explain_hint(permission: object) -> str:
 
 
 def log_denial(authz: Authorizer, what: str, accessor: str = "") -> None:
-    """Log the authorizer's last denied permission, unless it was logged recently.
+    """Log the ACL permission that the authorizer ``authz`` last denied.
 
-    ``what`` describes the denied request.
+    ``what`` describes the denied request, and ``accessor`` is the accessor ID of its
+    token. Nothing is logged if the same denial was logged recently.
     """
     missing = authz.last_denied
     if missing is None:

@@ -21,10 +21,11 @@ LEGACY_RULES_SOURCE: Final = "legacy token rules"
 def permission_sources(
     token: ACLToken, roles: Iterable[ACLRole]
 ) -> Iterator[tuple[str, ACLToken]]:
-    """Yield each source of a token's permissions, such as a policy or an identity.
+    """Yield each policy or identity that gives an ACL token permissions.
 
-    Each item is a pair: a description of the source, and a synthetic token that has
-    only that source.
+    Policies and identities of the token's ``roles`` are included, and so are the rules
+    of a legacy token. Each item is a pair: a description such as ``policy "web"``, and
+    a temporary token that has only that policy, identity or set of legacy rules.
     """
     if token.type:
         yield LEGACY_RULES_SOURCE, ACLToken(type=token.type, rules=token.rules)

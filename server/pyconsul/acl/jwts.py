@@ -120,7 +120,10 @@ def read_keys(texts: Iterable[str]) -> list[AllowedPublicKeys]:
 
 
 def read_key_set(found: Mapping[str, Any]) -> list[AllowedPublicKeys]:
-    """Return the public keys of a JWK set; raises ``ConsulError`` if it has none."""
+    """Return the public keys in ``found``, a decoded JSON Web Key Set.
+
+    Raises ``ConsulError`` if the key set is invalid or empty.
+    """
     import jwt
 
     try:

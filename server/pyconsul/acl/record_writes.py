@@ -34,10 +34,10 @@ _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 
 
 class RecordKind(Enum):
-    """The types of record whose writes are checked against ACL rules.
+    """The types of record, such as node and service, whose writes need an ACL check.
 
-    Each type is matched against the rules by a different name, such as its node name or
-    service name.
+    The type determines which name is compared with the token's ACL rules. For example,
+    a service instance is checked by its service name and not by its ID.
     """
 
     NODE = auto()
@@ -87,26 +87,29 @@ For example, a service instance maps to its new service name. The keys are in lo
 
 
 class Owners(Protocol):
-    """Looks up the names by which ACL rules match a record that is being written.
+    """An interface that finds the name under which ACL rules protect a stored record.
 
-    For example, rules match a service instance by its service name.
+    For example, a service instance is protected under its service name. A token needs
+    write permission for that name to overwrite the record.
     """
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return every name by which ACL rules might match the record.
+        """Return the names under which ACL rules protect the record ``key``.
 
-        Uncommitted writes can change that name. The result therefore covers every state
-        that the record can be in when a new write is applied.
+        An example is the service name of a service instance. There can be several
+        names, because writes that are not yet committed might change the record before
+        a new write is applied.
         """
         ...
 
 
 class RecordWrites:
-    """Checks the writes of one request against the token's ACL rules, in order.
+    """Checks whether an ACL token permits each write of one request.
 
-    ``claims`` collects the records that the request writes, so that later checks
-    account for them. After a method returns false, ``Authorizer.last_denied`` has the
-    missing permission, unless the write refers to a record that does not exist.
+    The writes are checked in order. The attribute ``claims`` collects the records that
+    the request writes, so that the check of each write accounts for the earlier writes.
+    After a method returns false, ``Authorizer.last_denied`` has the missing permission,
+    unless the write refers to a record that does not exist.
     """
 
     __slots__ = ("_authz", "_stored", "claims")

@@ -126,14 +126,15 @@ def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:
 
 
 def _values_of(found: Mapping[str, Any], wanted: str) -> list[Any]:
-    """Return the values of all keys that match ``wanted`` case-insensitively."""
+    """Return the values in the mapping ``found`` whose lowercased key is ``wanted``."""
     return [value for word, value in found.items() if word.lower() == wanted]
 
 
 def blocks(kind: str, given: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the name and fields of each parsed HCL rule block of the type ``kind``.
+    """Yield the name and fields of each ACL rule block of one resource type.
 
-    The same name can occur more than once.
+    ``kind`` is the block type, such as ``key``, and ``given`` is the parsed HCL for
+    that type. The same name can occur more than once.
     """
     for block in _as_list(given):
         if not isinstance(block, dict):
@@ -174,7 +175,11 @@ def _block_rules(
 
 
 def _string_field(kind: str, name: str, fields: Mapping[str, Any], wanted: str) -> str:
-    """Return a block's field as a string, or an empty string if it is absent."""
+    """Return the field ``wanted`` of an ACL rule block, or ``""`` if it is absent.
+
+    ``fields`` holds the block's fields. The block's type ``kind`` and its ``name``
+    appear in the ``ConsulError`` that is raised if the field is a boolean, list or map.
+    """
     given = next(reversed(_values_of(fields, wanted)), None)
     if isinstance(given, bool | list | dict):
         raise ConsulError(

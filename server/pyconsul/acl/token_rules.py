@@ -76,10 +76,10 @@ class TokenRules:
     ) -> Authorizer:
         """Return the token's authorizer, reusing one that was built for equal rules.
 
-        ``known`` is the cache of existing authorizers. Sharing them saves time in two
-        ways. Merging a thousand rules takes milliseconds. Other caches are keyed by the
-        ``Authorizer`` object, and refilling them for a new object also takes
-        milliseconds.
+        ``known`` is the cache of existing authorizers. Reuse avoids merging the rules
+        again, which takes milliseconds for a thousand rules. It also avoids refilling
+        the other caches that are keyed by the ``Authorizer`` object, which takes
+        milliseconds too.
         """
         key = self.cache_key
         authorizer = known.get(key)

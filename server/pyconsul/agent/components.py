@@ -82,7 +82,13 @@ class Components:
         systemd: Notifier,
         end: Shutdown,
     ) -> None:
-        """Create the components without starting them; raises ``StartError``."""
+        """Create the agent's components, but do not start them.
+
+        ``output`` manages the agent's log. The function ``load_config`` reads the
+        configuration again for a reload. ``systemd`` sends status notifications, and
+        ``end`` is used to request shutdown. Raises ``StartError`` if a part cannot be
+        created.
+        """
         self._config = config
         self._load_config = load_config
         self._systemd = systemd
@@ -154,7 +160,11 @@ class Components:
     async def start(
         self, watches: Sequence[WatchPlan], closing: contextlib.AsyncExitStack
     ) -> None:
-        """Start all components; raises ``StartError``."""
+        """Start the agent's components and the configured ``watches``.
+
+        The components are stopped when the exit stack ``closing`` exits. Raises
+        ``StartError`` if a component cannot start.
+        """
         agent = self._agent
         closing.push_async_callback(self._entries.stop)
         closing.callback(agent.stop_checks)

@@ -160,10 +160,11 @@ class Lifecycle:
         return parts
 
     def _install_signal_handlers(self, starting: asyncio.Task[Components]) -> None:
-        """Install signal handlers that work both during and after the agent's startup.
+        """Install the agent's handlers for ``SIGINT``, ``SIGTERM`` and ``SIGHUP``.
 
-        If each phase had its own handlers, a signal that arrives between the phases
-        could be lost.
+        ``starting`` is the task that starts the agent. The same handlers are used
+        during and after startup, because a signal could be lost while handlers are
+        being replaced.
         """
         loop, config = asyncio.get_running_loop(), self._config
         interrupted = not config.skip_leave_on_interrupt

@@ -14,7 +14,11 @@ _PARAMETER = re.compile(r"([?&]([^\s=&]+)=)[^\s&#]+")
 
 
 def hidden(value: Any, name: str = "") -> Any:
-    """Return a copy of a nested value with the values of secret keys redacted."""
+    """Return a copy of the configuration data ``value`` with its secrets redacted.
+
+    Nested maps and lists are processed recursively. A value counts as a secret if the
+    name of its key suggests one. ``name`` is the key under which ``value`` is stored.
+    """
     if isinstance(value, Mapping):
         given = cast("Mapping[str, Any]", value)
         return {key: hidden(inner, key.lower()) for key, inner in given.items()}

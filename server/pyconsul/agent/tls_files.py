@@ -70,8 +70,9 @@ def server_names(
 ) -> Sequence[str] | None:
     """Return the names to accept in the certificate of a server in ``datacenter``.
 
-    An empty result means that the name is not verified. ``None`` means that outgoing
-    connections do not use TLS.
+    ``given`` holds the TLS settings received from the servers, which can turn on name
+    verification. An empty result means that the name is not verified. ``None`` means
+    that outgoing connections do not use TLS.
     """
     settings = tls_settings(config.raw, RPC)
     if not settings.verify_outgoing and not wants_certificate(config.raw):
@@ -85,7 +86,7 @@ def server_names(
 
 @dataclass(frozen=True, slots=True)
 class LoadedTls:
-    """A consistent set of TLS contexts that were loaded together."""
+    """The agent's TLS contexts for HTTPS, gRPC and RPC, which are loaded together."""
 
     config: AgentConfig
     given: ReceivedTls
@@ -108,7 +109,10 @@ class AgentTls:
     """
 
     def __init__(self, config: AgentConfig, given: ReceivedTls | None = None) -> None:
-        """Load all TLS files; raises ``StartError`` with Consul's error message."""
+        """Load the TLS files named in ``config``, or raise ``StartError`` on failure.
+
+        ``given`` holds any certificates and TLS settings received from the servers.
+        """
         self._current = load(config, given or ReceivedTls())
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run after the TLS contexts are replaced."""
@@ -222,7 +226,11 @@ class AgentTls:
 
 
 def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:
-    """Load all TLS files; raises ``StartError`` with Consul's error message."""
+    """Build the agent's TLS contexts from the TLS files named in ``config``.
+
+    ``given`` holds any certificates and TLS settings received from the servers. On
+    failure, raises ``StartError`` with Consul's error message.
+    """
     made = given.certificate
     https = tls_files(config, "https")
     https = replace(https, made=made, roots=given.servers + given.agents)

@@ -90,8 +90,9 @@ class AclCacheSettings:
 class _RefreshedCell(TokenCell):
     """Notifies subscribers when an ACL token changes, by polling the servers.
 
-    While the object has subscribers, a timer calls ``refresh`` to look up the token
-    again. The function ``due_in_s`` returns the timer's delay in seconds.
+    The constructor takes two callbacks. ``refresh`` looks up the token again, and
+    ``due_in_s`` returns the seconds until the next lookup is due. Polling happens only
+    while there are subscribers.
     """
 
     __slots__ = ("_due_in_s", "_refresh", "_refresh_timer")
@@ -175,9 +176,10 @@ class CachingAclResolver:
         clock: Callable[[], float] = time.monotonic,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
-        """Create the resolver.
+        """Create a resolver that looks up ACL tokens through the RPC client ``caller``.
 
-        ``home`` is the datacenter to query. It defaults to the local datacenter.
+        ``datacenter`` is this agent's datacenter. ``home`` is the datacenter whose
+        servers are queried, and defaults to ``datacenter``.
         """
         self.settings = settings
         self._local_tokens: Mapping[str, Authorizer] = {}

@@ -163,9 +163,10 @@ class _Group:
             succeed(waiter.future, reply)
 
     def forward_waiter(self, waiter: _Waiter, role: LeaderGate) -> None:
-        """Forward one client's blocking query to the new leader.
+        """Forward one client's blocking query, ``waiter``, to the new leader.
 
-        The forwarded query blocks only for the rest of its original wait time.
+        ``role`` is the object that sends the query to the leader. The forwarded query
+        blocks only for the rest of its original wait time.
         """
         left_s = waiter.slot * RESOLUTION_S - self._owner.loop.time()
         self.leave(waiter)
@@ -235,8 +236,12 @@ class BlockingQueries:
         """Block a query until its index exceeds ``min_index`` or its wait time ends.
 
         ``reply`` is the query's current result, which is returned directly if its index
-        is already high enough. Otherwise the result is a future of a later reply.
-        ``key`` identifies the query without its timing options.
+        is already high enough. Otherwise this method returns a future, and calls
+        ``evaluate`` to run the query again after each change.
+
+        Queries with the same ``key`` share their results; the key omits timing options.
+        ``role`` is given for a query that only the leader may serve, and forwards the
+        query if this server loses leadership.
         """
         if reply.index > min_index:
             return reply

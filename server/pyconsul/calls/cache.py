@@ -1,10 +1,10 @@
 """The cache that holds HTTP responses, DNS responses, RPC replies and UI pages.
 
-Each entry subscribes to change notifications (``Cell`` objects), and is valid until one
-of them reports a change. This is the only invalidation rule. The notifications of a
-read cover both the data and the ACL token (``token_cell.py``), so they report when the
-data changes, the token's permissions change, or the token expires. A hit therefore
-needs no validation and costs one dict lookup.
+Each entry subscribes to change notifications (``Cell`` objects) for the data that it
+was built from and for the request's ACL token (see ``token_cell.py``). The entry is
+removed when the data changes, the token's permissions change, or the token expires. No
+other invalidation rule exists. A cache hit therefore needs no validation and costs one
+dict lookup.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Version(Signal):
     def release(self) -> None:
         """Mark a cached result as outdated, and stop watching the data behind it.
 
-        Subscribers are notified. Unlike ``fire``, this method does not call the owner's
-        ``on_fire`` callback.
+        Subscribers are notified, but the ``on_fire`` callback that was passed to the
+        constructor is not called.
         """
         self._on_fire = None
         self.fire()
@@ -130,10 +130,12 @@ class HitCounter(Protocol):
 class CacheEntry:
     """The base class of cached values.
 
-    An entry has a key, a size in bytes, and the change notifications (``cells``) that
-    invalidate it. The code that serves an entry increments ``hits``, and can store the
-    duration of one hit in ``seconds``. The entry reports both values to the metrics
-    sink ``counter``, at the latest when the entry is removed.
+    An entry has a key, a size in bytes, and the change notifications that invalidate
+    it.
+
+    The code that serves an entry increments the attribute ``hits``, and can store the
+    duration of one hit in the attribute ``seconds``. The entry reports the hit count
+    and duration to its metrics sink, at the latest when the entry is removed.
     """
 
     __slots__ = (

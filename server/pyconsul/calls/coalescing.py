@@ -1,16 +1,18 @@
 """Combine identical RPC reads, so that they share requests to a server.
 
-A read that arrives while an identical read is in flight waits for the *next* request,
-which serves all reads that arrived in the meantime. That request is sent after each of
-those reads arrived, so a read still sees every write that was acknowledged before it.
-Coalescing therefore preserves linearizability, even for consistent reads. While there
-is no leader, no read waits longer than the RPC hold timeout.
+A non-blocking read might arrive while an identical read is in flight. It then waits for
+that request to finish, and all such waiting reads share one new request. The new
+request is sent after they all arrived, so each read sees every write that was
+acknowledged before it. This preserves linearizability, even for consistent reads. While
+there is no leader, no read waits longer than the RPC hold timeout.
 
-A blocking read joins an in-flight request that has the same query and index. When that
-request returns, the joined reads share one more request for the current data. Stale
-reads skip this step and use the first reply. If a joined read times out before the
-shared request, it sends a non-blocking read. If the shared request times out first, it
-is sent again for the remaining reads.
+A blocking read joins an in-flight request that has the same query and index:
+
+- When the request returns, the reads that joined it share one more request for the
+  current data. Stale reads use the in-flight request's reply instead.
+- If a read's wait time ends before the request returns, the read fetches the current
+  result without blocking.
+- If the request times out while reads are still waiting, it is sent again.
 """
 
 from __future__ import annotations
@@ -63,8 +65,8 @@ class _RoundTrip:
     def start(self) -> Future[Reply]:
         """Send the RPC read to a server and return the future of its reply.
 
-        The future is for the first caller. Identical reads that arrive later get the
-        reply to a later request.
+        Only the caller that started this request receives its reply. Identical reads
+        that arrive while it is in flight share a separate request afterwards.
         """
         upstream = self._owner.start(self._method, self._args)
         upstream.add_done_callback(self._on_done)
@@ -179,11 +181,11 @@ class _Group:
         return self._owner.call(self._method, now)
 
     def leave(self, read: _JoinedRead) -> None:
-        """Remove a blocking read from a group of reads that share one request.
+        """Remove ``read`` from this group of blocking reads that share one RPC request.
 
-        The first request belongs to the read that created the group. After that request
-        times out, it is resent for the other reads. Such a resent request is cancelled
-        when the last read is removed.
+        If no read remains and the request in flight was sent only for reads that joined
+        the group, the request is cancelled. The request of the read that created the
+        group is never cancelled here.
         """
         self._owner.deadlines.remove(read, read.slot)
         self.joined.pop(read, None)
@@ -276,7 +278,10 @@ class ReadCoalescer:
         return reader
 
     def remove_trip(self, key: Any) -> None:
-        """Forget the shared request for a query, because no read is waiting for it."""
+        """Stop tracking the shared RPC request for the query that ``key`` identifies.
+
+        This is called when no read is waiting for the request.
+        """
         self._trips.pop(key, None)
 
     def remove_group(self, group: _Group) -> None:

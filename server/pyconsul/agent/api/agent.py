@@ -128,7 +128,10 @@ class Agent(Registrations):
                 self._store.drop_check(check_id)
 
     def _load_checks(self, config: AgentConfig) -> None:
-        """Register the configured checks; a redefined check keeps its status."""
+        """Register the health checks that the configuration files define.
+
+        A check whose definition has changed keeps its current status.
+        """
         fresh = {
             one.key or one.name: with_token(one, self._registration_token)
             for one in config.checks

@@ -49,7 +49,12 @@ class ExposedChecks:
         last: int,
         synchronise: Callable[[], None],
     ) -> None:
-        """Create the allocator for proxy ports ``first`` to ``last``, inclusive."""
+        """Create the allocator for proxy ports ``first`` to ``last``, inclusive.
+
+        ``local`` holds the agent's services and checks, and ``definitions`` maps check
+        IDs to check definitions. The callback ``synchronise`` requests a sync to the
+        catalog.
+        """
         self.addresses: dict[str, tuple[str, int]] = {}
         """The proxy host and port of each exposed check, by check ID."""
         self._local = local

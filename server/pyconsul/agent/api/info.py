@@ -258,8 +258,9 @@ class FullAgent(Agent):
         return self.config.connect_enabled or not self.config.server
 
     async def authorize(self, target: str, uri: str, token: str) -> Decision:
-        """Decide whether the service with certificate URI ``uri`` may call
-        ``target``.
+        """Decide whether intentions allow a mesh connection to the service ``target``.
+
+        ``uri`` is the URI in the certificate of the service that is connecting.
         """
         return await self.authorization.decide(target, uri, token)
 
@@ -315,9 +316,10 @@ class FullAgent(Agent):
     # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Set one of the agent's ACL tokens to ``secret``.
+        """Replace one of the ACL tokens that the agent itself uses with ``secret``.
 
-        ``kind`` selects the token, for example ``default`` or ``agent``.
+        ``kind`` selects which token to replace, for example ``default`` or ``agent``.
+        The argument ``token`` is unused.
         """
         self.tokens.set(kind, secret)
 
@@ -330,7 +332,10 @@ class FullAgent(Agent):
         return self._done_by(self._process.leave())
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
-        """Force a failed member into the left state."""
+        """Change the gossip status of the failed member ``node`` to ``left``.
+
+        With ``prune``, the member is removed from the member list entirely.
+        """
         own, others = self._process.pools, self._process.delegate.area_pools()
         here = own.all() if not wan else [own.wan] if own.wan else []
         pools = [*here, *others]

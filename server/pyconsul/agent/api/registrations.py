@@ -278,7 +278,12 @@ class Registrations:
         replace_checks: bool,
         authorize: Authorize = _no_acls,
     ) -> Done:
-        """Add or replace a service, its checks and its sidecar."""
+        """Add or replace a local service, its health checks and its sidecar proxy.
+
+        With ``replace_checks``, existing checks that ``definition`` omits are removed,
+        except for a maintenance check. The callback ``authorize`` checks ACLs just
+        before the change is applied.
+        """
         validate_service(definition)
         self._allow_scripts(definition.all_checks)
         plans = self._plan_services(definition, definition.token or token)
@@ -330,9 +335,11 @@ class Registrations:
         replace_checks: bool = False,
         configured: bool = False,
     ) -> None:
-        """Register a service and its checks in memory.
+        """Register the service and health checks in ``plan`` in the agent's memory.
 
-        ``configured`` is true if the service is defined in a configuration file.
+        With ``replace_checks``, existing checks that ``plan`` omits are removed, except
+        for a maintenance check. ``configured`` is true if the service is defined in a
+        configuration file.
         """
         service = plan.service
         if self.local.service(service.id) is None:
@@ -390,7 +397,7 @@ class Registrations:
     def register_check(
         self, definition: CheckDefinition, token: str, authorize: Authorize = _no_acls
     ) -> Done:
-        """Add or replace a check."""
+        """Add a health check to this agent, or replace the one with the same ID."""
         validate_check(definition)
         self._allow_scripts([definition])
         return self._register_check(
@@ -645,7 +652,11 @@ class Registrations:
         return then_shielded(self._task(work), lambda _: None)
 
     def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run ``work`` in a task and keep a reference to the task until it finishes."""
+        """Run the coroutine ``work`` in a background task.
+
+        A reference to the task is kept until it finishes, so that it is not garbage
+        collected.
+        """
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -163,10 +163,11 @@ class RemoteExec:
         return None
 
     async def _was_started(self, ack: str) -> bool:
-        """Return whether this node has already acknowledged the job.
+        """Return whether this node has already started a ``consul exec`` job.
 
-        This prevents running a job twice, because an agent that joins a gossip pool
-        receives the recent events again.
+        ``ack`` is the KV key that the node writes when it starts the job. This test
+        prevents running a job twice, because an agent that joins a gossip pool receives
+        the recent events again.
         """
         if await self._get(ack, stale=False) is None:
             return False
@@ -222,7 +223,10 @@ class _ResultWriter:
 
 
 async def _execute(job: Job, results: _ResultWriter) -> int:
-    """Run a job, write its output and return the exit status to report."""
+    """Run the command of a ``consul exec`` job and return its exit status.
+
+    ``results`` writes the command's output to the KV store.
+    """
     shell = os.environ.get("SHELL") or "/bin/sh"
     script = ""
     try:
@@ -264,9 +268,11 @@ async def _run(argv: list[str], wait: float, results: _ResultWriter) -> int:
 
 
 async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
-    """Copy the command's output to the KV store until the output ends.
+    """Copy the output of the process ``child`` to the KV store through ``results``.
 
-    Copying also stops if the command has exited and no more output arrives.
+    An empty chunk is written as a heartbeat after ``wait`` seconds without output.
+    Copying stops when the output ends, or when the process has exited and no more
+    output arrives.
     """
     exited = asyncio.ensure_future(child.wait())
     buffered = b""

@@ -167,9 +167,10 @@ class RemoteAlias:
                 self._notify(*alias_status(records, self._service_id, self._own_id))
 
     async def _missing(self, checks: list[HealthCheck]) -> str:
-        """Return an error message if the aliased node or service does not exist.
+        """Return an error message if the target of this alias check does not exist.
 
-        Return ``""`` if it exists.
+        The target is a node or a service, and ``checks`` are the health checks of the
+        target's node. Return ``""`` if the target exists.
         """
         wanted = self._service_id
         if any(not wanted or check.service_id == wanted for check in checks):

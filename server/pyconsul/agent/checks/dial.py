@@ -63,11 +63,11 @@ Context = ssl.SSLContext | Callable[[], ssl.SSLContext]
 
 @dataclass(slots=True)
 class ClientTls:
-    """The client TLS contexts that all health checks of an agent share.
+    """The client TLS settings and contexts that all health checks of an agent share.
 
     Contexts are cached because loading the system CAs takes milliseconds. If checks use
-    the agent's certificate, ``cert_file`` is the path of that certificate. An empty
-    field selects the system default.
+    the agent's certificate, the field ``cert_file`` is the path of that certificate. If
+    no CA file or directory is set, the system CAs are used.
     """
 
     ca_file: str = ""
@@ -124,8 +124,9 @@ async def dial(
 ) -> tuple[asyncio.Transport, P]:
     """Open a TCP connection and return its asyncio transport and protocol.
 
-    If ``server_name`` is set, it is used instead of ``host`` for SNI and certificate
-    verification. On failure, raise ``ValueError`` with a Go-style message.
+    ``make`` is the protocol factory, and ``tls`` is an optional TLS context. If
+    ``server_name`` is set, it is used instead of ``host`` for SNI and certificate
+    verification. On failure, raise ``ValueError`` with the message that Go would give.
     """
     loop = asyncio.get_running_loop()
     try:

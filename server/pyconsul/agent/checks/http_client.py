@@ -15,7 +15,10 @@ A longer body is truncated, and the status code still determines the check resul
 
 
 def response_parser(keep: int, *, takes_body: bool = True) -> ResponseParser:
-    """Return a response parser that keeps the last ``keep`` bytes of the body."""
+    """Return an HTTP response parser that keeps the last ``keep`` bytes of the body.
+
+    Set ``takes_body`` to false if the response has no body, as for a ``HEAD`` request.
+    """
     return ResponseParser(
         tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD, takes_body=takes_body
     )
@@ -24,9 +27,10 @@ def response_parser(keep: int, *, takes_body: bool = True) -> ResponseParser:
 async def request_once(
     exchange: Exchange, request: bytes, response: ResponseParser
 ) -> None:
-    """Send a request, parse the response into ``response`` and close the connection.
+    """Send one HTTP request over the connection ``exchange``, and then close it.
 
-    Raises ``ValueError`` if the exchange fails.
+    The received bytes are fed to the parser ``response``. Raises ``ValueError`` if
+    sending or receiving fails.
     """
     try:
         await exchange.ask(request, response)

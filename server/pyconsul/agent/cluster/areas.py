@@ -66,9 +66,10 @@ class Areas:
         on_members: OnMembers,
         tls: AgentTls,
     ) -> None:
-        """Create the manager of the area pools without opening any pool.
+        """Create the manager of the network areas' gossip pools; no pool is opened.
 
-        ``neighbours`` returns the members of the LAN pool.
+        The function ``neighbours`` returns the members of the LAN pool. The callback
+        ``on_members`` receives the membership events of each area.
         """
         self._config = config
         self._state = state
@@ -272,9 +273,12 @@ class _OpenArea:
         on_members: OnMembers,
         met: Sequence[str],
     ) -> None:
-        """Create the area's gossip pool without starting it.
+        """Create a network area's gossip pool without starting it.
 
-        ``met`` lists the addresses of peer datacenter servers that are already known.
+        ``own`` holds this agent's TLS contexts. The function ``neighbours`` returns the
+        members of the LAN pool, and ``on_members`` receives the area's membership
+        events. ``met`` lists the already known addresses of the other datacenter's
+        servers.
         """
         self.record = area
         self.peer = area.peer_datacenter
@@ -338,9 +342,10 @@ class _OpenArea:
         self._on_members = _ignore
 
     async def leave(self, *, forget: bool) -> None:
-        """Leave the area's pool gracefully.
+        """Leave the network area's gossip pool gracefully.
 
-        With ``forget``, its Serf snapshot file is also deleted.
+        If ``forget`` is true, the Serf snapshot file that lists the pool's members is
+        deleted.
         """
         await self._stop_joining()
         self.end_paths()

@@ -103,8 +103,9 @@ class AutoEncryptClient:
         token: Callable[[], str],
         servers: Callable[[], Sequence[str]],
     ) -> None:
-        """Create the client.
+        """Create the client that requests this agent's TLS certificate.
 
+        The function ``token`` returns the ACL token for the requests. The function
         ``servers`` returns the RPC addresses of the servers that are known through
         gossip.
         """

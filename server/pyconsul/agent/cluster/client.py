@@ -115,7 +115,11 @@ class ClientDelegate:
         return False
 
     def cached_contact_ms(self) -> int:
-        """Return -1, which means that stale reads cannot use cached HTTP responses."""
+        """Return -1 to tell the HTTP API not to serve stale reads from its cache.
+
+        On a server, this method returns the milliseconds since the last contact with
+        the leader.
+        """
         return -1
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
@@ -150,7 +154,10 @@ class ClientDelegate:
         """Do nothing, because a client agent has no RPC port."""
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Start rebalancing RPC connections across the servers."""
+        """Start rebalancing this client agent's RPC connections across the servers.
+
+        The rebalancing stops when the exit stack ``closing`` exits.
+        """
         self.caller.start()
         closing.push_async_callback(self.rpc_pool.close)
         closing.callback(self.caller.stop)

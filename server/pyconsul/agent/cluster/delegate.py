@@ -70,9 +70,11 @@ class AgentDelegate(Protocol):
         ...
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Start the server or client components once the gossip pools are running.
+        """Start the components that only a server or only a client agent has.
 
-        Raises ``StartError``.
+        This is called once the gossip pools are running. The components are stopped
+        when the exit stack ``closing`` exits. Raises ``StartError`` if one cannot
+        start.
         """
         ...
 

@@ -1,12 +1,13 @@
 """Select and upgrade the version of the rules for applying Raft commands.
 
-These *log rules* define the effect that each Raft command has on the state store. This
-module selects the version that a server starts with, and upgrades the cluster's
-version. See ``docs/design/log-rules.md``.
+The *log rules* define the effect that each Raft command has on the state store. They
+are versioned so that all servers apply a command in the same way. This module selects
+the version that a server starts with, and upgrades the cluster's version.
 
-Early pyconsul releases did not record their version in the log. A server therefore
-determines which version applies at the start of its log from its data directory or from
-the other servers, and records that version in a file.
+Early pyconsul releases did not record the version in the Raft log. A server therefore
+needs another source for the version that applies to its oldest log entries. It inspects
+its data directory or asks the other servers, and saves the result in a file. See
+``docs/design/log-rules.md``.
 """
 
 from __future__ import annotations
@@ -65,13 +66,13 @@ Consul servers have a different ``build`` tag.
 
 
 def mark_unversioned_log(data_dir: str) -> None:
-    """Record how to replay a Raft log that an early pyconsul release wrote.
+    """Write a version file for a Raft log that an early pyconsul release created.
 
-    Such a release did not store its version of the log rules, which define the effect
-    of Raft commands on the state store. This function infers the version and writes it
-    to ``raft/log-rules``. Call it before locking the data directory, because an
-    existing lock file is the only sign of version 2. Raises ``StartError`` if the file
-    cannot be written.
+    The file ``raft/log-rules`` says which version of the rules for applying Raft
+    commands to use when the log is replayed. Early releases did not write it, so this
+    function infers the version from the contents of ``data_dir``. Call it before
+    locking the data directory, because only an existing lock file shows that the log
+    needs version 2 of the rules. Raises ``StartError`` if the file cannot be written.
     """
     directory = Path(data_dir)
     path = directory / "raft" / FILE
@@ -136,11 +137,13 @@ class LogRules:
         self._upgrading: asyncio.Task[None] | None = None
 
     def open(self, directory: Path | None, *, bootstrap: bool) -> None:
-        """Tell the state store which rules to use for the first Raft log entries.
+        """Select the version of the rules by which this server applies its Raft log.
 
-        Call this before Raft starts. A server that joins with an empty log applies no
-        entries until it has learned the version of the rules from the other servers.
-        Raises ``StartError`` if the version file cannot be used.
+        Call this before Raft starts. The version is read from a file in ``directory``.
+        Without that file, a server that bootstraps the cluster (``bootstrap``) uses the
+        default version. Any other server applies no entries until it has learned the
+        version from the other servers. Raises ``StartError`` if the file cannot be
+        used.
         """
         rules = DEFAULT if bootstrap else None
         path = None if directory is None else directory / FILE

@@ -50,9 +50,11 @@ def _networks(cidrs: Sequence[str]) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _within(cidrs: Sequence[str], name: str, check: MergeCheck) -> MergeCheck:
-    """Wrap a gossip merge check to also reject members whose IP is outside ``cidrs``.
+    """Return a function that rejects gossip members whose IP is outside ``cidrs``.
 
-    The local member, called ``name``, is exempt.
+    If all addresses are allowed, the function passes the members to ``check``, which
+    validates them further before they join the pool. The local member, called ``name``,
+    can have any address.
     """
     networks = _networks(cidrs)
     if not networks:

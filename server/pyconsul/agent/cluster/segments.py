@@ -58,11 +58,11 @@ class Segments:
         raise ConsulError(f'Segment "{segment}" does not exist')
 
     def filter_event(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
-        """Return a membership event without the members for which ``pool`` is not
-        authoritative.
+        """Remove duplicate reports from a membership event of a network segment's pool.
 
-        A member can appear in several segment pools, but only one pool determines its
-        status. Return ``None`` if no member remains in the event.
+        A member can appear in the gossip pools of several segments, but only one of
+        these pools determines its status. The returned event has only the members whose
+        status ``pool`` determines. Return ``None`` if there are no such members.
         """
         if not self._others:
             return event

@@ -287,7 +287,10 @@ class ServerDelegate:
         return self._tls.names(datacenter)
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
-        """Listen for RPC; raises ``StartError``."""
+        """Open the server's RPC port, or raise ``StartError`` if it cannot be opened.
+
+        The port is closed when the exit stack ``closing`` exits.
+        """
         closing.push_async_callback(self.rpc_pool.close)
         # Other servers can ask for the log rules as soon as the port is open.
         data_dir = self._config.data_dir
@@ -530,8 +533,9 @@ def _freeze(leads: bool = True) -> None:
     """Exclude all existing Python objects from cyclic garbage collection.
 
     The state store's objects are long-lived and are freed by reference counting, and
-    scanning them would stall the event loop. ``leads`` is false when the function is
-    called for a loss of leadership, and the function then does nothing.
+    scanning them would stall the event loop. This function also serves as a callback
+    for leadership changes, where ``leads`` says whether this server is now the leader.
+    It does nothing if ``leads`` is false.
     """
     if leads:
         gc.freeze()

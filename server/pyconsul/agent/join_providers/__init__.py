@@ -124,7 +124,11 @@ def _value(text: str, at: int) -> tuple[str, int]:
 
 
 def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> None:
-    """Raise ``DiscoverError`` if ``settings`` has a key that is not in ``known``."""
+    """Raise ``DiscoverError`` if a cloud auto-join entry has an unsupported setting.
+
+    The positional arguments after ``settings`` name the settings that ``provider``
+    supports.
+    """
     unknown = sorted(settings.keys() - set(known))
     if unknown:
         raise DiscoverError(f"discover-{provider}: unknown settings: {unknown}")

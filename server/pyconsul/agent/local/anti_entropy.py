@@ -291,10 +291,11 @@ class Pusher:
             self._pump()
 
     def _pump(self) -> None:
-        """Start the next pending catalog sync work.
+        """Start as many pending RPCs that sync local state to the catalog as allowed.
 
-        A waiting ``run_exclusive`` job has priority. If there is none, sync RPCs are
-        started until ``MAX_CALLS`` are in flight.
+        The constant ``MAX_CALLS`` limits the number of concurrent RPCs. If a call to
+        the method ``run_exclusive`` is waiting, no RPC starts, and that call proceeds
+        as soon as the RPCs in flight have finished.
         """
         if self._holder is not None or (self._exclusive_queue and self._calls):
             return
@@ -402,8 +403,11 @@ class Pusher:
         self._waiting.clear()
 
     def _settle(self, step: Step, *, ok: bool) -> None:
-        """Report the result of a sync RPC to the ``push`` calls that are waiting for
-        it.
+        """Notify the callers of ``Pusher.push`` that a catalog sync RPC has ended.
+
+        ``step`` is the RPC, and ``ok`` is true if it succeeded. A service or check that
+        changed during a successful RPC is synced again before the callers are notified
+        about it.
         """
         for entry in step.entries():
             if ok and self._local.needs_sync(entry):

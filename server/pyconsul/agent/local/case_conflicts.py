@@ -23,9 +23,12 @@ def reject_services(
     server: bool,
     replace_checks: bool,
 ) -> None:
-    """Raise ``BadRequestError`` if a new service or check ID has a case conflict.
+    """Raise ``BadRequestError`` if a new ID differs from another only by case.
 
-    An ID has a case conflict if it differs from another local ID only by case.
+    The service and check IDs in ``plans`` are compared with those in the agent's state
+    ``local``. If ``server`` is true, the ID of the built-in ``consul`` service also
+    counts as taken. Checks that the registration removes because of ``replace_checks``
+    cause no conflict.
     """
     ids = [plan.service.id for plan in plans]
     new = [one for one in ids if local.service(one) is None]

@@ -12,25 +12,24 @@ from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
 
 
 class LocalOwners:
-    """Finds the service or node that a local record belongs to, for ACL checks.
+    """Finds which service or node's ACL rules protect a record on this agent.
 
-    A service ID belongs to a service name, and a check belongs to a service ID. This
-    class implements the ``Owners`` interface.
-
-    IDs are also matched case-insensitively, because the catalog ignores case. A new
-    local ID would replace, and later remove, every catalog record whose ID differs from
-    it only by case.
+    This class implements the ``Owners`` interface. It maps a service ID to the
+    service's name, and a check ID to the ID of the check's service. It matches IDs
+    case-insensitively, as the catalog does. Otherwise a registration could overwrite,
+    and later remove, a catalog record whose ID differs only by case.
     """
 
     def __init__(self, local: LocalState) -> None:
         self._local = local
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the services or the node that the local records matching ``key``
-        belong to.
+        """Return the names that decide ACL access to the local record ``key``.
 
-        If ``key`` is a service ID, the result holds service names. If it is a check ID,
-        the result holds service IDs. If it is a node, the result holds the node name.
+        For a service instance, the result holds its service name. For a health check,
+        it holds the ID of the check's service. For any other record, it holds this
+        agent's node name. Records whose IDs differ from ``key`` only by case are
+        included.
         """
         if key.kind is RecordKind.SERVICE:
             return self._service_names(key.name)

@@ -134,9 +134,10 @@ class Persistence:
         return staged
 
     def commit(self, staged: Sequence[StagedFile]) -> None:
-        """Rename the temporary files from ``stage`` into place.
+        """Rename the temporary files in ``staged`` to their final names.
 
-        This needs no more disk space.
+        The files hold services and checks. The method ``stage`` has already written
+        them, so this step needs no more disk space.
         """
         for file in staged:
             self._put(file.path, file)
@@ -298,9 +299,10 @@ class Persistence:
 
 
 def _text(value: Record) -> bytes:
-    """Encode a record as JSON with a checksum.
+    """Encode a service, check or check result as JSON with a checksum.
 
-    Null fields are omitted, because Consul rejects some of them.
+    Null fields are omitted, because Consul rejects some null fields when it reads the
+    file.
     """
     return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
 

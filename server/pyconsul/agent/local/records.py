@@ -323,7 +323,12 @@ def planned_records(
 
 
 def _listens_at(proxy: dict[str, Any], address: str, port: int) -> str:
-    """Return the ``host:port`` at which a local proxy accepts connections."""
+    """Return the ``host:port`` at which a local proxy accepts connections.
+
+    ``address`` and ``port`` are used unless the ``Config`` map in ``proxy`` sets
+    ``bind_address`` or ``bind_port``. An empty or wildcard address is replaced with the
+    loopback address.
+    """
     config = proxy.get("Config")
     config = cast("dict[str, Any]", config) if isinstance(config, dict) else {}
     host = text(config, "bind_address") or address

@@ -1,12 +1,15 @@
-"""The agent's local services and checks, and whether they are in sync with the catalog.
+"""The agent's local services and checks, and their catalog sync status.
 
-The agent is authoritative for these records, and the catalog holds a copy. Each entry
-records whether the copy matches (``in_sync``) and whether the copy must be removed
-(``deleted``). ``compare`` marks the entries that differ from the catalog. ``steps``
-yields the RPCs that update the catalog, and ``done`` or ``blocked`` records the outcome
-of each RPC.
+The agent is authoritative for these records, and the catalog holds a copy. The class
+``LocalState`` tracks which copies must be updated or removed. A sync uses its methods
+in this order:
 
-This module does no I/O. Callers supply the monotonic time in seconds and a ``Random``.
+1. ``compare`` marks the records that differ from the catalog.
+2. ``steps`` yields the RPCs that update the catalog.
+3. ``done`` records that an RPC succeeded, or ``blocked`` that ACLs denied it.
+
+This module does no I/O. Callers supply the monotonic time in seconds and a random
+number generator.
 """
 
 from __future__ import annotations
@@ -55,7 +58,10 @@ class LocalOptions:
 
 @dataclass(slots=True)
 class LocalState:
-    """The agent's services and checks by ID; ``version`` increases with each change."""
+    """The services and checks registered on this agent, and their catalog sync status.
+
+    The attribute ``version`` is a counter that increases with each change.
+    """
 
     options: LocalOptions
     random: Random
@@ -433,9 +439,10 @@ class LocalState:
     def _stale(
         self,
     ) -> tuple[list[tuple[str, ServiceEntry]], list[tuple[str, CheckEntry]]]:
-        """Return the out-of-sync services and checks as two lists of (ID, entry).
+        """Return the local services and checks that are out of sync with the catalog.
 
-        Only the entries that are marked as changed are examined.
+        The result is two lists of (ID, entry) pairs, one for services and one for
+        checks. Only the entries that were marked as changed are examined.
         """
         services = [
             (key, service)

@@ -44,10 +44,10 @@ _STORED_AS: Final = {"agent_recovery": "agent_master"}
 
 
 class AgentTokens:
-    """Holds the secrets of the agent's own ACL tokens.
+    """Holds the secrets of the ACL tokens that the agent itself uses.
 
-    ``known`` maps the agent recovery token's secret to its authorizer, so that the
-    agent can resolve this token without a server.
+    The attribute ``known`` maps the secret of the agent recovery token to its
+    authorizer, so that the agent can resolve the recovery token without a server.
     """
 
     def __init__(self, config: AgentConfig) -> None:

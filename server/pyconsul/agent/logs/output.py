@@ -77,8 +77,10 @@ class _StreamHandler(logging.Handler):
 class LogOutput:
     """Manages the process's log handlers and live log streams.
 
-    Handlers without a formatter get a text or JSON formatter. If several agents share a
-    process, the function ``accept`` selects the log records that belong to this agent.
+    A handler without a formatter gets one for JSON if the constructor argument
+    ``as_json`` is true, and otherwise one for text. If several agents share a process,
+    the constructor argument ``accept`` is a filter that selects this agent's log
+    records.
     """
 
     def __init__(

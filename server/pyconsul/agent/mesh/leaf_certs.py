@@ -199,9 +199,9 @@ class LeafCertCache:
             task.cancel()
 
     def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
-        """Remove a cache entry whose renewal task has exited.
+        """Remove a cached leaf certificate after its renewal ``task`` has exited.
 
-        The requests that wait for the entry fail.
+        Any requests that are still waiting for this certificate fail with an error.
         """
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):

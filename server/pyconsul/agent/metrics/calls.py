@@ -72,7 +72,8 @@ class MeteredCaller:
         """Record the metrics of an RPC call after its future ``done`` has completed.
 
         A failed or cancelled call is counted as a failure. For a successful call, the
-        duration in milliseconds is added to ``series``.
+        milliseconds since the start time ``started`` are added to the metric
+        ``series``.
         """
         if done.cancelled() or done.exception() is not None:
             self._failed.add()

@@ -123,9 +123,10 @@ class RequestTimes:
         self.tally(request).add((self._clock() - began) * 1000)
 
     def tally(self, request: Request) -> Series:
-        """Return the metric series that records the durations of similar HTTP requests.
+        """Return the ``api.http`` metric series for this request's method and route.
 
-        The metric ``api.http`` has one series for each combination of method and route.
+        The series records the durations of all HTTP requests with that method and
+        route.
         """
         key = (request.method, request.route)
         series = self._series.get(key)

@@ -90,7 +90,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class SeriesSnapshot:
-    """An immutable snapshot of a series for one interval."""
+    """An immutable copy of a metric's aggregates, such as its sum, for one interval."""
 
     key: Key
     count: int
@@ -229,7 +229,10 @@ class Metrics:
         )
 
     def rotate(self, number: int) -> Interval:
-        """End the current interval: return its metrics and reset them."""
+        """End the current metrics interval, return its metrics, and reset them.
+
+        ``number`` is the sequence number of the ten-second interval that is ending.
+        """
         ended = self.snapshot(number)
         self._gauges.clear()
         for table in (self._counters, self._samples):

@@ -69,7 +69,7 @@ class TelemetrySettings:
 
 
 def telemetry_settings(raw: Mapping[str, Any], retention: int) -> TelemetrySettings:
-    """Build the telemetry settings from the agent's merged configuration.
+    """Build the telemetry settings from ``raw``, the agent's merged configuration.
 
     ``retention`` is the Prometheus retention time in nanoseconds.
     """

@@ -53,7 +53,10 @@ def _tag(text: str) -> str:
 
 
 def lines(interval: Interval, line: Line) -> Iterator[str]:
-    """Yield the statsd lines for all metrics of an interval."""
+    """Yield the statsd lines for all metrics that were collected in ``interval``.
+
+    The function ``line`` formats one metric name, its labels and its value as a line.
+    """
     for (name, labels), value in interval.gauges:
         yield line(name, labels, f"{number(value)}|g")
     for one in interval.counters:

@@ -195,9 +195,10 @@ class Telemetry:
 
 
 def limit(metrics: Metrics, name: str, used: float, most: float) -> None:
-    """Set the ``limits.used`` and ``limits.max`` gauges for the limit ``name``.
+    """Report the usage and the maximum of the limited resource ``name`` as gauges.
 
-    ``most`` is the maximum, or 0 if the resource is unlimited.
+    The gauge ``limits.used`` is set to ``used``. The gauge ``limits.max`` is set to
+    ``most``, which is 0 if the resource is unlimited.
     """
     labels = (("limit", name),)
     metrics.gauge("limits.used", used, labels)

@@ -33,7 +33,11 @@ class LocalTransport:
         headers: Mapping[str, str] | None = None,
         within: float = 0.0,
     ) -> responses.Response:
-        """Handle a request in process; handler exceptions become error responses."""
+        """Pass a request for the URL path ``target`` directly to the agent's HTTP API.
+
+        Return the response. An exception from an asynchronous handler becomes an error
+        response. ``body``, ``headers`` and the timeout ``within`` are ignored.
+        """
         token = self._token()
         named = {b"x-consul-token": token.encode()} if token else {}
         request = self._app.open(method, target.encode(), named)

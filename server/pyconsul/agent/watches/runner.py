@@ -37,7 +37,7 @@ class WatchLogger:
         self._handler = "http" if plan.http is not None else " ".join(plan.argv)
 
     def handled(self, done: HandlerResult) -> None:
-        """Log the error and the output of a finished handler."""
+        """Log the error and output in ``done``, the result of a watch handler."""
         if done.reason:
             text = "Failed to run watch handler: watch_handler=%s error=%s"
             log.error(text, self._handler, done.reason)
@@ -51,10 +51,9 @@ class WatchLogger:
         log.error(text, self._type, error, delay)
 
     def wrong(self, text: str) -> None:
-        """Log the error message ``text`` together with the type of this watch.
+        """Write the error message ``text`` to the agent's log, with the watch's type.
 
-        Handler failures and failed queries are logged by ``handled`` and ``failed``
-        instead.
+        This method is for errors other than a failed handler or a failed query.
         """
         log.error("watch: type=%s %s", self._type, text)
 

@@ -99,10 +99,10 @@ class ProxyAgent(Protocol):
 
 
 class DataSources:
-    """Watches the inputs of Envoy configurations, such as CA roots and intentions.
+    """Watches the data for Envoy configurations, such as CA roots and intentions.
 
-    An input is watched for as long as a proxy uses it. The callback ``changed``
-    receives the keys of the inputs whose values have changed.
+    Each piece of data has a key, and is watched for as long as a proxy uses it. The
+    constructor's callback ``changed`` receives the keys whose data has changed.
     """
 
     def __init__(

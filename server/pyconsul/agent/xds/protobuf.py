@@ -111,7 +111,11 @@ def resource(name: str, version: str, content: Plain) -> bytes:
 
 
 def response(delta: Response) -> bytes:
-    """Encode a delta response by concatenating its header and encoded resources."""
+    """Encode ``delta`` as an xDS ``DeltaDiscoveryResponse`` protobuf message.
+
+    The resources in ``delta`` are already encoded, and are appended to the other
+    fields.
+    """
     frame = _messages.DeltaDiscoveryResponse(
         type_url=delta.kind, removed_resources=delta.removed, nonce=delta.nonce
     )

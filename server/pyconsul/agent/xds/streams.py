@@ -126,7 +126,10 @@ class Proxies:
             asyncio.get_running_loop().call_soon(self._work)
 
     def _work(self) -> None:
-        """Update one queued proxy and schedule the next."""
+        """Update the Envoy configuration of the first proxy in the update queue.
+
+        The next proxy in the queue is updated in a later event loop iteration.
+        """
         self._working = False
         one = next(iter(self._due), None)
         if one is None:
@@ -164,14 +167,15 @@ class Proxies:
     def _authorize(
         self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
     ) -> list[Stream]:
-        """Return the xDS streams whose ACL tokens may read this proxy's configuration.
+        """Return the xDS streams whose ACL tokens may read a proxy's configuration.
 
-        Streams whose tokens were denied are ended. Streams whose ACL check has no
-        result yet stay open but are not returned.
+        ``one`` holds the proxy's open streams. A stream whose token was denied is
+        ended. A stream whose ACL check has no result yet stays open but is not
+        returned.
 
-        ``keys`` is the set of data that the agent watches for this proxy. The key of
-        each stream's ACL check is added to the set, so that the agent keeps rechecking
-        the token.
+        The set ``keys`` identifies the data that the agent watches for this proxy. This
+        method adds each stream's ACL check to the set, so that the agent keeps
+        rechecking the token.
         """
         allowed: list[Stream] = []
         for stream in list(one.streams):

@@ -59,7 +59,11 @@ class TlsDetector(asyncio.Protocol):
     __slots__ = ("_make", "_mode", "_remote", "_timer", "_transport")
 
     def __init__(self, mode: TlsMode, make: Callable[[], asyncio.Protocol]) -> None:
-        """Create the detector; ``make`` creates the application protocol."""
+        """Create the object that detects whether a gRPC connection uses TLS.
+
+        ``mode`` holds the port's TLS settings. The function ``make`` creates the
+        asyncio protocol that serves the connection after the detection.
+        """
         self._mode = mode
         self._make = make
         self._remote = ""

@@ -111,7 +111,10 @@ async def watch_permission(
     key: InputKey,
     get_authorizer: Callable[[str], Authorizer | Future[Authorizer]],
 ) -> None:
-    """Poll whether a stream's token has ``service:write`` on the proxied service."""
+    """Poll whether an Envoy's ACL token has ``service:write`` on the proxied service.
+
+    ``key`` holds the token and the service name. Each result is published to ``sink``.
+    """
     while True:
         try:
             found = get_authorizer(key.token)
