@@ -214,8 +214,9 @@ class ForwardedCall:
     def fail(self, error: BaseException) -> None:
         """Complete a forwarded RPC call with ``error``.
 
-        As in Consul, the message gets a prefix if the connection failed or if the call
-        was for another datacenter.
+        If the connection failed or the call was for another datacenter, the error
+        message gets the prefix that Consul uses in that case, such as ``rpc error
+        making call:``.
         """
         error = _client_error(error)
         target_dc: str = getattr(self.args, "datacenter", "")

@@ -174,7 +174,11 @@ class CachedQuery(CacheEntry):
 
 
 class QueryCache(Cache[CachedQuery]):
-    """Caches the replies of a ``Caller`` by method, arguments and token."""
+    """The agent's cache of RPC replies, keyed by method, arguments and ACL token.
+
+    On a cache miss, the reply is fetched through the RPC client ``caller`` that the
+    constructor receives.
+    """
 
     def __init__(
         self,

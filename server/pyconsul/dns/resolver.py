@@ -509,7 +509,11 @@ class Resolver:
     async def _reverse_name(
         self, address: IPv4Address | IPv6Address, resolved: Resolved
     ) -> str:
-        """Return the DNS name of the node or service with this address, or ``""``."""
+        """Return the DNS name of the node or service that has the IP ``address``.
+
+        The result is ``""`` if the catalog has neither. ``resolved`` is the DNS
+        response that is being built.
+        """
         o = self._options
         args = DCSpecificRequest(token=o.token, allow_stale=o.allow_stale)
         nodes: list[Row] = await self._call("Catalog.ListNodes", args, resolved)

@@ -197,7 +197,11 @@ async def _on_datacenter(
 async def _on_pool(
     args: KeyringRequest, pool: Pool, response: KeyringResponse
 ) -> KeyringResponse:
-    """Run a keyring operation in one pool and add its outcome to ``response``."""
+    """Run a keyring operation in one gossip pool and return the result.
+
+    The result is a copy of ``response`` with the pool's keys, messages, node count and
+    error filled in.
+    """
     try:
         found = await pool.key_operation(args.operation, args.key, args.relay_factor)
     except ConsulError as error:

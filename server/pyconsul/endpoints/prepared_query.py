@@ -294,7 +294,11 @@ def _result(
 
 
 def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
-    """Return whether an instance meets a query's health, metadata and tag filters."""
+    """Return whether a service instance passes a prepared query's filters.
+
+    ``found`` is the instance, and ``wanted`` holds the query's health, metadata and tag
+    filters.
+    """
     ignored = wanted.ignore_check_ids or ()
     states = {c.status for c in found.checks if c.check_id not in ignored}
     if "critical" in states or (wanted.only_passing and states - {"passing"}):

@@ -156,7 +156,8 @@ def _check_management(given: ACLPolicy, stored: Plain) -> None:
 def _name_taken(what: str, name: str, *, new: bool) -> str:
     """Return the error message for a policy or role name that is already in use.
 
-    Consul words the message differently for new records and for updates.
+    ``what`` is the record type to name in the message. ``new`` is true if the record is
+    being created, because Consul words the message differently for an update.
     """
     if new:
         return f'A {what} with Name "{name}" already exists'

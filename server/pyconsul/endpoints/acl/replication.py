@@ -85,8 +85,10 @@ class _CommandBuilder:
     def deletions(
         self, state: StateStore, remote: dict[str, _ListEntry]
     ) -> list[bytes]:
-        """Return the commands that delete global records that the primary no longer
-        has.
+        """Return the Raft commands that delete ACL records removed from the primary.
+
+        A record in ``state`` is deleted if it is missing from ``remote``, the primary
+        datacenter's list of records. Local tokens are never deleted.
         """
         gone = [
             key

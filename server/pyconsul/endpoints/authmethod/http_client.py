@@ -25,10 +25,11 @@ class _ErrorStatus(msgspec.Struct):
 
 
 def check_url(field: str, url: str, ca_pem: str) -> None:
-    """Raise ``ConsulError`` unless the URL and the CA certificates are valid.
+    """Raise ``ConsulError`` unless an auth method's URL and CA certificates are valid.
 
-    ``ca_pem`` holds the trusted CA certificates as PEM; if empty, the system's CAs
-    apply.
+    ``field`` is the name of the URL's setting, for the error message. ``ca_pem`` holds
+    the trusted CA certificates in PEM format. It may be empty, in which case the
+    system's CAs are trusted.
     """
     try:
         parts = urlsplit(url)

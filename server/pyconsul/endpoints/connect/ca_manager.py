@@ -498,9 +498,10 @@ def _provider_id(settings: Settings) -> str:
 
 
 def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
-    """Return whether two CA configurations have the same provider and root.
+    """Return whether two CA configurations select the same provider and root.
 
-    For Vault, the address and the credentials must also be equal.
+    For Vault, the address and the credentials must be equal too, and the new
+    configuration ``wanted`` must not set ``force_without_cross_signing``.
     """
     if wanted.provider != stored.provider:
         return False

@@ -61,8 +61,10 @@ class Provider(Protocol):
         ...
 
     def sign(self, root: str, request: str, trust_domain: str, ttl: int) -> str:
-        """Sign a datacenter's intermediate CSR with ``root`` and return the
-        certificate.
+        """Sign a datacenter's intermediate CA certificate and return it.
+
+        ``request`` is the certificate signing request, and ``root`` is the root
+        certificate whose key must sign it.
         """
         ...
 

@@ -155,7 +155,11 @@ def apply(
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
-    """Return whether the entry's check-and-set index differs from the stored index."""
+    """Return whether a check-and-set write of the config entry ``entry`` must fail.
+
+    The write must fail if the entry's ``ModifyIndex`` differs from that of the stored
+    entry. A missing stored entry has the index 0.
+    """
     row = server.state.config_entry(entry.kind, entry.name).value
     return entry.modify_index != (row.record.modify_index if row is not None else 0)
 

@@ -138,8 +138,9 @@ class IntentionMigration:
     async def _convert_all(self, *, writes: bool) -> None:
         """Convert all legacy intentions to config entries.
 
-        The config entries are written before the legacy records are deleted. It is safe
-        to repeat the conversion.
+        The config entries are written before the legacy records are deleted, so it is
+        safe to repeat the conversion. If ``writes`` is false, this method deletes the
+        legacy records without writing config entries.
         """
         self._migrating = True
         try:

@@ -81,7 +81,10 @@ def check_no_partial_wildcard(where: str, name: str) -> None:
 
 
 def partial_wildcard_error(where: str) -> str:
-    """Return the error message for a name with a partial wildcard."""
+    """Return the error message for a name that combines ``*`` with other characters.
+
+    The message starts with ``where``, which identifies the invalid field.
+    """
     return f"{where}: wildcard character '*' cannot be used with partial values"
 
 

@@ -87,7 +87,11 @@ class RecordType:
     def read(
         self, client: AgentClient, wanted: str, *, by_name: bool = False
     ) -> Record:
-        """Fetch a record by its ID, or by its name if ``by_name`` is set."""
+        """Fetch an ACL record from the agent, or raise ``CommandError`` if it is
+        missing.
+
+        ``wanted`` is the record's name if ``by_name`` is true, and its ID otherwise.
+        """
         failing = f'Error reading {self.noun} "{wanted}"'
         path = f"{self.path}/name/{wanted}" if by_name else f"{self.path}/{wanted}"
         response = client.get(path, failing=failing, absent_ok=True)
@@ -217,7 +221,11 @@ def _same_target(one: Record, other: Record) -> bool:
 
 
 def show(flags: Flags, record: Record, pretty: Callable[[Record, bool], None]) -> int:
-    """Print one record in the format selected by ``-format``."""
+    """Print an ACL record and return the command's exit status.
+
+    The record is printed as JSON if ``-format=json`` was given. Otherwise the function
+    ``pretty`` prints it in human-readable form.
+    """
     if wants_json(flags):
         return print_json(record)
     pretty(record, flags.switch("meta"))

@@ -90,7 +90,11 @@ def _warn_of_unknown(text: str) -> None:
 
 
 def legacy_token_rules(client: AgentClient, token: str, by_secret: bool) -> str:
-    """Return the rules embedded in a legacy token (before Consul 1.4)."""
+    """Return the ACL rules embedded in a legacy token (before Consul 1.4).
+
+    ``token`` is the token's secret ID if ``by_secret`` is true, and otherwise its
+    accessor ID or a prefix of that ID.
+    """
     failing = "Error reading token"
     if by_secret:
         listed = client.get(TOKEN.list_path, failing=failing).records()

@@ -68,5 +68,8 @@ def gateway_of(client: AgentClient, kind: str) -> str:
 
 
 def proxy(client: AgentClient, proxy_id: str, failing: str) -> Record:
-    """Fetch a proxy's service definition and configuration from the agent."""
+    """Fetch a proxy's service definition and configuration from the agent.
+
+    ``failing`` is the prefix of the error message if the request fails.
+    """
     return client.get(f"/v1/agent/service/{proxy_id}", failing=failing).record() or {}
