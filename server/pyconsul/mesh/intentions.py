@@ -127,18 +127,12 @@ def exceptions(
 def _is_overruled(
     one: Intention, wildcard: Intention | None, *, default_allows: bool
 ) -> bool:
-    """Return whether a higher-precedence wildcard intention overrides the intention
-    ``one``.
+    """Return whether a higher-precedence wildcard intention overrides ``one``.
 
-    If there is such a wildcard, the result is true except when all of these conditions
-    hold:
-
-    - The default is to allow.
-    - ``one`` denies.
-    - The wildcard denies or has L7 permissions.
-
-    The denial in ``one`` then stays in effect, because Consul's proxies also deny that
-    source.
+    Return ``False`` if ``wildcard`` is ``None``. Otherwise the wildcard overrides
+    ``one``, with a single exception: connections are allowed by default, ``one`` denies
+    its source, and the wildcard denies or has L7 permissions. In that case the denial
+    in ``one`` stays in effect, because Consul's proxies also deny that source.
     """
     if wildcard is None:
         return False

@@ -89,9 +89,11 @@ class Protocols:
         return found
 
     def _splitter(self, service: str, depth: int = 0) -> tuple[str, int]:
-        """Return the protocol that a service's splits share, and the number of splits.
+        """Return the protocol and the number of splits of a service's splitter.
 
-        The protocol is ``""`` if it cannot be determined without compiling the chain.
+        The protocol is the one that all destinations of the splits share. It is ``""``
+        if it cannot be determined without compiling the discovery chain. ``depth`` is
+        the recursion depth in nested splitters.
         """
         found = self._splitters.get(service)
         if found is not None:

@@ -21,11 +21,14 @@ _NAME_END = re.compile(r"[^!-~]|:")  # Some verifiers stop at a NUL, a space or 
 
 
 def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool:
-    """Return whether a certificate's DNS name could match ``server.DATACENTER.DOMAIN``.
+    """Return whether a certificate's DNS name could identify a Consul server.
 
-    ``name`` can contain wildcards. If DOMAIN is the configured ``domain`` or
-    ``consul``, DATACENTER can be any name, because a datacenter can be added while the
-    certificate is valid. If DATACENTER is in ``datacenters``, DOMAIN can be any domain.
+    A server's name has the form ``server.DATACENTER.DOMAIN``. ``name``, which can
+    contain wildcards, counts as a server's name in each of these cases:
+
+    - DOMAIN is ``consul`` or the configured ``domain``. Any DATACENTER counts, because
+      a datacenter can be added while the certificate is valid.
+    - DATACENTER is in ``datacenters``. Any DOMAIN counts.
     """
     labels = _NAME_END.split(name.strip().lower())[0].rstrip(".").split(".")
     # Consul also uses NODE.server.DATACENTER.DOMAIN.

@@ -270,7 +270,8 @@ async def connect(
     """Connect the asyncio protocol ``protocol`` to a server's RPC port.
 
     TLS is used if it is configured. In that case, ``connection_made`` is called only
-    after the server's certificate is verified. Raises ``OSError`` on failure.
+    after the server's certificate is verified. Raises ``OSError`` on failure. ``tag``
+    is the byte that is sent before the TLS handshake to request TLS.
     """
     loop = asyncio.get_running_loop()
     names = tls.names(host, port) if tls else None
@@ -323,7 +324,11 @@ async def connect_streams(
     limit: int = 1 << 16,
     tag: int = TAG_TLS,
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to an RPC port and return asyncio streams; can raise ``OSError``."""
+    """Connect to a server's RPC port and return an asyncio reader and writer.
+
+    ``limit`` is the reader's buffer limit in bytes. If TLS is used, the byte ``tag`` is
+    sent before the handshake to request it. Can raise ``OSError``.
+    """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=limit, loop=loop)
     protocol = asyncio.StreamReaderProtocol(reader, loop=loop)

@@ -258,9 +258,11 @@ def start_tunnel(
     pair: tuple[str, str],
     on_end: Callable[[Tunnel], None],
 ) -> Tunnel | None:
-    """Start relaying between a plaintext socket and a TLS socket, and record metrics.
+    """Start relaying between a plaintext socket and the TLS socket ``secured``.
 
-    Return the tunnel, or ``None`` if it closed immediately.
+    The connection and its bytes are counted in ``counts`` under ``pair``, which holds
+    the names of the source and destination services. ``on_end`` is called when the
+    tunnel closes. Return the tunnel, or ``None`` if it closed immediately.
     """
     counts.opened[pair] += 1
     counts.open[pair] += 1

@@ -26,7 +26,11 @@ _LEVELS = {"TRACE": 5, "ERR": logging.ERROR, "WARN": logging.WARNING}
 
 
 def run(flags: Flags, plan: Plan | str, level: str) -> None:
-    """Run the proxy until SIGINT or SIGTERM; raises ``ClientError``."""
+    """Run the built-in proxy until SIGINT or SIGTERM; can raise ``ClientError``.
+
+    ``plan`` is either the proxy's configuration or the ID of a registered proxy
+    service. ``level`` is the log level.
+    """
     handler = StandardStream(1)
     handler.setFormatter(
         JsonFormatter() if flags.switch("log-json") else LineFormatter()

@@ -130,7 +130,10 @@ class Proxy:
         identity: Identity,
         authorizer: IntentionAuthorizer,
     ) -> bool:
-        """Update the public listeners; return whether all of them are open."""
+        """Open and close the public mTLS listeners to match the settings ``plan``.
+
+        Return whether all the listeners that ``plan`` requires are open.
+        """
         places: dict[str, str] = {}
         if plan is not None:
             # The agent checks a sidecar that has no address on the loopback address.
@@ -152,7 +155,10 @@ class Proxy:
     async def _listen_upstream(
         self, plan: UpstreamListener, identity: Identity
     ) -> bool:
-        """Open or update an upstream listener; return whether it is open."""
+        """Open or update the listener for the upstream that ``plan`` describes.
+
+        Return whether the listener is open.
+        """
         known = self._upstreams.get(plan.place)
         if known is not None and known.plan == plan:
             return True

@@ -159,11 +159,12 @@ class Raft(Node):
             self.reads.extend(lead.confirmed_reads())
 
     def change_configuration(self, new: Configuration) -> int:
-        """Propose a Raft configuration and return the log index of its entry.
+        """Propose the Raft membership ``new`` and return the log index of its entry.
 
-        ``new`` can differ from the current configuration in only one server. Raises
-        ``NotLeaderError``. Raises ``ConfigurationError`` if another change is in
-        progress, if nothing is committed in this term, or if several servers differ.
+        Raises ``NotLeaderError`` if this server is not the leader or is transferring
+        leadership. Raises ``ConfigurationError`` if ``new`` is invalid or differs from
+        the current membership in more than one server, if another change is in
+        progress, or if the leader has not committed an entry in its term yet.
         """
         lead = self.leadership
         if lead is None or lead.transfer_target:
@@ -447,16 +448,19 @@ class Raft(Node):
             self.applied_to(ready.committed[-1].index)
 
     def compact(self, meta: SnapshotMeta, first_kept: int) -> None:
-        """Record a durable snapshot and discard the entries before ``first_kept``."""
+        """Record that the snapshot ``meta`` is on disk, and compact the Raft log.
+
+        The log entries before index ``first_kept`` are discarded.
+        """
         self.snapshot = meta
         self.log.compact(min(first_kept, meta.index + 1), meta.index, meta.term)
 
     def hold(self) -> None:
-        """Pause the leader, so that a user's snapshot can replace its log and state.
+        """Make the leader reject proposals while a user's snapshot is restored.
 
-        The caller must set the ``held`` attribute to false afterwards, even if the
-        restore fails. Raises ``NotLeaderError`` if this server is not the leader or is
-        already paused.
+        This sets ``self.held``. The caller must reset that attribute to false
+        afterwards, even if the restore fails. Raises ``NotLeaderError`` if this server
+        is not the leader or the attribute is already set.
         """
         if self.leadership is None or self.held:
             raise NotLeaderError

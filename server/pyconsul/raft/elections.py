@@ -75,9 +75,11 @@ def _become_leader(node: Node) -> None:
 def has_live_leader(node: Node) -> bool:
     """Return whether this server assumes that the cluster has a working leader.
 
-    This is true if it is the leader, if it has heard from the leader within the
-    election timeout, or if ``node.promised_until`` has not passed yet. Vote requests
-    are rejected during that time.
+    This is true if the server is the leader, or if it has heard from the leader within
+    the election timeout. It is also true for one lease timeout after a restart, because
+    the server might have confirmed a leader's lease before it stopped. The server
+    rejects vote requests while the result is true, unless they come from a leadership
+    transfer.
     """
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True

@@ -126,7 +126,10 @@ class RaftLog:
             index = max(start, self.first_index) - 1
 
     def entries(self, first: int, last: int, count: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first..last``, limited by ``count`` and ``max_bytes``."""
+        """Return the log entries from index ``first`` to ``last``, inclusive.
+
+        The result is limited to ``count`` entries and about ``max_bytes`` bytes.
+        """
         last = min(last, first + count - 1, self.last_index)
         if first > last:
             return []
@@ -167,12 +170,10 @@ class RaftLog:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Evict old log entries from memory until they are within ``keep`` and
-        ``max_bytes``.
+        """Evict old entries from memory, down to ``keep`` entries and ``max_bytes``.
 
-        Eviction starts only when the entries exceed twice their count limit (``keep``)
-        or twice their size limit (``max_bytes``). Only entries that are applied and
-        durable are evicted.
+        Eviction starts only when the entries in memory exceed twice either limit. Only
+        entries that are applied and durable are evicted.
         """
         over = len(self._entries) > 2 * keep or self._bytes > 2 * max_bytes
         if not over:

@@ -130,9 +130,10 @@ class Node:
         *,
         extensions: Sequence[bytes] = (),
     ) -> int:
-        """Append entries in order and return the index of the first entry.
+        """Append a log entry for each item of ``batch``; return the first new index.
 
-        ``extensions`` must be empty or have one item per entry.
+        ``extensions`` is either empty or gives, for each entry, the bytes that identify
+        it as a chunk of a large command.
         """
         lead = self.leadership
         if lead is None or lead.transfer_target or self.held:

@@ -192,7 +192,11 @@ class Leadership:
         return False
 
     def appends(self, now: float, snapshot: SnapshotMeta | None) -> list[Message]:
-        """Return all append and snapshot requests that can be sent now."""
+        """Return all AppendEntries and snapshot requests that the leader can send now.
+
+        ``snapshot`` describes the snapshot for followers that need compacted log
+        entries.
+        """
         out: list[Message] = []
         tell_commit = now >= self.commit_due
         for peer, progress in self.followers.items():

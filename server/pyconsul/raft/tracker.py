@@ -109,11 +109,11 @@ class Progress:
         return True
 
     def lost(self, *, retry: bool) -> None:
-        """Start searching for the follower's log position (``PROBE`` mode) after a
-        loss.
+        """Record that AppendEntries requests to this follower were lost.
 
-        Call this when AppendEntries requests were lost. With ``retry``, the next
-        request is sent immediately instead of after a heartbeat response.
+        Unless a snapshot is being sent, the leader switches to the ``PROBE`` mode, in
+        which it searches for the follower's log position. If ``retry`` is true, the
+        next request is sent immediately instead of after a heartbeat response.
         """
         if self.flow is not ReplicationMode.SNAPSHOT:
             self._enter(ReplicationMode.PROBE)

@@ -196,7 +196,12 @@ class Encoder:
         size: int = 0,
         times: Sequence[bytes] | None = None,
     ) -> bytes:
-        """Encode a request; ``size`` is the length of the snapshot that follows it."""
+        """Encode a Raft request for the wire.
+
+        For a snapshot request, ``size`` is the length of the snapshot that follows it.
+        For an AppendEntries request, ``times`` optionally gives each entry's encoded
+        ``AppendedAt`` timestamp.
+        """
         if isinstance(message, AppendRequest):
             return self._append(message, self._entries(message.entries, times))
         if isinstance(message, HeartbeatRequest):
@@ -347,7 +352,12 @@ def is_unknown_request(error: str) -> bool:
 
 
 def decode_response(context: RequestContext, plain: object) -> Message:
-    """Decode a response; can raise ``WrongPeerError`` or ``WireError``."""
+    """Decode a Raft response from the msgpack map ``plain``.
+
+    ``context`` holds the fields of the request that it responds to. Raises
+    ``WrongPeerError`` if a different server responded, and ``WireError`` if the
+    response is invalid.
+    """
     fields = _fields(plain)
     me, peer = context.peer, context.me
     responder = _string(fields, b"ID")
@@ -378,9 +388,10 @@ def decode_response(context: RequestContext, plain: object) -> Message:
 
 
 def decode_request(kind: int, plain: object, target: str, tag: int = 0) -> Incoming:
-    """Decode a Raft request that the local server, whose ID is ``target``, received.
+    """Decode a Raft request of type ``kind`` from the msgpack map ``plain``.
 
-    The result's ``message.sender`` is empty if the request does not include the
+    ``target`` is the ID of the local server, and ``tag`` is the transport's ID for the
+    request. The decoded message's sender is empty if the request does not include the
     sender's ID. Raise ``WireError`` if the request is invalid.
     """
     fields = _fields(plain)

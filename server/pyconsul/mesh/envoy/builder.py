@@ -125,8 +125,9 @@ class Configuration(NamedTuple):
 class ConfigBuilder:
     """Builds the xDS configurations of proxies, caching the parts that they share.
 
-    ``known`` holds the fetched cluster data by ``InputKey``. The caller keeps it up to
-    date.
+    The constructor's ``known`` argument maps each ``InputKey`` to the data that was
+    fetched for it, such as a certificate or a service's instances. The caller keeps
+    that mapping up to date.
     """
 
     def __init__(

@@ -94,12 +94,15 @@ def uses_gateway(
 def active_target(
     inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> DiscoveryTarget | None:
-    """Return the discovery chain target whose SNI an Envoy cluster currently uses.
+    """Return the discovery chain target whose SNI an Envoy cluster must use now.
 
-    Mesh gateways route by SNI, and a cluster has only one SNI. Failover through a
-    gateway therefore picks the first target with healthy instances instead of using
-    Envoy priorities. Return ``None`` if the choice cannot be made, because no target is
-    known to be healthy and the instances of at least one target could not be fetched.
+    ``all_targets`` lists the primary target and then its failover targets. The result
+    is normally the primary target. However, mesh gateways route by SNI, and an Envoy
+    cluster has only one SNI, so failover through a gateway cannot use Envoy priorities.
+    In that case, the result is the first target that has healthy instances.
+
+    Return ``None`` if failover uses a gateway, no target is known to be healthy, and
+    the instances of at least one target could not be fetched.
     """
     default: DiscoveryTarget | None = all_targets[0]
     if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):

@@ -53,7 +53,10 @@ def eds_cluster(name: str, timeout: int, **more: object) -> Plain:
 
 
 def static_cluster(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
-    """Return a static cluster with a single address."""
+    """Return a static Envoy cluster whose only endpoint is the address ``place``.
+
+    ``timeout`` is the connect timeout in nanoseconds.
+    """
     only = [{"endpoint": {"address": place}}]
     return {
         "@type": _CLUSTER,
@@ -157,7 +160,11 @@ def _custom_cluster(
 
 
 def custom_cluster(given: str, name: str) -> Plain:
-    """Return a cluster from user-supplied JSON; raises ``ValueError``."""
+    """Return an Envoy cluster from the user-supplied JSON text ``given``.
+
+    ``name`` is the name of the proxy setting that holds the JSON, for error messages.
+    Raise ``ValueError`` if the JSON is invalid.
+    """
     return {**parse_custom_json(given, name), "@type": _CLUSTER}
 
 

@@ -64,7 +64,7 @@ class _Subscription:
         """The resources whose last sent version Envoy has rejected."""
 
     def record(self, resource: Resource) -> None:
-        """Remember that Envoy has this version of a resource."""
+        """Record that this version of the xDS resource was sent to Envoy."""
         if self.sent.get(resource.name) != resource.version:
             self.sent[resource.name] = resource.version
             self.rejected.pop(resource.name, None)
@@ -74,7 +74,7 @@ class _Subscription:
             self.incomplete.discard(resource.name)
 
     def forget(self, name: str) -> None:
-        """Remember that Envoy does not have a resource."""
+        """Remove the resource ``name`` from the record of what was sent to Envoy."""
         self.sent.pop(name, None)
         self.rejected.pop(name, None)
         self.incomplete.discard(name)
@@ -231,8 +231,8 @@ class DeltaStream:
     def _has_needs(self, resource: Resource) -> bool:
         """Return whether the xDS resources that ``resource`` depends on are ready.
 
-        A cluster depends on its endpoints. Other resources depend on the clusters that
-        they refer to.
+        An Envoy cluster depends on its endpoints. Any other resource, such as a
+        listener or a route configuration, depends on the clusters that it refers to.
         """
         if resource.kind == CLUSTER:
             return all(map(self._can_send_endpoints, resource.needs))

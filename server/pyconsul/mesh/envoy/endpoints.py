@@ -95,7 +95,8 @@ def lb_endpoints(
 
     One invalid address makes Envoy reject all endpoints, so an instance with an invalid
     address is omitted and reported. Host names are valid only if ``host_names`` is
-    true, because DNS clusters accept them and EDS does not.
+    true, because DNS clusters accept them and EDS does not. ``wan`` prefers each
+    instance's WAN address.
     """
     found: list[Plain] = []
     for one in instances:
@@ -159,7 +160,11 @@ def _of_target(
 
 
 def _address(instance: CheckServiceNode, *, wan: bool, host_names: bool) -> Plain:
-    """Return an instance's address; raises ``ValueError`` if Envoy would reject it."""
+    """Return the Envoy address message for a service instance.
+
+    ``wan`` prefers the instance's WAN address, and ``host_names`` allows a host name
+    instead of an IP address. Raise ``ValueError`` if Envoy would reject the address.
+    """
     if path := instance.service.socket_path:
         if len(path.encode()) > _PATH_MAX or "\0" in path:
             raise ValueError(f"{path!r} is not a valid Unix socket path")

@@ -83,7 +83,10 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 def _ingress(
     inputs: Inputs, gateway: str, host: str, port: int, behind: Behind
 ) -> list[Plain]:
-    """Return an ingress gateway's listener for one port, and any HTTP routes."""
+    """Return an ingress gateway's Envoy listener for one port, and any HTTP routes.
+
+    ``behind`` lists the upstream services that the listener forwards to.
+    """
     first = behind[0][0]
     entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
@@ -252,11 +255,15 @@ def _cluster(
     only_passing: bool = False,
     more: Plain | None = None,
 ) -> list[Plain]:
-    """Return the xDS resources for one of a gateway's clusters and its endpoints.
+    """Return the xDS resources for one of a gateway's Envoy clusters and its endpoints.
 
-    Envoy resolves host names only in a DNS cluster. A DNS cluster is therefore used if
-    a healthy instance has a host name as its address. If no instance is healthy, all
-    instances are considered. Otherwise an EDS cluster is used.
+    ``read_instances`` returns the service instances, and ``more`` holds extra fields
+    for the Envoy cluster.
+
+    The cluster normally gets its endpoints by EDS. Envoy resolves host names only in a
+    DNS cluster, so a DNS cluster is built instead if a healthy instance has a host name
+    as its address. If no instance is healthy, an unhealthy instance with a host name
+    also leads to a DNS cluster.
     """
     more = more or {}
     instances = unless_unavailable(read_instances)
@@ -285,8 +292,9 @@ def _terminating(
 ) -> list[Plain]:
     """Return a terminating gateway's Envoy listeners and routes.
 
-    A listener has one filter chain for each linked service or subset, which it selects
-    by the connection's SNI.
+    ``served`` holds the services that are linked to the gateway. ``bound`` holds the
+    name, host and port of each listener. A listener has one filter chain for each
+    service or service subset, and selects the chain by the connection's SNI.
     """
     chains: dict[str, Plain] = {}
     found: list[Plain] = []

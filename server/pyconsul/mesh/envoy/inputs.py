@@ -162,7 +162,11 @@ class Inputs:
         timeout: int = 0,
         gateway: str = "",
     ) -> CompiledDiscoveryChain:
-        """Return a service's compiled discovery chain."""
+        """Return a service's compiled discovery chain.
+
+        ``protocol``, ``timeout`` and ``gateway`` override the chain's protocol, connect
+        timeout and mesh gateway mode.
+        """
         detail = (protocol, timeout, gateway)
         return self._get(InputKey("chain", service, datacenter, detail, self._token))
 

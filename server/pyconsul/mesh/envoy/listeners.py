@@ -18,7 +18,7 @@ _TYPES = {
 
 
 def listener(name: str, place: Plain, chains: list[Plain], **more: object) -> Plain:
-    """Return a listener resource with an address and filter chains."""
+    """Return an Envoy listener with the address ``place`` and its filter chains."""
     found = {"@type": _LISTENER, "name": name, "address": place}
     return {**found, "filter_chains": chains, **more}
 
@@ -29,7 +29,7 @@ def custom_listener(given: Plain) -> Plain:
 
 
 def listener_filters(*names: str) -> list[Plain]:
-    """Return the configuration of each Envoy listener filter in ``names``.
+    """Return the configurations of the Envoy listener filters with the given names.
 
     Envoy runs listener filters on a new connection before it chooses a filter chain.
     """
@@ -37,7 +37,10 @@ def listener_filters(*names: str) -> list[Plain]:
 
 
 def tcp(statistics: str, cluster: str) -> Plain:
-    """Return a TCP proxy filter that forwards connections to ``cluster``."""
+    """Return a TCP proxy filter that forwards connections to ``cluster``.
+
+    ``statistics`` is the prefix of the filter's Envoy metric names.
+    """
     return _typed(
         "envoy.filters.network.tcp_proxy",
         "network.tcp_proxy.v3.TcpProxy",
@@ -47,8 +50,9 @@ def tcp(statistics: str, cluster: str) -> Plain:
 
 
 def by_server_name(statistics: str) -> list[Plain]:
-    """Return the filters that forward a TLS connection to the cluster named by its
-    SNI.
+    """Return the filters that forward a TLS connection to the cluster named by its SNI.
+
+    ``statistics`` is the prefix of the filters' Envoy metric names.
     """
     sni = _typed(
         "envoy.filters.network.sni_cluster", "network.sni_cluster.v3.SniCluster"
@@ -57,9 +61,10 @@ def by_server_name(statistics: str) -> list[Plain]:
 
 
 def http(statistics: str, protocol: str, routes: str | Plain) -> Plain:
-    """Return an HTTP connection manager filter.
+    """Return an Envoy HTTP connection manager filter.
 
-    ``routes`` is an inline route configuration or the name of an RDS resource.
+    ``statistics`` is the prefix of the filter's Envoy metric names. ``routes`` is an
+    inline route configuration or the name of an RDS resource.
     """
     filters: list[Plain] = []
     if protocol == "grpc":

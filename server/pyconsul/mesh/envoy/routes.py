@@ -46,7 +46,11 @@ def table(name: str, hosts: Iterable[Plain]) -> Plain:
 
 
 def inline(name: str, host: str, action: Plain) -> Plain:
-    """Return a catch-all route configuration to embed in a listener."""
+    """Return an Envoy route configuration that applies ``action`` to every request.
+
+    The result is meant to be embedded in a listener. ``host`` is the name of its only
+    virtual host.
+    """
     only = {"match": _ALL, "route": action}
     hosts = [{"name": host, "domains": ["*"], "routes": [only]}]
     return {"name": name, "virtual_hosts": hosts}

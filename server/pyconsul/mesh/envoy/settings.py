@@ -61,14 +61,19 @@ def text(config: Plain, name: str) -> str:
 
 
 def number(config: Plain, name: str, most: int = UINT32_MAX) -> int:
-    """Return an integer setting, or 0 if it is missing, invalid or out of range."""
+    """Return the integer setting ``name`` from a proxy's or upstream's ``config`` map.
+
+    Return 0 if the setting is missing, invalid, negative or greater than ``most``.
+    """
     return optional_number(config, name, most) or 0
 
 
 def optional_number(config: Plain, name: str, most: int = UINT32_MAX) -> int | None:
-    """Return an integer setting, or ``None`` if it is missing, invalid or out of range.
+    """Return the integer setting ``name`` from a proxy's or upstream's ``config`` map.
 
-    Use this function if an explicit 0 must be distinguished from a missing value.
+    Return ``None`` if the setting is missing, invalid, negative or greater than
+    ``most``. Use this function if an explicit 0 must be distinguished from a missing
+    setting.
     """
     found = config.get(name)
     if isinstance(found, str) and found.isdecimal() and len(found) <= _DIGITS:
@@ -103,7 +108,11 @@ def protocol(config: Plain) -> str:
 
 
 def upstream(given: Plain, proxy: Plain) -> Upstream:
-    """Parse one upstream definition of a proxy registration."""
+    """Parse ``given``, which is one upstream definition of a proxy registration.
+
+    ``proxy`` holds the proxy's own settings, which supply the default mesh gateway
+    mode.
+    """
     config: Plain = given.get("Config") or {}
     own = text(nested(given, "MeshGateway"), "Mode")
     return Upstream(

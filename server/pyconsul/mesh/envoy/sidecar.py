@@ -141,7 +141,11 @@ def _bind_address(proxy: Proxy) -> str:
 
 
 def _public(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
-    """Return the public mTLS listener and the listeners of exposed paths."""
+    """Return a sidecar's Envoy listeners for inbound traffic.
+
+    These are the public mTLS listener and one listener for each HTTP path that the
+    sidecar exposes without mTLS.
+    """
     proxy = ref.proxy
     settings: Plain = proxy.service.proxy or {}
     config: Plain = settings.get("Config") or {}
@@ -179,7 +183,11 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
 def _secure_listener(
     inputs: Inputs, given: Plain, service: str, socket: Plain
 ) -> Plain:
-    """Return a user-supplied listener with RBAC filters and mTLS injected."""
+    """Return the user-supplied Envoy listener ``given``, with RBAC and mTLS added.
+
+    Each filter chain gets an RBAC filter for the intentions of ``service``, and the TLS
+    transport socket ``socket``.
+    """
     chains: list[Plain] = []
     for chain in given.get("filter_chains") or ():
         filters: list[Plain] = list(chain.get("filters") or ())
@@ -222,10 +230,11 @@ def _exposed(proxy: Proxy) -> list[_Path]:
 
 
 def _uses_local_cluster(one: _Path, settings: Plain) -> bool:
-    """Return whether an exposed HTTP path can use the local application's Envoy
-    cluster.
+    """Return whether an exposed HTTP path can use the application's Envoy cluster.
 
-    If it cannot, the path needs a separate cluster.
+    It can if the path is served on the local application's port, unless the path needs
+    HTTP/2 and the application's protocol does not use HTTP/2. Otherwise the path needs
+    a separate cluster. ``settings`` holds the proxy's settings.
     """
     if one.local != settings.get("LocalServicePort"):
         return False
@@ -258,10 +267,10 @@ def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
 
 
 def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return the functions (fragments) that build an explicit upstream's xDS resources.
+    """Return the functions that build the xDS resources for an explicit upstream.
 
-    An explicit upstream has its own local listener. ``caller`` is the service that
-    connects to the upstream.
+    An explicit upstream is an upstream that has its own local listener, and ``to``
+    holds its settings. ``caller`` is the service that connects to the upstream.
     """
     if to.is_query:
         return [
@@ -273,9 +282,10 @@ def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
 
 
 def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return the functions (fragments) that build an upstream's xDS resources.
+    """Return the functions that build the xDS resources for the upstream ``to``.
 
-    They build its clusters, endpoints and routes, but no listener.
+    The functions build the upstream's clusters, endpoints and routes, but no listener.
+    ``caller`` is the service that connects to the upstream.
     """
     reach = to._replace(address="", port=0, socket="", listener_json="")
     return [
@@ -302,7 +312,7 @@ def _stat_name(inputs: Inputs, to: Upstream) -> str:
 
 
 def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
-    """Return the filter that sends requests to an upstream."""
+    """Return the Envoy network filter that forwards traffic to the upstream ``to``."""
     chain = upstream_chain(inputs, to)
     host = _stat_name(inputs, to)
     if to.cluster_json and is_direct(chain):
@@ -349,8 +359,10 @@ def _outgoing(to: Upstream, chain: Plain) -> Plain:
 
 
 def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
-    """Return a transparent proxy's outbound listener and original destination
-    cluster.
+    """Return a transparent proxy's outbound listener and original destination cluster.
+
+    The listener uses ``port``, and has filter chains that match the IP addresses of the
+    upstreams in ``implied``.
     """
     chains: list[Plain] = []
     found: list[Plain] = []

@@ -17,8 +17,9 @@ def downstream_socket(
     *,
     asks_client: bool = True,
 ) -> Plain:
-    """Return a listener's TLS transport socket with the leaf certificate of
-    ``service``.
+    """Return a listener's TLS transport socket with a service's leaf certificate.
+
+    If ``asks_client`` is true, clients must present a certificate.
     """
     context = {"trusted_ca": {"inline_string": inputs.trust().roots}}
     return _socket(

@@ -78,7 +78,7 @@ def encode_records(entries: Sequence[Entry]) -> tuple[bytes, array[int]]:
 
 
 class SegmentScan:
-    """The result of scanning a segment up to its first invalid record."""
+    """The valid records of a Raft log segment file, up to its first invalid record."""
 
     def __init__(self, first_index: int, at: int) -> None:
         self.first = first_index
@@ -111,7 +111,11 @@ def parse_record(data: bytes | memoryview, at: int) -> tuple[Entry, int, int] | 
 
 
 def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> SegmentScan:
-    """Scan the valid records with consecutive indexes, starting at offset ``at``."""
+    """Read the consecutive valid records of a Raft log segment, from offset ``at``.
+
+    The record at that offset must have the log index ``first_index``. The scan stops at
+    a record that is invalid or out of sequence.
+    """
     scan = SegmentScan(first_index, at)
     expected = first_index
     view = memoryview(data)

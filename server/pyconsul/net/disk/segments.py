@@ -228,7 +228,10 @@ class LogSegments:
             self._log_dir_fd = -1
 
     def corrupt(self, path: Path, offset: int, what: str) -> CorruptLogError:
-        """Return a ``CorruptLogError`` for a damaged file, with recovery steps."""
+        """Return a ``CorruptLogError`` for a damaged log file, with recovery steps.
+
+        ``what`` describes the damage that was found at byte ``offset`` of the file.
+        """
         return CorruptLogError(
             f"raft: the log is damaged: {path} at offset {offset}: {what}. Nothing "
             "was changed. To recover: if other servers are healthy, move "
@@ -292,10 +295,14 @@ class LogSegments:
     def _valid_records(
         self, path: Path, data: bytes, later: list[Path], found: RecoveredState
     ) -> SegmentScan | None:
-        """Return a scan of the segment's last unbroken sequence of valid records.
+        """Return the last unbroken sequence of valid records in a log segment file.
 
-        Return ``None`` if the segment has no usable records. Raise ``CorruptLogError``
-        if the newest snapshot does not cover the entries that are lost to damage.
+        ``data`` is the file's content, and ``later`` lists the segment files that
+        follow it. ``found`` is the Raft state loaded so far, which includes the newest
+        snapshot.
+
+        Return ``None`` if the file has no usable records. Raise ``CorruptLogError`` if
+        the file is damaged and the snapshot does not cover the lost entries.
         """
         expected = self._segments[-1].last + 1 if self._segments else None
         first = self._first_index(path, data)
@@ -331,11 +338,15 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: RecoveredState,
     ) -> None:
-        """Accept damage in the Raft log if the newest snapshot covers the lost entries.
+        """Discard the Raft log before a damaged record, or raise an error.
 
-        The log before the damage is discarded in that case. ``resumes_at`` is the first
-        valid index after the damage, or the list of later segment files. Raise
-        ``CorruptLogError`` if no snapshot covers the lost entries.
+        The log is discarded if the newest snapshot covers the lost entries. Otherwise
+        ``CorruptLogError`` is raised.
+
+        ``what`` describes the damage for the warning or error message. ``resumes_at``
+        is the first valid log index after the damage, or the list of later segment
+        files. ``found`` is the Raft state loaded so far, which includes the newest
+        snapshot.
         """
         if not isinstance(resumes_at, int):
             resumes_at = _first_of(resumes_at[0]) if resumes_at else 0

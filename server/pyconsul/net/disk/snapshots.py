@@ -281,7 +281,7 @@ class MemorySnapshots:
             raise KeyError(meta.index)
 
     def committed(self, meta: SnapshotMeta, pieces: list[bytes]) -> None:
-        """Replace the stored snapshot with a newly written snapshot."""
+        """Replace the stored snapshot with the new snapshot data in ``pieces``."""
         self._meta, self._pieces = meta, pieces
 
 

@@ -161,12 +161,12 @@ class DiskStore:
                 self._files.prepare_spare()
 
     def _write_with_retry(self, work: list[_Job], closing: bool) -> bool:
-        """Write the queued log writes in ``work`` to disk, retrying while the disk is
-        full.
+        """Perform the queued log writes in ``work``, retrying while the disk is full.
 
         A lack of file descriptors is retried in the same way. Writes that are submitted
-        between attempts are added to ``work`` and also written. Return ``False`` if the
-        store was closed before the write succeeded.
+        between attempts are added to ``work`` and also performed. If ``closing`` is
+        true, the store is shutting down and there is no retry. Return whether the
+        writes succeeded before the store was closed.
         """
         left = [*work]
         reported = False
@@ -217,7 +217,10 @@ class DiskStore:
         return True
 
     def _write(self, jobs: list[_Job]) -> None:
-        """Write the jobs in order, removing each from the list once it is written."""
+        """Perform the queued Raft log writes in order.
+
+        Each write is removed from the list ``jobs`` once it is complete.
+        """
         while jobs:
             reset_to = jobs[0].reset_to
             if reset_to is None:

@@ -466,13 +466,13 @@ class GossipPool:
     # -- streams ----------------------------------------------------------
 
     def _receive_stream(self, data: bytes) -> bytes | None:
-        """Pass an inbound TCP message to the Serf core and return its reply, if any."""
+        """Pass an inbound TCP message to Serf and return Serf's reply, if any."""
         reply = self._serf.receive_stream(data, monotonic())
         self._process_outputs()
         return reply
 
     def _stream_done(self, stream_id: int, reply: bytes | None, failure: str) -> None:
-        """Report the reply or failure of an outbound TCP exchange to the Serf core."""
+        """Report the reply or failure of an outbound TCP exchange to Serf."""
         self._stream_failure = failure
         self._serf.stream_done(stream_id, reply, monotonic())
         self._process_outputs()

@@ -124,7 +124,12 @@ class StreamExchanges:
             await writer.drain()
 
     async def _read(self, reader: asyncio.StreamReader, *, reply: bool) -> bytes | None:
-        """Read one complete message; return ``None`` if the peer closes first."""
+        """Read one complete gossip message from a TCP connection.
+
+        ``reply`` says whether the expected message is a reply instead of a request.
+        Return ``None`` if the peer closes the connection before the message is
+        complete.
+        """
         settings = self._options.memberlist_settings()
         parser = StreamReader(
             self._keyring,

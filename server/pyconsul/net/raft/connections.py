@@ -63,7 +63,8 @@ class Receiver(Protocol):
     ) -> None:
         """Receive a Raft snapshot of ``size`` bytes from the leader at ``address``.
 
-        Raise ``ConsulError`` if the snapshot cannot be accepted.
+        Each call to ``read`` returns the next chunk of the snapshot. Raise
+        ``ConsulError`` if the snapshot cannot be accepted.
         """
         ...
 
@@ -380,7 +381,11 @@ class InboundConnection:
         self._has_capacity = asyncio.Event()
 
     def add(self, tag: int, kind: int) -> ResponseSlot:
-        """Reserve and return a place in the response queue for a new request."""
+        """Reserve and return a place in the response queue for a new Raft request.
+
+        ``tag`` is the transport's ID for the request, and ``kind`` is the request's
+        type.
+        """
         slot = ResponseSlot(self, tag, kind)
         self.slots.append(slot)
         return slot

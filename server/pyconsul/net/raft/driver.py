@@ -288,7 +288,8 @@ class RaftDriver(RaftPump):
         """Whether a leader has brought this server's state up to date since startup.
 
         A restarted server applies its log only after a leader has committed an entry.
-        A stale read before that would report that existing data is missing.
+        Until that happens, a stale read on this server would wrongly report that
+        existing data is missing.
         """
         core = self.core
         if core is None or (
@@ -414,10 +415,11 @@ class RaftDriver(RaftPump):
         return meta, self.fsm.snapshot()
 
     async def user_restore(self, chunks: Iterable[bytes], index: int) -> None:
-        """Replace the state with an archive's ``state.bin`` (``PUT /v1/snapshot``).
+        """Replace the cluster state with a snapshot archive (``PUT /v1/snapshot``).
 
-        ``index`` is the archive's index. The restored state gets an index after all
-        logged entries, and followers receive it as a snapshot. Raises ``NoLeaderError``
+        ``chunks`` yields the content of the archive's ``state.bin``, and ``index`` is
+        the archive's Raft index. The restored state gets an index after all logged
+        entries, and followers receive it as a Raft snapshot. Raises ``NoLeaderError``
         or ``ConsulError``.
         """
         await self._snapshots.user_restore(chunks, index)

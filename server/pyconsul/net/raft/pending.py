@@ -34,11 +34,12 @@ _Futures = list[asyncio.Future[Any]]
 
 
 class Batch:
-    """Commands that are proposed together, with one future per command.
+    """Commands that are proposed to Raft together, with one future per command.
 
-    Large commands are split into chunks. ``extensions`` then holds the chunk position
-    for each item of ``commands`` (empty for an unsplit command), and a split command's
-    future waits for its last chunk.
+    A command that is too large for one log entry is split into chunks, and its future
+    resolves with the last chunk. After a split, the ``commands`` attribute holds the
+    data of each log entry. The ``extensions`` attribute holds each entry's chunk
+    position, which is empty for a command that was not split.
     """
 
     __slots__ = ("_ends", "commands", "extensions", "futures")

@@ -539,9 +539,11 @@ class RaftPump:
     async def receive_snapshot(
         self, message: SnapshotRequest, address: str, size: int, read: Read
     ) -> None:
-        """Receive a snapshot of ``size`` bytes from the leader.
+        """Receive a Raft snapshot of ``size`` bytes from the leader at ``address``.
 
-        Raises ``ConsulError`` if the snapshot cannot be accepted now.
+        Each call to ``read`` returns the next chunk of the snapshot. Raises
+        ``ConsulError`` if this server is not running or is not ready to install a
+        snapshot.
         """
         if self.core is None or self._failed is not None:
             raise self._failed or ConsulError("raft is not started")

@@ -314,9 +314,11 @@ class RaftSnapshots:
         size: int,
         read: Callable[[], Awaitable[bytes]],
     ) -> None:
-        """Store a snapshot from the leader in a file, then pass the request to Raft.
+        """Store the leader's snapshot in a file, and pass its request to Raft.
 
-        Raises ``ConsulError`` if the snapshot cannot be accepted now.
+        ``message`` is the request. Each call to ``read`` returns the next chunk of the
+        snapshot, which has ``size`` bytes. Raises ``ConsulError`` if another snapshot
+        is being received or restored, or if the file cannot be written.
         """
         core = self._host.core
         if core is None or self._receiving or core.held:
@@ -407,7 +409,11 @@ class RaftSnapshots:
     # --- archives ---
 
     async def user_restore(self, chunks: Iterable[bytes], index: int) -> None:
-        """Replace the state with a snapshot archive whose last index is ``index``."""
+        """Replace the cluster state with the data from a user's snapshot archive.
+
+        ``chunks`` yields the serialized state, and ``index`` is the archive's Raft
+        index.
+        """
         await self._host.barrier()
         core = self._host.core
         if core is None:

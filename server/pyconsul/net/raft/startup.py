@@ -152,7 +152,7 @@ def make_core(
 
 
 def _members(found: RecoveredState) -> Configuration:
-    """Return the latest membership in the recovered log or snapshot."""
+    """Return the latest Raft membership in ``found``, the state loaded from disk."""
     if found.configurations:
         return decode_configuration(found.configurations[-1][1])
     return found.snapshot.configuration if found.snapshot else Configuration()
@@ -181,7 +181,11 @@ async def _write_configuration(
     found: RecoveredState,
     configuration: Configuration,
 ) -> None:
-    """Append a Raft membership entry to the stored log, in a new term."""
+    """Append a Raft membership entry to the stored log, in a new term.
+
+    ``durably`` runs the write and waits until it is on disk. ``found`` is the Raft
+    state that was loaded at startup, and is updated to include the new entry.
+    """
     data = encode_configuration(configuration)
     state = HardState(term=found.hard_state.term + 1)
     index = found.last_index + 1

@@ -37,7 +37,12 @@ def _format_peer(peer: Peer) -> str:
 def info_section(
     core: Raft, *, contact_ms: int, pending: int, stopped: bool
 ) -> dict[str, str]:
-    """Return the ``raft`` section of ``consul info``."""
+    """Return the ``raft`` section of ``consul info``.
+
+    ``contact_ms`` is the time since the last leader contact, and ``pending`` is
+    reported as ``fsm_pending``. If ``stopped`` is true, the state is shown as
+    ``Shutdown``.
+    """
     log = core.log
     servers = core.configuration.servers
     others = len(core.configuration.voters() - {core.id})

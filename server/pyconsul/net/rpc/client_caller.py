@@ -151,7 +151,11 @@ class ClientCaller:
             self._pinging = asyncio.get_running_loop().create_task(self.rebalance())
 
     async def rebalance(self) -> None:
-        """Shuffle the servers and move the first responsive server to the front."""
+        """Choose a new preferred server, to spread client agents across the servers.
+
+        The servers are pinged in random order, and the first server that responds moves
+        to the front of the server list.
+        """
         order = self.servers.shuffle()
         healthy = ""
         for address in order:

@@ -167,8 +167,10 @@ class RpcDispatcher:
         self._counted = size
 
     def _serve(self, header: dict[str, Any], body: Any) -> bool:
-        """Execute one RPC request and return whether the stream can serve the next one
-        now.
+        """Start one RPC request, and return whether the next can be served now.
+
+        The result is false, for example, if the call is still running or the request
+        was rejected.
         """
         service = self._service
         name, seq = header.get("ServiceMethod", ""), header.get("Seq", 0)
@@ -278,7 +280,11 @@ class RpcDispatcher:
         )
 
     def _reject(self, name: str, seq: int, text: str) -> None:
-        """Reject an undecodable request and close the stream, as Go does."""
+        """Respond to an undecodable RPC request with the error message ``text``.
+
+        ``name`` and ``seq`` are the request's method name and sequence number. The
+        stream is then closed, as Go's net/rpc server does.
+        """
         header = {"Error": text, "Seq": seq, "ServiceMethod": name}
         self._channel.write(self._stream, encode_pair(header, {}))
         self._channel.finish(self._stream)

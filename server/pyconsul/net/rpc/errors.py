@@ -117,5 +117,9 @@ def dial_error(address: str, error: OSError) -> RpcConnectionError:
 
 
 def broken_call(reason: str = "EOF", *, sent: bool) -> RpcConnectionError:
-    """Return the error for a call whose connection or stream broke."""
+    """Return the error for an RPC whose connection or stream broke.
+
+    ``sent`` says whether the request was sent, so that the server might have executed
+    it.
+    """
     return RpcConnectionError(f"{RELAY_PREFIX}{reason}", sent=sent)

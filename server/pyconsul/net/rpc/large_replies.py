@@ -87,7 +87,7 @@ def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
 
 
 class _Items(list[Any]):
-    """The items of a large RPC reply.
+    """The list of items in a large RPC reply.
 
     When the list is discarded, its items are freed a few at a time, so that freeing
     them does not block the event loop.

@@ -211,7 +211,7 @@ class RpcPool:
         self._by_address.clear()
 
     def forget(self, link: _ClientLink) -> None:
-        """Stop assigning new calls to a connection."""
+        """Stop assigning new calls to the connection ``link``."""
         if self._by_address.get(link.address) is link:
             del self._by_address[link.address]
 
@@ -532,7 +532,11 @@ class _ClientLink(YamuxLink):
                 link_futures(reply, call)
 
     def _on_end(self, ident: int, *, sent: bool) -> None:
-        """Remove a stream that the server closed, and fail its call if it has one."""
+        """Remove the yamux stream with the ID ``ident`` after the server has closed it.
+
+        If a call was using the stream, the call fails. ``sent`` says whether the server
+        might have executed that call.
+        """
         stream = self._streams.pop(ident, None)
         if stream is None:
             return

@@ -235,7 +235,10 @@ class RpcServer:
                 del self._by_ip[ip]
 
     def serve(self, transport: asyncio.Transport, tag: int, rest: bytes = b"") -> None:
-        """Hand a connection to the protocol selected by its first byte, ``tag``."""
+        """Hand a connection to the protocol selected by its first byte, ``tag``.
+
+        ``rest`` holds any bytes that were already received after ``tag``.
+        """
         if reason := self._rejection_reason(transport, tag):
             peer = transport.get_extra_info("peername")
             _log.warning("%s: conn=from=%s:%d", reason, *peer[:2])
@@ -295,11 +298,12 @@ class RpcServer:
     async def _start_tls(
         self, plain: asyncio.Transport, tls: IncomingTls, *, new: bool
     ) -> None:
-        """Upgrade a connection to TLS.
+        """Upgrade the unencrypted RPC connection ``plain`` to TLS.
 
-        After the handshake, the client normally sends another byte that selects the
-        protocol. If ``new`` is true, the client has no certificate. Such a client sends
-        no second protocol byte and can call only the methods in ``INSECURE_METHODS``.
+        After the handshake, the client normally sends a byte that selects the protocol.
+        If ``new`` is true, the client is an agent that has no certificate yet. Such a
+        client does not send that byte, and can call only the methods in
+        ``INSECURE_METHODS``.
         """
         inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s
@@ -388,7 +392,11 @@ class RpcServer:
 def _switch(
     transport: asyncio.Transport, protocol: asyncio.Protocol, rest: bytes
 ) -> None:
-    """Switch a connection to ``protocol`` and replay the bytes already read."""
+    """Switch a connection to ``protocol``.
+
+    ``rest`` holds the bytes that were already read, which are passed to the new
+    protocol.
+    """
     transport.set_protocol(protocol)
     if rest:
         protocol.data_received(rest)

@@ -37,7 +37,11 @@ class ServerList:
 
     @property
     def first(self) -> str:
-        """The preferred server's address, or "" if there is none or all are offline."""
+        """The preferred server's address.
+
+        It is "" if no server is known, or if no server responded to the last round of
+        pings.
+        """
         return self._order[0] if self._order and not self.offline else ""
 
     @property

@@ -222,8 +222,9 @@ async def serve_snapshots(
 ) -> None:
     """Serve one snapshot save or restore request that arrived on the RPC port.
 
-    ``plain`` is the decoded msgpack request, and ``port`` is the service that executes
-    it. This function is the ``snapshot`` handler of ``RpcServer``.
+    ``plain`` is the decoded msgpack request, and ``port`` is the ``SnapshotService``
+    that executes it. ``folder`` is the directory for temporary files. ``RpcServer``
+    calls this function for snapshot connections.
     """
     try:
         request = from_plain(plain, SnapshotRequest)

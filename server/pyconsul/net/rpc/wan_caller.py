@@ -147,7 +147,7 @@ class WanCaller:
             self._leave(address)
 
     def _leave(self, address: str) -> None:
-        """Stop pinging an address and sending RPCs to it, after its server was removed.
+        """Stop sending pings and RPCs to the address of a removed server.
 
         This does nothing if another known server has the same address.
         """

@@ -24,9 +24,11 @@ from pyconsul.types.messages import Reply
 class RpcMethod:
     """The encoders and decoders for one RPC method's arguments and reply.
 
-    ``kind`` is the argument type. Some methods report a missing value as an error on
-    the wire. For those methods, ``reply_to_plain`` raises ``NotFoundError`` on the
-    server, and ``absent_reply`` converts the error back to an empty reply on the
+    The ``kind`` field is the type of the arguments.
+
+    Some RPC methods send a "Query not found" error when the requested object does not
+    exist. For those methods, the reply encoder raises ``NotFoundError`` on the server,
+    and the ``absent_reply`` method converts the error back to an empty reply on the
     client.
     """
 

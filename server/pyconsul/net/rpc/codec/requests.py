@@ -56,7 +56,7 @@ _NOT_FIELDS = frozenset(("passing_only",))
 
 
 def _set_fields(kind: type[msgspec.Struct]) -> Write:
-    """Return an encoder for ``kind`` that omits fields with default values."""
+    """Return an encoder for the request struct ``kind`` that omits default values."""
     fields = [
         (field.encode_name, field.name, field.default)
         for field in msgspec.structs.fields(kind)

@@ -45,7 +45,10 @@ RAW_LIMIT = 64 << 20
 
 
 def wrong_type_error(what: str, value: Any, wanted: str) -> MsgpackError:
-    """Return the decode error for a field whose value has the wrong type."""
+    """Return the decode error for a msgpack field whose value has the wrong type.
+
+    ``what`` is the name of the field, and ``wanted`` is the name of the expected type.
+    """
     return MsgpackError(f"msgpack decode error: {what}: {_name(value)} for {wanted}")
 
 
@@ -56,7 +59,8 @@ def _name(value: Any) -> str:
 def as_map(value: Any, what: str) -> Plain:
     """Return ``value`` if it is a map, or ``{}`` for nil.
 
-    Raise ``MsgpackError`` for any other type.
+    Raise ``MsgpackError`` for any other type. ``what`` names the field in the error
+    message.
     """
     if value is None:
         return {}
@@ -68,7 +72,8 @@ def as_map(value: Any, what: str) -> Plain:
 def as_list(value: Any, what: str) -> list[Any]:
     """Return ``value`` if it is a list, or ``[]`` for nil.
 
-    Raise ``MsgpackError`` for any other type.
+    Raise ``MsgpackError`` for any other type. ``what`` names the field in the error
+    message.
     """
     if value is None:
         return []
@@ -80,7 +85,8 @@ def as_list(value: Any, what: str) -> list[Any]:
 def as_text(value: Any, what: str) -> str:
     """Return ``value`` if it is a string, or ``""`` for nil.
 
-    Raise ``MsgpackError`` for any other type.
+    Raise ``MsgpackError`` for any other type. ``what`` names the field in the error
+    message.
     """
     if value is None:
         return ""
@@ -92,7 +98,8 @@ def as_text(value: Any, what: str) -> str:
 def as_bool(value: Any, what: str) -> bool:
     """Return ``value`` if it is a boolean, or ``False`` for nil.
 
-    Raise ``MsgpackError`` for any other type.
+    Raise ``MsgpackError`` for any other type. ``what`` names the field in the error
+    message.
     """
     if value is None:
         return False
@@ -104,7 +111,8 @@ def as_bool(value: Any, what: str) -> bool:
 def as_uint(value: Any, what: str) -> int:
     """Return ``value`` if it is a non-negative integer, or 0 for nil.
 
-    Raise ``MsgpackError`` for any other value.
+    Raise ``MsgpackError`` for any other value. ``what`` names the field in the error
+    message.
     """
     if value is None:
         return 0
@@ -116,7 +124,8 @@ def as_uint(value: Any, what: str) -> int:
 def texts(value: Any, what: str) -> list[str]:
     """Return ``value`` as a list of strings, or ``[]`` for nil.
 
-    Raise ``MsgpackError`` for any other type.
+    Raise ``MsgpackError`` for any other type. ``what`` names the field in the error
+    message.
     """
     return [as_text(item, what) for item in as_list(value, what)]
 
@@ -131,12 +140,18 @@ def tags_by_name(value: Any) -> dict[str, list[str]]:
 
 
 def items(value: Any, what: str, read: Callable[[Any], T]) -> list[T]:
-    """Decode each item of a list with ``read``, skipping nil items."""
+    """Decode each item of the msgpack list ``value`` with ``read``, skipping nil items.
+
+    ``what`` names the field in error messages.
+    """
     return [read(item) for item in as_list(value, what) if item is not None]
 
 
 def records(what: str, kind: type[S]) -> Callable[[Any], list[S]]:
-    """Return a decoder for a list of records of type ``kind``."""
+    """Return a decoder for a list of records of type ``kind``.
+
+    ``what`` names the list's field in error messages.
+    """
     return lambda value: items(value, what, lambda one: from_plain(one, kind))
 
 

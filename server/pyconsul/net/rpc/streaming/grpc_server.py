@@ -178,10 +178,10 @@ class GrpcConnection:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _close_if_idle(self, was_active: bool) -> None:
-        """Close the connection if it has no active call now and had none at the last
-        check.
+        """Close the connection if two consecutive idle checks found no active call.
 
-        Otherwise, schedule the next check.
+        ``was_active`` says whether the previous check found an active call. If the
+        connection stays open, the next check is scheduled.
         """
         if self._idle_s is None:
             return
