@@ -50,7 +50,11 @@ def encode(message: Message) -> bytes:
 
 
 def decode(payload: bytes) -> Message:
-    """Decode a Serf message other than a relay; can raise ``MsgpackError``."""
+    """Decode a Serf message from its type byte and msgpack body.
+
+    Raises ``MsgpackError`` if the message is malformed. Messages that are wrapped for
+    forwarding to another node must be decoded with ``decode_relay`` instead.
+    """
     kind = _BODIES.get(payload[0]) if payload else None
     if kind is None:
         raise MsgpackError("unknown serf message type")
@@ -76,7 +80,11 @@ def encode_typed(kind: Kind, body: msgspec.Struct | None) -> bytes:
 
 
 def decode_typed(payload: bytes, kind: Kind, body: type[T]) -> T:
-    """Decode a payload of type ``kind``; raise ``MsgpackError`` for any other type."""
+    """Decode a Serf message that must start with the type byte ``kind``.
+
+    ``body`` is the struct type to decode the rest of ``payload`` into. Raises
+    ``MsgpackError`` if the message has any other type byte.
+    """
     if not payload or payload[0] != kind:
         raise MsgpackError(f"not a {kind.name.lower()} message")
     return _decode_body(payload, body)
@@ -107,7 +115,10 @@ def decode_push_pull(payload: bytes) -> PushPull:
 
 
 def encode_relay(address: tuple[str, int], name: str, message: bytes) -> bytes:
-    """Wrap a message so that another node forwards it to ``address``."""
+    """Wrap a Serf message so that another node forwards it to its destination.
+
+    ``address`` and ``name`` are the address and the name of the destination node.
+    """
     host, port = address
     header = {
         "DestAddr": {"IP": pack_ip(host), "Port": port, "Zone": ""},

@@ -260,9 +260,13 @@ def lan_merge_check(
     """Return a function that checks whether members may join a LAN gossip pool.
 
     The function raises ``MergeRefusedError`` for members of another datacenter or
-    segment, and for duplicate node IDs. ``known`` looks up a pool member by name, so
-    that a joining node is also rejected if it has the ID of a live member. Without that
-    check, the pool would contain both nodes, and no new node could join it.
+    segment, and for duplicate node IDs. ``node_id`` and ``node_name`` identify the
+    local agent.
+
+    ``known`` is a function that looks up a current pool member by name. It is used to
+    reject a joining node that has the ID of a live member. If such a node were
+    admitted, the pool would contain a duplicate ID, and no new node could join the
+    pool.
     """
     holders: dict[str, str] = {}
 
@@ -311,9 +315,11 @@ def wan_merge_check(members: Sequence[Member]) -> None:
 
 
 def area_merge_check(*datacenters: str) -> Callable[[Sequence[Member]], None]:
-    """Return a function that raises ``MergeRefusedError`` for invalid area members.
+    """Return a function that checks whether members may join a network area.
 
-    A network area admits only the servers of the given datacenters.
+    A network area is a gossip pool for the servers of two datacenters. The function
+    raises ``MergeRefusedError`` unless each member is a server in one of the given
+    ``datacenters``.
     """
 
     def check(members: Sequence[Member]) -> None:

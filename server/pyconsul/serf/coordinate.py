@@ -90,7 +90,11 @@ class CoordinateClient:
         return True
 
     def reset(self) -> None:
-        """Reset the coordinate to the origin and increment ``resets``."""
+        """Reset this node's network coordinate to the origin.
+
+        The counter ``self.resets``, which appears in the pool's statistics, is
+        incremented.
+        """
         self.resets += 1
         self.coordinate = origin()
 
@@ -129,9 +133,11 @@ class CoordinateClient:
     def _apply_force(
         self, own: Coord, other: Coord, force: float, error: float
     ) -> Coord:
-        """Return the coordinate ``own`` moved away from ``other`` by ``force`` seconds.
+        """Return the coordinate ``own`` moved away from the coordinate ``other``.
 
-        A negative ``force`` moves it toward ``other``.
+        ``force`` is the distance to move, in seconds. A negative distance moves ``own``
+        toward ``other``. ``error`` becomes the error estimate of the returned
+        coordinate.
         """
         difference = [a - b for a, b in zip(own.vec, other.vec, strict=True)]
         magnitude = math.hypot(*difference)

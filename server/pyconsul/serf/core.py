@@ -176,9 +176,13 @@ class Serf:
         node_name: str = "",
         ignore_old: bool = False,
     ) -> int:
-        """Start joining the node at ``address``.
+        """Start joining the gossip pool through the node at ``address``.
 
-        Return an ID, which the ``Joined`` output carries when the join has finished.
+        Return an ID for this join. When the join has finished, ``take_outputs`` returns
+        a ``Joined`` event with that ID.
+
+        ``node_name`` is used only in the error message. If ``ignore_old`` is true, user
+        events that were sent before the join are not delivered.
         """
         self.now = now
         join_id = self.memberlist.join(address, now, node_name=node_name)
@@ -187,7 +191,10 @@ class Serf:
         return join_id
 
     def leave(self, now: float) -> None:
-        """Start a graceful leave, which ends with ``LeaveDone``. This is idempotent."""
+        """Start leaving the gossip pool gracefully; repeated calls have no effect.
+
+        When the node has left, ``take_outputs`` returns a ``LeaveDone`` event.
+        """
         self.now = now
         if not self._leaving.has_begun:
             self._rejoining.note_leave()
@@ -195,7 +202,11 @@ class Serf:
         self._collect_outputs()
 
     def force_leave(self, name: str, prune: bool, now: float) -> None:
-        """Mark a failed member as left; ``prune`` removes it from the member list."""
+        """Change the status of the failed member ``name`` to *left* throughout the
+        pool.
+
+        If ``prune`` is true, the member is also removed from the member list.
+        """
         self.now = now
         ltime = self._table.clock.increment()
         intent = LeaveIntent(ltime=ltime, node=name, prune=prune)
@@ -303,9 +314,10 @@ class Serf:
         return self.delegate.coordinate_of(name)
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return the recent round-trip times to a member, in seconds.
+        """Return the recent round-trip times to the member ``name``, in seconds.
 
-        They are recorded only if ``settings.round_trips`` is set.
+        The result is empty unless the Serf settings enable the recording of round-trip
+        times (``Settings.round_trips``).
         """
         return self.delegate.round_trips.of(name)
 

@@ -62,10 +62,12 @@ class PoolDelegate:
         merge: MergeCheck | None,
         ignores_old: Callable[[], bool],
     ) -> None:
-        """Create the delegate.
+        """Create the object that handles memberlist's callbacks for a Serf node.
 
-        ``ignores_old`` returns whether a join in progress asked to ignore the user
-        events that were sent before the join.
+        ``meta`` holds the node's encoded tags. ``merge`` is an optional function that
+        rejects members that must not join the pool. ``ignores_old`` is a function that
+        returns whether a join in progress asked to ignore the user events that were
+        sent before that join.
         """
         self.meta = meta
         self.ignores_old = ignores_old
@@ -205,12 +207,12 @@ class PoolDelegate:
                 )
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
-        """Give a member the chance to deny a report that it is leaving the pool.
+        """Give a member the chance to deny a peer's report that it has left the pool.
 
-        The report (a leave intent) was learned in a push/pull state exchange. If
-        memberlist still considers the member alive, the intent is sent to the member
-        and broadcast. The member might have rejoined since it left. Without its denial,
-        its status on this node would stay *leaving* indefinitely.
+        ``intent`` is that report, which arrived in a full state exchange (push/pull).
+        If memberlist still considers the member alive, the report is sent to the member
+        and broadcast. A member that has rejoined then denies the report. Without the
+        denial, this node would list the member as *leaving* indefinitely.
         """
         member = self._table.get(intent.node)
         if member is not None and member.status is Status.LEAVING:
@@ -231,10 +233,10 @@ class PoolDelegate:
         self._table.updated(node)
 
     def on_conflict(self, known: gossip.Node, other: gossip.Node) -> None:
-        """Report that two nodes use the same name.
+        """Report that the nodes ``known`` and ``other`` use the same node name.
 
-        If it is this node's name and ``resolve_conflicts`` is set, query the pool to
-        decide which node keeps it.
+        If the disputed name is the local node's name and the Serf settings enable
+        conflict resolution, ask the pool's members which node keeps the name.
         """
         self._host.emit(
             NameConflict(name=known.name, known=known.address, other=other.address)

@@ -6,10 +6,11 @@ from pyconsul.serf.messages import EventBody, EventMessage, EventsAt
 
 
 class EventBuffer:
-    """Deduplicates the user events of the last ``slots`` Lamport times.
+    """Remembers recent user events, so that duplicates are not delivered again.
 
-    Older events are rejected. Lamport times without events take no space, so an idle
-    pool stores no events and sends none in a push/pull.
+    The constructor argument ``slots`` is the number of Lamport clock ticks for which an
+    event is remembered. Older events are rejected. Ticks without events take no space,
+    so an idle pool stores no events and sends none in a push/pull state exchange.
     """
 
     def __init__(self, slots: int) -> None:
@@ -24,10 +25,11 @@ class EventBuffer:
         self._by_slot: dict[int, tuple[int, dict[tuple[str, bytes], None]]] = {}
 
     def add(self, message: EventMessage, now_ltime: int) -> bool:
-        """Record an event; return ``False`` if it is a duplicate or too old.
+        """Record a user event; return ``False`` if it is a duplicate or too old.
 
-        ``now_ltime`` is the time of the event Lamport clock, already advanced past the
-        event's own time.
+        ``now_ltime`` is the current value of this node's Lamport clock for user events.
+        The caller must already have advanced that clock past the timestamp of
+        ``message``.
         """
         ltime = message.ltime
         if ltime < self.minimum or ltime + self._slots < now_ltime:
@@ -56,7 +58,11 @@ class EventBuffer:
 
 
 class QueryBuffer:
-    """Deduplicates the queries of the last ``slots`` Lamport times by their IDs."""
+    """Remembers the IDs of recent Serf queries, to detect duplicate queries.
+
+    The constructor argument ``slots`` is the number of Lamport clock ticks for which a
+    query is remembered.
+    """
 
     def __init__(self, slots: int) -> None:
         """Create a buffer that remembers recent Serf queries, to detect duplicates.
@@ -70,7 +76,11 @@ class QueryBuffer:
         self._by_slot: dict[int, tuple[int, set[int]]] = {}
 
     def add(self, ltime: int, query_id: int, now_ltime: int) -> bool:
-        """Record a query; return ``False`` if it is a duplicate or too old."""
+        """Record a Serf query; return ``False`` if it is a duplicate or too old.
+
+        ``ltime`` is the query's Lamport timestamp. ``now_ltime`` is the current value
+        of this node's Lamport clock for queries.
+        """
         if ltime < self.minimum or ltime + self._slots < now_ltime:
             return False
         slot = self._by_slot.get(ltime % self._slots)

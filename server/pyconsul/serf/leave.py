@@ -45,10 +45,12 @@ class GracefulLeave:
         )
 
     def memberlist_left(self) -> None:
-        """Start the final wait, during which the leave propagates through the pool.
+        """Continue a graceful leave after memberlist has announced this node's
+        departure.
 
-        This is called once memberlist has broadcast its leave message, or that
-        broadcast has timed out.
+        Serf calls this method once that announcement was broadcast or has timed out. If
+        other members are alive, the method starts a final delay, during which the
+        announcement propagates through the pool.
         """
         if self._memberlist_left or not self._intent_sent:
             return

@@ -51,10 +51,12 @@ class RecentIntent:
 class MemberTable:
     """The members of a Serf pool by name, with their statuses.
 
-    Membership events are passed to the callback ``emit`` in order. ``on_accused`` is
-    called when a leave intent names this node although this node is not leaving.
-    ``on_prune`` is called when a force-leave asks for a member to be removed from the
-    table. ``on_forgotten`` is called after a member was removed.
+    The constructor takes four callbacks:
+
+    - ``emit`` receives the membership events, in order.
+    - ``on_accused`` is called when a message wrongly claims that this node is leaving.
+    - ``on_prune`` is called when a force-leave asks for a member to be removed.
+    - ``on_forgotten`` is called after a member was removed from the table.
     """
 
     def __init__(

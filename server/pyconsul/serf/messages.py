@@ -55,7 +55,11 @@ class EventBody(Record, frozen=True, kw_only=True):
 
 
 class EventsAt(Record, frozen=True, kw_only=True):
-    """The user events that share one Lamport time."""
+    """The user events that have the same Lamport timestamp.
+
+    Nodes exchange their recent user events in these groups during a push/pull state
+    exchange.
+    """
 
     ltime: int = msgspec.field(name="LTime", default=0)
     events: list[EventBody] = msgspec.field(default_factory=list[EventBody])
@@ -75,7 +79,7 @@ class PushPull(Record, frozen=True, kw_only=True):
 
 
 class EventMessage(Record, frozen=True, kw_only=True):
-    """A user event as it is broadcast; ``coalesce`` is named ``CC`` on the wire."""
+    """The gossip message that broadcasts a user event to the pool."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     name: str = ""
@@ -156,7 +160,10 @@ class UdpAddress(Record, frozen=True, kw_only=True):
 
 
 class RelayHeader(Record, frozen=True, kw_only=True):
-    """The destination of a relayed message, which follows this header."""
+    """The header of a message that a node is asked to forward to another node.
+
+    The header holds the destination, and the message to forward follows the header.
+    """
 
     dest_addr: UdpAddress = UdpAddress()
     dest_name: str = ""

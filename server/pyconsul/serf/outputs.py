@@ -12,7 +12,11 @@ from pyconsul.serf.keys import KeyResponse
 
 
 class QueryEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A query received by this node; call ``Serf.respond`` before ``deadline``."""
+    """Reports that this node has received a Serf query.
+
+    To respond, call ``Serf.respond`` before the time in the ``deadline`` field, at
+    which the query expires.
+    """
 
     ltime: int
     id: int
@@ -25,14 +29,20 @@ class QueryEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueryAck(msgspec.Struct, frozen=True, kw_only=True):
-    """Reports that a node acknowledged this node's query ``id``."""
+    """Reports that another node acknowledged a query that this node sent.
+
+    The ``id`` field identifies the query.
+    """
 
     id: int
     node: str
 
 
 class QueryReply(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's response to this node's query ``id``; duplicates are not reported."""
+    """Reports a node's response to a query that this node sent.
+
+    The ``id`` field identifies the query. Duplicate responses are not reported.
+    """
 
     id: int
     node: str

@@ -36,10 +36,10 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class PendingQuery:
-    """A query that this node sent and that is still collecting responses.
+    """A Serf query that this node sent and that is still collecting responses.
 
-    ``keys`` aggregates the responses to a keyring query, and ``conflict`` aggregates
-    the responses to a name conflict query.
+    For a keyring query, the ``keys`` field aggregates the responses. For a query that
+    resolves a node name conflict, the ``conflict`` field aggregates them.
     """
 
     handle: int
@@ -133,7 +133,10 @@ def conflict_response(member: Member | None) -> bytes:
 
 
 def check_size(data: bytes, limit: int, what: str) -> bytes:
-    """Return ``data``, or raise ``TooLargeError`` if it exceeds ``limit`` bytes."""
+    """Return ``data``, or raise ``TooLargeError`` if it exceeds ``limit`` bytes.
+
+    ``what`` is the name by which the error message refers to the data.
+    """
     if len(data) > limit:
         raise TooLargeError(f"{what} exceeds limit of {limit} bytes")
     return data

@@ -295,10 +295,10 @@ class QueryManager:
             self._host.send(address, relay)
 
     def _relays(self, wanted: int) -> list[tuple[str, int]]:
-        """Return the addresses of up to ``wanted`` random live members to relay a
-        response.
+        """Choose random live members that can forward a query response to the querier.
 
-        The number of random draws is bounded, so fewer members might be found.
+        Return the addresses of up to ``wanted`` members. The number of random draws is
+        bounded, so the result can be shorter even if enough members exist.
         """
         found: dict[str, tuple[str, int]] = {}
         count = len(self._table)

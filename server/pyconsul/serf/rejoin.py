@@ -27,10 +27,11 @@ class Rejoiner:
         self._untried: list[tuple[str, tuple[str, int]]] = []
 
     def begin(self, snapshot: SnapshotState) -> None:
-        """Start rejoining the pool from a Serf snapshot.
+        """Start rejoining the gossip pool from a Serf snapshot.
 
-        The snapshot's members are tried in random order until one join succeeds. Its
-        Lamport times are remembered, so that only later times are written.
+        The snapshot's members are tried in random order until one join succeeds. The
+        snapshot's Lamport clock values are remembered, so that a clock is written to
+        the snapshot file again only after it has advanced.
         """
         self._clock = snapshot.clock
         self._event_clock = snapshot.event_clock

@@ -36,9 +36,10 @@ class SnapshotLog:
     """Tracks the state that a snapshot file's lines describe, and the file's size."""
 
     def __init__(self, *, rejoin_after_leave: bool = False) -> None:
-        """Create an empty snapshot state.
+        """Create an empty model of the contents of a Serf snapshot file.
 
-        With ``rejoin_after_leave``, ``leave`` lines are ignored.
+        If ``rejoin_after_leave`` is true, the lines that record a graceful leave are
+        ignored, so the node rejoins its pool after a restart even if it had left.
         """
         self.size_bytes = 0
         self._rejoin_after_leave = rejoin_after_leave
@@ -83,9 +84,10 @@ class SnapshotLog:
         return self.size_bytes > limit
 
     def compacted(self) -> bytes:
-        """Return the shortest file content that describes the current state.
+        """Return the shortest Serf snapshot file that describes the current state.
 
-        ``size_bytes`` is set to the size of that content.
+        The caller must replace the file with the result, because this object now tracks
+        the result's length as the file's size.
         """
         lines = [alive_line(name, address) for name, address in self._alive.items()]
         lines.append(f"clock: {self._clock}")

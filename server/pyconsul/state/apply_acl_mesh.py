@@ -71,11 +71,12 @@ def _write(
     stored: Plain | None = None,
     modified: int = 0,
 ) -> None:
-    """Store a record, given as a dict, with ``CreateIndex`` and ``ModifyIndex`` set.
+    """Store the dict ``record`` in the table for the schema ``kind``.
 
-    ``index`` is the Raft index of the write. ``modified``, if it is not 0, is stored as
-    ``ModifyIndex`` instead. ``stored`` is the record's previous version, if the caller
-    already has it.
+    ``index`` is the Raft index of the write. It becomes the record's ``ModifyIndex``,
+    unless a non-zero ``modified`` overrides it. A new record also gets ``index`` as its
+    ``CreateIndex``. ``stored`` is the record's previous version, which the caller can
+    pass to save a lookup.
     """
     created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
     indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
@@ -144,9 +145,10 @@ def _delete_method_records(
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
-    """Apply the ACL bootstrap command, which stores the bootstrap token.
+    """Apply the Raft command that stores the ACL bootstrap token.
 
-    If ACLs are already bootstrapped, the command must have the correct reset index.
+    If ACLs are already bootstrapped, raise ``CommandError`` unless the command's
+    ``ResetIndex`` equals the Raft index of the previous bootstrap.
     """
     last = tables.journal.indexes.get(BOOTSTRAP, 0)
     if last and body.get("ResetIndex") != last:
@@ -204,10 +206,12 @@ def _connect_ca(tables: Tables, index: int, body: Plain) -> object:
 
 
 def _set_ca(tables: Tables, index: int, body: Plain, op: str) -> bool:
-    """Check-and-set the CA roots, the CA configuration or both.
+    """Apply a Raft command that writes the CA roots, the CA configuration or both.
 
-    As in Consul 1.7.3, the roots are written first and remain if the configuration's
-    index check fails.
+    ``op`` is ``set-roots``, ``set-config`` or ``set-roots-config``. Both writes use
+    check-and-set, and the result is ``False`` if an expected Raft index does not match.
+    As in Consul 1.7.3, the roots are written first, and they stay written even if the
+    configuration's check-and-set then fails.
     """
     if op != "set-config":
         if tables.journal.indexes.get(CA_ROOTS.name, 0) != body.get("Index", 0):

@@ -1,10 +1,14 @@
-"""Reassemble Raft commands that a leader split into chunks.
+"""Reassemble large Raft commands that a leader split into chunks.
 
-Both pyconsul (``net/raft/pending.py``) and Consul split commands larger than 512 KiB.
-Each chunk is a log entry whose ``Extensions`` is a protobuf message with the fields 1
-(operation), 2 (position) and 3 (chunk count). The command is applied with its last
-chunk. A new term discards incomplete commands, whose proposers have already received an
-error. Pending chunks are part of the state and of snapshots (record type 29).
+Both pyconsul (``net/raft/pending.py``) and Consul split commands that are larger than
+512 KiB. Each chunk is a separate Raft log entry. The entry's ``Extensions`` field holds
+a protobuf message with the command's ID (field 1), the chunk's position (field 2) and
+the number of chunks (field 3).
+
+A command is applied when its last chunk arrives. When a new Raft term starts,
+incomplete commands are discarded, because their proposers have already received an
+error. The chunks of incomplete commands are part of the replicated state, and snapshots
+store them as record type 29.
 """
 
 from __future__ import annotations
@@ -109,7 +113,12 @@ class ChunkAssembler:
 
 
 def encode_chunk_info(place: ChunkInfo) -> bytes:
-    """Encode a chunk's ``Extensions`` as protobuf, which omits zero fields."""
+    """Encode the metadata of one chunk of a large Raft command as protobuf.
+
+    ``place`` holds the command's ID, the chunk's position and the number of chunks. The
+    result goes into the ``Extensions`` field of the chunk's Raft log entry. Fields that
+    are zero are omitted.
+    """
     fields = ((_OP, place.op), (_POSITION, place.position), (_COUNT, place.count))
     return b"".join(
         bytes((number << 3,)) + _encode_varint(value)
@@ -119,7 +128,11 @@ def encode_chunk_info(place: ChunkInfo) -> bytes:
 
 
 def decode_chunk_info(extensions: bytes) -> ChunkInfo:
-    """Decode a chunk's ``Extensions``; raises ``CommandError`` if invalid."""
+    """Decode the metadata of one chunk of a large Raft command.
+
+    ``extensions`` is the protobuf message in the ``Extensions`` field of the chunk's
+    Raft log entry. Raises ``CommandError`` if the message is invalid.
+    """
     numbers = {_OP: 0, _POSITION: 0, _COUNT: 0}
     at = 0
     while at < len(extensions):

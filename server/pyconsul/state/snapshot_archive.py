@@ -123,11 +123,14 @@ def _member(name: str, size: int) -> bytes:
 def read_archive_file(
     source: BinaryIO, state: BinaryIO | None, limit: int = STATE_LIMIT
 ) -> SnapshotMeta:
-    """Verify an archive, copy its state to ``state`` if given, and return its metadata.
+    """Verify the snapshot archive in the file ``source`` and return its metadata.
 
-    ``source`` is read from its current position to its end. Raises ``ArchiveError`` if
-    the data is corrupt or is not a snapshot archive; the caller must then discard
-    ``state``.
+    ``source`` is read from its current position to its end. If the file ``state`` is
+    given, the archive's ``state.bin`` is copied to it. ``limit`` is the maximum size of
+    ``state.bin`` in bytes.
+
+    Raises ``ArchiveError`` if the data is corrupt or is not a snapshot archive. The
+    caller must then discard whatever was written to ``state``.
     """
     start = source.read(_GZIP_HEAD)
     if len(start) < _GZIP_HEAD:

@@ -163,10 +163,11 @@ class RecordStats(msgspec.Struct):
 
 
 class Summary:
-    """The record counts and sizes that ``snapshot inspect`` shows.
+    """The record counts and sizes that the ``snapshot inspect`` command shows.
 
-    With ``details``, KV keys that start with ``prefix`` are also counted, grouped by
-    their first ``depth`` path segments.
+    If the constructor argument ``details`` is true, the summary also breaks down the KV
+    keys that start with the argument ``prefix``. The argument ``depth`` is the number
+    of leading path segments by which these keys are grouped.
     """
 
     def __init__(self, *, details: bool = False, depth: int = 2, prefix: str = ""):
@@ -205,7 +206,10 @@ class Summary:
 
 
 def by_size(shares: dict[str, RecordStats]) -> list[RecordStats]:
-    """Return the statistics sorted by total size, largest first."""
+    """Return the values of ``shares``, sorted by total size with the largest first.
+
+    ``shares`` maps each snapshot record type or KV key prefix to its statistics.
+    """
     return sorted(shares.values(), key=lambda share: (-share.sum, share.name))
 
 

@@ -47,9 +47,9 @@ _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 class StateStore:
     """The replicated state of one datacenter, including the catalog and KV store.
 
-    Query methods return a ``Read``, which has the result, its Raft index and the change
-    notifications that a blocking query subscribes to. Each method's docstring describes
-    ``Read.value``.
+    Query methods return a ``Read`` object. It holds the data, the data's Raft index and
+    the change notifications that a blocking query subscribes to. The docstring of each
+    query method describes only the data, which is in ``Read.value``.
     """
 
     def __init__(self, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
@@ -154,9 +154,11 @@ class StateStore:
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes
     ) -> object:
-        """Buffer one chunk of a large Raft command.
+        """Buffer one chunk of a large Raft command that was split across log entries.
 
-        When the last chunk arrives, the reassembled command is applied.
+        ``data`` is the chunk, and ``extensions`` is the log entry's metadata, which
+        gives the chunk's position. When the last chunk arrives, the reassembled command
+        is applied and its result is returned.
         """
         try:
             command = self._tables.chunks.add(term, data, extensions)
@@ -253,11 +255,11 @@ class StateStore:
         self._tables.use_rules(rules or DEFAULT)
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the pairs of stored records whose IDs differ only by case.
+        """Return the pairs of records that prevent an upgrade to the version ``rules``.
 
-        ``rules`` is a version of the rules for applying Raft commands. Pairs are
-        reported if that version would treat their IDs as equal, and they prevent the
-        upgrade to it.
+        ``rules`` is a version of the rules for applying Raft commands. Two records
+        conflict if their IDs differ only by case and that version treats such IDs as
+        equal.
         """
         return self._tables.case_conflicts(rules)
 
@@ -286,13 +288,16 @@ class StateStore:
         self.prepare(chunks)()()
 
     def prepare(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
-        """Load a ``state.bin`` snapshot and return a function that installs it.
+        """Load a ``state.bin`` snapshot without replacing the current state yet.
 
-        This method can run in any thread. It raises ``MsgpackError`` for corrupt input.
+        A restore has three steps:
 
-        The returned function must be called in the thread that applies Raft commands.
-        It quickly replaces the state and wakes all blocking queries. It returns a
-        cleanup function that frees the old state and can run in any thread.
+        1. This method decodes the snapshot. It can run in any thread, and raises
+           ``MsgpackError`` for corrupt input. It returns an install function.
+        2. The install function quickly replaces the state and wakes all blocking
+           queries. It must run in the thread that applies Raft commands. It returns a
+           cleanup function.
+        3. The cleanup function frees the old state. It can run in any thread.
         """
         tables = Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
         try:
@@ -412,10 +417,10 @@ class StateStore:
             read.cells += found.cells
 
     def node_services(self, node: str) -> Read:
-        """Read a node and its services, as ``NodeServices``.
+        """Read a node and its services, as a ``NodeServices`` record.
 
-        ``node`` is a node name or a prefix of a node ID. The value is ``None`` if no
-        node matches.
+        ``node`` is a node name or a prefix of a node ID. If no node matches, the
+        returned ``Read`` holds ``None`` instead of a record.
         """
         return self._reads.node_services(node)
 
@@ -428,7 +433,10 @@ class StateStore:
         return self._reads.service_checks(name, meta_filters)
 
     def checks_in_state(self, state: str, meta_filters: Meta = None) -> Read:
-        """Read the ``HealthCheck`` rows with a status; ``any`` matches all checks."""
+        """Read the health checks whose status is ``state``, as ``HealthCheck`` rows.
+
+        If ``state`` is ``any``, checks of every status are included.
+        """
         return self._reads.checks_in_state(state, meta_filters)
 
     def check_service_nodes(
@@ -467,10 +475,10 @@ class StateStore:
         return read
 
     def downstream_proxies(self, service: str) -> Read:
-        """Read the proxies that have this service as an upstream.
+        """Read the proxies that have ``service`` as an upstream.
 
-        The value is a list of ``ServiceInstance`` rows. An empty service name selects
-        the transparent proxies.
+        The returned ``Read`` holds a list of ``ServiceInstance`` rows. If ``service``
+        is empty, the list has the transparent proxies instead.
         """
         return self._reads.downstream_proxies(service)
 
@@ -510,20 +518,23 @@ class StateStore:
         return self._config.chain(compile_request)
 
     def config_read(self, value: object, names: Iterable[str]) -> Read:
-        """Wrap ``value`` in a ``Read`` that depends on the config entries in ``names``.
+        """Wrap ``value`` in a query result (``Read``) that watches config entries.
 
-        A blocking query on it wakes when a router, splitter, resolver,
-        ``service-defaults`` or ``proxy-defaults`` entry with one of these names
-        changes.
+        ``names`` lists the config entry names to watch. A blocking query on the result
+        wakes when a router, splitter, resolver, ``service-defaults`` or
+        ``proxy-defaults`` entry with one of these names changes.
         """
         return self._config.routing_read(value, names)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
     ) -> None:
-        """Raise ``CommandError`` if writing ``entry`` would break any config entry.
+        """Raise ``CommandError`` if writing ``entry`` would make a config entry
+        invalid.
 
-        If ``gone`` is true, this method checks the deletion of ``entry`` instead.
+        Discovery chains, ingress gateway listeners and L7 intentions are checked. If
+        ``gone`` is true, this method checks the deletion of ``entry`` instead of a
+        write.
         """
         self._config.check_change(entry, datacenter, gone=gone)
 
@@ -571,9 +582,11 @@ class StateStore:
         return self._tables.queries.get(query_id)
 
     def resolve_query(self, wanted: str, segment: str = "") -> PreparedQuery | None:
-        """Find a prepared query by ID or name, rendering it if it is a template.
+        """Return the prepared query whose ID or name is ``wanted``, or ``None``.
 
-        ``segment`` is the requesting agent's network segment.
+        If the name matches a query template, the template's variables are filled in.
+        ``segment`` is the requesting agent's network segment, which a template can
+        refer to.
         """
         return self._tables.queries.resolve(wanted, segment)
 

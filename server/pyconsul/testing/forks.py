@@ -25,10 +25,11 @@ END_S = 10.0
 
 @dataclass(slots=True)
 class Forked:
-    """A forked child process.
+    """A handle to a child process that the fork server created to run test agents.
 
-    ``orders`` is its command socket. The fork server writes the child's PID and exit
-    status to ``_status_fd``.
+    The test process sends commands to the child on the socket in the ``orders`` field.
+    The fork server reports the child's PID and exit status through the pipe in the
+    ``_status_fd`` field.
     """
 
     orders: socket.socket
@@ -82,11 +83,14 @@ class Forked:
 
 
 class Forks:
-    """Manages the fork server, a helper process that forks children to run test agents.
+    """Manages the fork server, a helper process that forks children for test agents.
 
     The fork server is started on first use. If the test process itself forks, the new
-    process gets its own fork server. ``program`` holds the Python interpreter arguments
-    that run the server. The number of a socket descriptor is appended to them.
+    process gets its own fork server.
+
+    The constructor argument ``program`` holds the Python interpreter arguments that run
+    the fork server. The descriptor number of the socket on which the server receives
+    requests is passed as an additional argument.
     """
 
     def __init__(

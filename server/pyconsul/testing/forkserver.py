@@ -45,9 +45,11 @@ _PR_SET_PDEATHSIG = 1
 
 
 class ForkServer:
-    """Forks a child for each request on ``control`` and calls ``run`` in the child.
+    """A process that forks a child for each request that it receives on a socket.
 
-    ``modules`` are imported before the first fork.
+    The constructor takes that socket (``control``), the function that each child runs
+    (``run``), and the names of the modules to import before the first fork
+    (``modules``).
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class ForkServer:
         self._woken.setblocking(False)
 
     def serve(self) -> None:
-        """Serve fork requests until ``control`` closes."""
+        """Fork a child for each request, until the test process closes the request
+        socket.
+        """
         signal.signal(signal.SIGCHLD, _wake)
         signal.set_wakeup_fd(self._woken.fileno(), warn_on_full_buffer=False)
         loop_factory()
@@ -122,7 +126,14 @@ class ForkServer:
                 os.close(status_fd)
 
     def _child(self, orders: int, status_fd: int, outputs: Sequence[int]) -> None:
-        """Run the child process; this method does not return."""
+        """Run the newly forked child process until it exits; this method does not
+        return.
+
+        The arguments are file descriptors. ``orders`` is the socket on which the child
+        receives commands, and ``outputs`` become its stdout and stderr. ``status_fd``
+        is the pipe on which the fork server reports the child's status, so the child
+        closes it.
+        """
         status = 1
         try:
             signal.set_wakeup_fd(-1)

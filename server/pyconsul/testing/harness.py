@@ -126,10 +126,11 @@ class Agent:
     def wait_for(
         self, path: str, right: Callable[[Any], Any] = bool, seconds: float = 10.0
     ) -> Any:
-        """Poll ``GET path`` until ``right(body)`` is true, and return that body.
+        """Poll ``GET path`` until the response is as expected, and return its body.
 
-        Raises ``TimeoutError`` after ``seconds``; its message includes the last
-        response.
+        ``right`` is a function that receives the decoded body and returns whether it is
+        as expected. After ``seconds``, this method raises ``TimeoutError`` with the
+        last response in the message.
         """
         deadline = time.monotonic() + seconds
         last: Any = None
@@ -359,7 +360,12 @@ def _members(
     election_s: float,
     token: str,
 ) -> list[Agent]:
-    """Return the agents of a cluster, not started yet."""
+    """Create the ``Agent`` handles of a test cluster, without starting the agents.
+
+    ``servers`` and ``clients`` are the numbers of agents to run on ``host``. Each agent
+    gets a data directory under ``directory``, the command-line ``flags`` and the ACL
+    token ``token``. ``election_s`` is the Raft election timeout in seconds.
+    """
     names = [f"server-{number + 1}" for number in range(servers)]
     names += [f"client-{number + 1}" for number in range(clients)]
     numbers = iter(free_ports(len(names) * len(PORTS)))

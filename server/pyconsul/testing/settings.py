@@ -93,7 +93,11 @@ def locked(token: str) -> Mapping[str, Any]:
 
 
 def configuration(spec: Spec, told: Mapping[str, Any] | None = None) -> AgentConfig:
-    """Build a test agent's configuration; raises ``ConfigError``."""
+    """Build a test agent's configuration from the name, flags and ports in ``spec``.
+
+    ``told`` holds the settings that servers sent through auto-config, if any. Raises
+    ``ConfigError`` if the configuration is invalid.
+    """
     ports = dict.fromkeys(("https", "grpc"), -1) | spec.ports
     argv = [
         f"-node={spec.name}",

@@ -1,11 +1,12 @@
-"""Config entry records and the field definitions of each kind.
+"""Config entry records, and the definitions of the fields of each entry kind.
 
-The ``KINDS`` table lists the fields of each kind, and determines three formats:
+The ``KINDS`` table in this module lists the fields of each kind. Three formats are
+derived from that table:
 
-- The wire format has all fields, sorted by name.
-- Request bodies can use any spelling of the field names.
-- JSON responses list the fields in table order. A field marked ``omit`` is left out if
-  it is empty, as with Go's ``omitempty``.
+- RPC messages and Raft commands have all fields, sorted by name.
+- HTTP request bodies can use any spelling of the field names.
+- JSON responses list the fields in the table's order. An empty field is left out if its
+  ``Field.omit`` flag is set, as with Go's ``omitempty``.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ Basic = Literal["str", "bool", "time", "any"] | Numbers
 class Field:
     """The definition of one field of a config entry.
 
-    - ``name`` is the field's wire name.
-    - ``of`` is a basic type, or the fields of a nested struct. Responses show a
-      ``duration`` as a string and ``nanoseconds`` as a number. A ``time`` is in Go's
-      marshalled format.
-    - ``form`` is ``value``, ``pointer`` (nullable), ``list`` or ``map`` (with string
-      keys).
+    - ``name`` is the field's name in RPC messages and Raft commands.
+    - ``of`` is the field's type: the name of a basic type, or the fields of a nested
+      struct. Responses show the type ``duration`` as a string and the type
+      ``nanoseconds`` as a number. The type ``time`` uses Go's marshalled format.
+    - ``form`` says whether the field holds one value (``value``), a nullable value
+      (``pointer``), a ``list``, or a ``map`` with string keys.
     - ``optional`` marks a field that is newer than Consul 1.10. Such a field is stored
-      only if it is set, so that entries without it keep their wire format.
+      only if it is set, so that the encoding of entries without it stays the same.
     """
 
     name: str
@@ -75,10 +76,10 @@ def entry_key(kind: str, name: str) -> tuple[str, str]:
 
 
 def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
-    """Return a copy of the dict ``given`` with each missing field set to its zero
-    value.
+    """Return a copy of the dict ``given`` with missing fields set to Go's zero values.
 
-    The keys are sorted, as on the wire. Unknown fields are kept, because a newer server
+    ``fields`` defines the expected fields and their types. The keys of the result are
+    sorted, as in Consul's encoding. Unknown fields are kept, because a newer server
     might have written them. A value of the wrong type is treated as missing, so readers
     can rely on the types.
     """

@@ -11,7 +11,10 @@ import os
 
 
 def format_os_error(error: OSError, verb: str = "open") -> str:
-    """Format an OS error as Go does, such as ``open FILE: permission denied``."""
+    """Format an OS error as Go does, such as ``open FILE: permission denied``.
+
+    ``verb`` names the operation that failed, which is ``open`` in this example.
+    """
     if (error.errno or 0) > 0:
         # Some libraries put their own message in ``strerror``.
         reason = os.strerror(error.errno or 0).lower()

@@ -178,7 +178,10 @@ def encode(value: msgspec.Struct) -> bytes:
 
 
 def decode(data: bytes | memoryview, kind: type[T]) -> T:
-    """Decode a struct, ignoring unknown keys and using defaults for missing keys."""
+    """Decode the msgpack ``data`` into an instance of the struct type ``kind``.
+
+    Unknown keys are ignored, and missing fields get their default values.
+    """
     return from_plain(unpack(data), kind)
 
 
@@ -378,7 +381,10 @@ def _scalar_type(hint: Any) -> type | None:
 
 
 def _with_field_name(kind: type, wire: str, error: MsgpackError) -> MsgpackError:
-    """Return the error prefixed with the struct and field in which it occurred."""
+    """Return a copy of a decoding error that says in which field it occurred.
+
+    ``kind`` is the struct type, and ``wire`` is the field's name in the msgpack map.
+    """
     what = str(error).removeprefix(_PREFIX)
     return MsgpackError(f"{_PREFIX}{kind.__name__}.{wire}: {what}")
 

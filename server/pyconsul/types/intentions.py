@@ -140,9 +140,12 @@ class IntentionMutation(Record, frozen=True, kw_only=True):
 class IntentionRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``Intention.Apply``, and also the body of its Raft command.
 
-    ``op`` is ``create``, ``update`` or ``delete`` by ID, or ``upsert`` or ``delete`` by
-    name. Callers set ``intention``. A Raft command has a ``mutation``, or an
-    ``intention`` in the legacy (pre-1.9) format.
+    To address an intention by ID, ``op`` is ``create``, ``update`` or ``delete``. To
+    address it by source and destination name, ``op`` is ``upsert`` or ``delete``.
+
+    RPC callers put the intention in the ``intention`` field. A Raft command describes
+    the change in the ``mutation`` field instead, unless the command has the legacy
+    (pre-1.9) format.
     """
 
     op: str = ""

@@ -38,11 +38,13 @@ class ServiceDump:
 class Change(Record, frozen=True, kw_only=True):
     """One event in a server's history of recent cluster changes.
 
-    ``at`` is the event's Unix time in nanoseconds. ``kind`` is ``check``, ``service``,
-    ``node``, ``key``, ``lock`` or ``leader``. For a check, ``state`` is the new status.
-    For the other kinds, it is ``registered``, ``removed``, ``written``, ``deleted``,
-    ``taken``, ``released`` or ``elected``. ``after`` is how long the previous state
-    lasted, or 0 if that is unknown.
+    - ``at`` is the event's Unix time in nanoseconds.
+    - ``kind`` says what changed: ``check``, ``service``, ``node``, ``key``, ``lock`` or
+      ``leader``.
+    - ``state`` is a check's new status. For the other kinds, it says what happened:
+      ``registered``, ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or
+      ``elected``.
+    - ``after`` is how long the previous state lasted, or 0 if that is unknown.
     """
 
     at: int = 0
@@ -55,10 +57,12 @@ class Change(Record, frozen=True, kw_only=True):
 
 
 class Changes(Record, frozen=True, kw_only=True):
-    """Reply of ``Internal.Changes``: one server's change history, newest first.
+    """Reply of ``Internal.Changes``: one server's history of recent cluster changes.
 
-    ``since`` maps ``NODE/CHECK`` to the time of the check's last status change. A check
-    that is not listed has not changed since ``started``.
+    ``changes`` lists the events, newest first. ``started`` is the time at which the
+    server began to record them. ``since`` maps ``NODE/CHECK`` to the time at which that
+    health check last changed its status. A check that is not listed has not changed
+    since recording began.
     """
 
     started: int = 0

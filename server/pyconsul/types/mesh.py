@@ -125,7 +125,9 @@ class SignedResponse(Record, frozen=True, kw_only=True):
 class CARequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``ConnectCA.ConfigurationSet``, and the body of CA Raft commands.
 
-    ``roots`` replaces the stored roots only if their Raft index equals ``index``.
+    Root certificates are written with check-and-set. The ``roots`` field replaces the
+    stored certificates only if the ``index`` field equals the Raft index at which the
+    stored certificates were last written.
     """
 
     op: str = ""
@@ -168,9 +170,10 @@ class FederationStateQuery(QueryOptions, frozen=True, kw_only=True):
 
 
 class ServiceInfo(Record, frozen=True, kw_only=True):
-    """A service instance behind a gateway.
+    """One instance of a service that a gateway serves, with its node and checks.
 
-    For a linked service without instances, only ``gateway_service`` is set.
+    The ``gateway_service`` field associates the gateway with the service. If the
+    service has no instances, only that field is set.
     """
 
     node: Node | None = None

@@ -70,7 +70,10 @@ class KeyRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``KVS.ListKeys``; ``Seperator`` is misspelled on the wire."""
+    """Request for ``KVS.ListKeys``, which lists the key names under a prefix.
+
+    The ``seperator`` field is misspelled on purpose, to match Consul's RPC field name.
+    """
 
     prefix: str = ""
     seperator: str = ""
@@ -239,11 +242,11 @@ class TxnResponse(Record, frozen=True, kw_only=True):
 
 
 class Row(msgspec.Struct, eq=False, gc=False):
-    """A stored record, together with its cached JSON and wire encodings.
+    """A record in the state store, with its cached JSON and RPC encodings.
 
-    Each encoding is computed on first use. The HTTP layer passes its encoder to
-    ``row.json(encode)``, so the state store does not depend on the HTTP layer. There
-    can be a million rows, so the garbage collector does not track them.
+    Each encoding is computed on first use, by an encoder function that the caller
+    supplies. The state store therefore does not depend on the HTTP layer. There can be
+    a million rows, so the garbage collector does not track them.
     """
 
     record: Any
@@ -289,11 +292,12 @@ class Cell(Protocol):
 
 
 class Reply:
-    """The result of an RPC call, with its query metadata.
+    """The result of an RPC call, with query metadata such as the Raft index.
 
-    The type of ``value`` depends on the method (see ``docs/design/calls.md``). For a
-    read, ``cells`` holds change notifications, which report when the data that was read
-    changes. If ``cacheable`` is true, the reply can be cached until such a change.
+    The ``value`` attribute holds the returned data, whose type depends on the RPC
+    method (see ``docs/design/calls.md``). For a read, the ``cells`` attribute holds
+    objects that notify their subscribers when that data changes. If the ``cacheable``
+    attribute is true, the reply can be cached until such a notification.
     """
 
     __slots__ = (

@@ -58,10 +58,11 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
 
 
 class LogRulesStatus(Record, frozen=True, kw_only=True):
-    """Reply of ``Status.LogRules``: which Raft log rule versions a server uses.
+    """Reply of ``Status.LogRules``: which versions of the log rules a server uses.
 
-    The rules define how a Raft log entry changes the state store. The reply gives the
-    server's initial version, its current version and the newest one that it supports.
+    The log rules define how each Raft log entry changes the state store. The reply
+    gives the version that applies at the start of the server's log, the version in use
+    now, and the newest version that the server supports.
     """
 
     initial: int = 0
@@ -75,10 +76,10 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
 
 
 class RaftStats(Record, frozen=True, kw_only=True):
-    """Reply of ``Status.RaftStats``: a server's Raft log position and last leader
-    contact.
+    """Reply of ``Status.RaftStats``: a server's Raft log position and leader contact.
 
-    ``last_contact`` is a duration string, or ``"0"``.
+    The ``last_contact`` field is the time since the server's last contact with the
+    leader, as a duration string or ``"0"``. It is ``"never"`` if there was no contact.
     """
 
     last_contact: str = ""
@@ -103,12 +104,15 @@ class RaftTransferLeaderRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class ReplicatorStatus(Record, frozen=True, kw_only=True):
-    """The replication status of one type of data from the primary datacenter.
+    """The status of replicating one type of data from the primary datacenter.
 
-    ``index`` is the primary's index up to which the data is replicated. ``since`` is
-    when ``up_to_date`` last changed, and ``error`` explains why it is false. Times are
-    Unix nanoseconds; ``last_success`` and ``last_error`` are 0 until the first success
-    or error.
+    - ``index`` is the primary's Raft index up to which the data is replicated.
+    - ``up_to_date`` says whether the local copy is current. ``since`` is the time at
+      which that flag last changed, and ``error`` explains why the copy is not current.
+    - ``last_success`` and ``last_error`` are the times of the latest successful and
+      failed attempts, or 0 if there was no such attempt.
+
+    All times are Unix nanoseconds.
     """
 
     name: str = ""

@@ -75,8 +75,10 @@ class PreparedQuerySpecificRequest(QueryOptions, frozen=True, kw_only=True):
 class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for ``PreparedQuery.Execute`` and ``PreparedQuery.Explain``.
 
-    ``source`` holds the client's address and its ``near`` value (a node, ``_agent``,
-    ``_ip`` or empty). ``agent`` identifies the agent that received the request.
+    The ``source`` field holds the client's address and the request's ``?near``
+    parameter, which sorts the results by round-trip time. That parameter is a node
+    name, ``_agent``, ``_ip`` or empty. The ``agent`` field identifies the agent that
+    received the request.
     """
 
     query_id_or_name: str = msgspec.field(name="QueryIDOrName", default="")

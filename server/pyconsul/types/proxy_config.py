@@ -1,10 +1,13 @@
 """Normalize the ``Proxy`` and ``Connect`` blocks of service registrations.
 
-A block is a dict with wire field names. On the wire, a block has every field, as Go
-writes it. The stored form has only the fields that are set. ``complete_block`` produces
-the wire form. ``reduce_block`` produces the stored form: it drops zero values at every
-depth and sorts free-form maps, so that equivalent blocks compare equal. It also
-validates the types of untrusted input.
+Such a block is a dict keyed by Consul's RPC field names. It has two forms:
+
+- In RPC messages, a block has every field, as Go writes it. ``complete_block`` produces
+  this form.
+- In the state store, a block has only the fields that are set, and its free-form maps
+  are sorted, so that equivalent blocks compare equal. ``reduce_block`` produces this
+  form by dropping zero values at every depth. That function also validates the types of
+  untrusted input.
 """
 
 from __future__ import annotations
@@ -71,7 +74,8 @@ _KINDS: dict[Any, type] = {"str": str, "int": int, "bool": bool}
 def complete_block(fields: tuple[Field, ...], given: Plain) -> Plain:
     """Return a ``Proxy`` or ``Connect`` block with all of its fields, as Go encodes it.
 
-    Missing fields get zero values, and the fields are sorted by name.
+    ``given`` is the block, and ``fields`` defines which fields it must have. Missing
+    fields get zero values, and the fields are sorted by name.
     """
     return fill_zero_values(fields, given)
 
@@ -79,8 +83,10 @@ def complete_block(fields: tuple[Field, ...], given: Plain) -> Plain:
 def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
     """Return a ``Proxy`` or ``Connect`` block without its zero-valued fields.
 
-    Unknown fields are kept, because a newer agent may have written them. Raises
-    ``BlockError`` if a field has the wrong type.
+    ``given`` is the block, and ``fields`` defines its fields and their types. Unknown
+    fields are kept, because a newer agent might have written them. If a field has the
+    wrong type, this function raises ``BlockError`` with a message that starts with
+    ``where``, the block's name.
     """
     mapping = _map(given, where)
     left = dict(mapping)
@@ -147,10 +153,14 @@ def _list(value: Any, where: str) -> list[Any]:
 
 
 def validate_free_form(value: Any, where: str, depth: int = 0) -> Any:
-    """Validate a value without a schema, such as a proxy's ``Config`` map.
+    """Validate a value that has no schema, such as a proxy's ``Config`` map.
 
     Return the value with the keys of all its maps sorted. Raises ``BlockError`` unless
-    it has only JSON types: strings, numbers, booleans, lists and maps with string keys.
+    the value has only JSON types: strings, numbers, booleans, lists and maps with
+    string keys.
+
+    ``where`` is the field name to show in error messages. ``depth`` is the current
+    nesting level, which is limited.
     """
     kind: type = value.__class__
     if value is None or kind in (str, int, float, bool):

@@ -38,10 +38,11 @@ def proxy_problems(
 ) -> list[str]:
     """Return Consul's validation errors for a proxy or gateway service.
 
-    ``proxy`` is the service's ``Proxy`` block with wire field names. ``native`` and
-    ``has_sidecar`` say whether its ``Connect`` block sets ``Native`` and
-    ``SidecarService``. If ``repeats`` is true, the same upstream can be listed on
-    several ports. Consul accepts this for sidecars but not for other proxies.
+    ``proxy`` is the service's ``Proxy`` block, keyed by Consul's field names.
+    ``native`` says whether the service's ``Connect`` block sets ``Native``, and
+    ``has_sidecar`` says whether that block sets ``SidecarService``. If ``repeats`` is
+    true, the same upstream can be listed on several ports, which Consul accepts for
+    sidecars but not for other proxies.
     """
     given = proxy or {}
     if kind == "connect-proxy":
@@ -107,7 +108,11 @@ def _upstreams_problems(
 
 
 def _upstream_problem(upstream: Mapping[str, Any], central: bool) -> str:
-    """Return the first validation error of an upstream, or an empty string."""
+    """Return the first validation error of a proxy's upstream, or an empty string.
+
+    ``central`` is true if the upstream comes from central configuration. Such an
+    upstream can have a wildcard name and needs no local port or socket path.
+    """
     kind = upstream.get("DestinationType") or ""
     if kind not in _UPSTREAM_TYPES:
         return f'unknown upstream destination type: "{kind}"'
@@ -192,9 +197,10 @@ def _gateway_problems(
 
 
 def port_problem(port: int, tagged: Mapping[str, ServiceAddress] | None = None) -> str:
-    """Return the error for a port that is out of range, or an empty string.
+    """Return the error for a service port that is out of range, or an empty string.
 
-    DNS cannot represent a port that exceeds 16 bits.
+    Both ``port`` and the ports of the service's tagged addresses (``tagged``) are
+    checked. DNS cannot represent a port that exceeds 16 bits.
     """
     tags = {f"TaggedAddresses.{tag}.Port": a.port for tag, a in (tagged or {}).items()}
     for field, value in {"Port": port, **tags}.items():

@@ -1,11 +1,12 @@
-"""The Raft indexes, change notifications and undo log that all tables share.
+"""Track writes to the state store's tables, for blocking queries and rollback.
 
-The *index table* maps each table name to the Raft index of its last write.
+The ``Journal`` class records the Raft index of each table's last write, notifies
+blocking queries of changes, and can undo the writes of a failed Raft command.
 
 Some commands, such as registrations and transactions, can fail after their first write.
-Such a command starts with ``begin`` and ends with ``commit`` or ``rollback``. In
-between, each table write records an undo step. At other times the undo log is ``None``
-and costs one check per write.
+Such a command calls ``Journal.begin``, after which each table write records how to undo
+it. The command ends with ``Journal.commit`` or ``Journal.rollback``. For other
+commands, no undo steps are recorded, and the only cost is one check per write.
 """
 
 from __future__ import annotations

@@ -85,7 +85,10 @@ class Schema(Generic[R]):
 
 
 def struct_reader(kind: type[S]) -> Callable[[Any], S]:
-    """Return a ``Schema.read`` function that decodes records as ``kind``."""
+    """Return a function that decodes a msgpack map into the struct type ``kind``.
+
+    A table's ``Schema`` uses such a function to read its records from a snapshot.
+    """
     return lambda body: from_plain(body, kind)
 
 
@@ -149,9 +152,10 @@ class Table(Generic[R]):
         return self.as_read(self.find(key))
 
     def as_read(self, value: Any) -> Read:
-        """Return ``value`` as a query result (``Read``) with this table's Raft index.
+        """Wrap ``value`` in a query result (``Read``) that depends on this table.
 
-        A blocking query on the result wakes at any write to the table.
+        The result has the Raft index of the table's last write. A blocking query on the
+        result wakes at any write to the table.
         """
         if self._decode_error is not None:
             raise self._decode_error
@@ -235,9 +239,10 @@ class Table(Generic[R]):
         self.insert(record, last_index)
 
     def insert(self, record: R, last_index: int) -> None:
-        """Insert a record from a snapshot.
+        """Insert a record that was read from a snapshot.
 
-        The record keeps its own Raft indexes. If it has none, ``last_index`` is used.
+        The record keeps its own create and modify indexes. If it has none, they are set
+        to ``last_index``, the Raft index at which the snapshot was taken.
         """
         if not self.schema.keep_verbatim:
             record = with_default_indexes(record, last_index)
@@ -280,8 +285,8 @@ class Table(Generic[R]):
 def with_default_indexes(record: R, index: int) -> R:
     """Return a record from a snapshot, with its Raft indexes filled in.
 
-    If the record has no modify index, it is set to ``index``, and so is a missing
-    create index.
+    A record that has a modify index is returned unchanged. Otherwise ``index`` becomes
+    its modify index, and also its create index if that is missing.
     """
     found = cast(Any, record)
     if getattr(found, "modify_index", True):

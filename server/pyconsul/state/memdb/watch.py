@@ -1,12 +1,14 @@
 """Change notifications, which wake blocking queries when their data changes.
 
-A ``Cell`` (also called a *watch cell*) is the change notification for one piece of
-state, such as a KV key or a table. A read returns the cells that it depends on. A cell
-has no stored state until a waiter subscribes, so a read costs two small objects and a
-write costs one dict lookup per cell.
+A ``Cell`` (also called a *watch cell*) represents one piece of state, such as a KV key
+or a table. Each read of the state store returns the cells that its result depends on,
+and a blocking query subscribes to those cells.
 
-The subscribers of all cells that a Raft command changed are notified at ``commit``,
-when the state is consistent again. Nobody is notified of a command that is rolled back.
+Subscribers are notified only after the whole Raft command has been applied, when the
+state is consistent again. A command that is rolled back notifies no subscribers.
+
+A cell stores nothing until it has a subscriber. A read therefore costs two small
+objects, and a write costs one dict lookup per cell.
 """
 
 from __future__ import annotations
@@ -28,11 +30,14 @@ class Waiter(Protocol):
 
 
 class Read:
-    """The result of a state store read: its value, Raft index and change notifications.
+    """The result of a state store read, with what a blocking query needs to watch it.
 
-    The index is at least 1. ``cacheable`` means that the index cannot change until one
-    of the notifications in ``cells`` reports a change. It is false for many reads of
-    missing objects, which report a table's index without watching that table.
+    - ``value`` is the data that was read.
+    - ``index`` is the data's Raft index, which is at least 1.
+    - ``cells`` holds the change notifications to subscribe to.
+    - ``cacheable`` is true if ``index`` cannot change without such a notification. It
+      is false for many reads of missing objects, because they report the index of a
+      whole table but do not watch that table.
     """
 
     __slots__ = ("cacheable", "cells", "filtered", "index", "value")

@@ -31,7 +31,9 @@ def check_chains(
 ) -> None:
     """Validate the discovery chains that include the service of a config entry.
 
-    Raises ``CommandError`` if one of these chains is invalid.
+    ``entry`` is the config entry that was just changed in ``table``. Raises
+    ``CommandError`` if one of the chains is invalid. ``old`` and ``datacenter`` are
+    unused; version 2 of this check needs them.
     """
     if entry.kind not in _CHECKED_KINDS:
         return

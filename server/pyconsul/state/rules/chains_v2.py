@@ -1,13 +1,16 @@
 """Version 2 of the discovery chain check that runs when a Raft command is applied.
 
-This module must never change, because replaying an old log must give the same state. It
-therefore shares no code with the chain compiler in ``mesh/chain.py``. It walks a chain
-in the order that the compiler used when this version was released.
+The check rejects a config entry write that breaks a service's discovery chain. It stops
+at the first problem that it finds in a chain. For some problems, such as a cycle, the
+write is still accepted.
 
-The walk ends at the first problem. Some problems, such as a cycle, do not reject the
-write. The leader runs a stricter check before it proposes a write
-(``tables/chain_validation.py``), so this check rejects a new write only if it raced
-with another write.
+This module must never change, because replaying an old Raft log must give the same
+state. It therefore shares no code with the chain compiler in ``mesh/chain.py``, but it
+visits a chain's parts in the order that the compiler used when version 2 was released.
+
+The leader runs a stricter check (``tables/chain_validation.py``) before it proposes a
+write. This module therefore rejects a new write only if that write raced with another
+write.
 """
 
 from __future__ import annotations
@@ -41,8 +44,10 @@ def check_chains(
     old: ConfigEntry | None,
     datacenter: str,
 ) -> None:
-    """Raise ``CommandError`` if writing the config entry has broken a discovery
-    chain.
+    """Raise ``CommandError`` if a config entry change has broken a discovery chain.
+
+    ``entry`` is the config entry that was just changed in ``table``, and ``old`` is its
+    previous version, or ``None`` if it is new.
     """
     if entry.kind == _INTENTIONS:
         _check_permissions(_Chains(table, datacenter), entry.name)
@@ -109,10 +114,11 @@ def affected_names(
     old: ConfigEntry | None,
     new: ConfigEntry | None,
 ) -> Iterable[str]:
-    """Return the service and gateway names to revalidate after a config entry change.
+    """Return the service and gateway names to revalidate after ``entry`` changed.
 
-    Thousands of services can route to the changed service. Those services are included
-    only if the change can affect their discovery chains.
+    ``old`` and ``new`` are the config entry before and after the change, or ``None``
+    where it does not exist. Thousands of services can route to the changed service, so
+    they are included only if the change can affect their discovery chains.
     """
     kind, name = entry.kind, entry.name
     if kind in (_INGRESS, _INTENTIONS):
@@ -180,9 +186,12 @@ class _Target(NamedTuple):
     datacenter: str
 
     def redirected(self, onward: Plain, datacenter: str) -> _Target:
-        """Return the target that a redirect or failover leads to from this target.
+        """Return the discovery chain target to which a redirect or failover leads.
 
-        The current subset is not carried over to a different service.
+        ``onward`` holds the ``Service`` and ``ServiceSubset`` that the redirect or
+        failover specifies, and ``datacenter`` is its datacenter. Values that are empty
+        are taken from this target, except that a different service does not inherit
+        this target's subset.
         """
         service = onward["Service"] or self.service
         subset = self.subset if service == self.service else ""

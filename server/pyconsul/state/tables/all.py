@@ -94,10 +94,11 @@ class Tables:
         )
 
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
-        """Return the pairs of stored records whose IDs differ only by case.
+        """Return the pairs of records that prevent an upgrade to the version ``rules``.
 
-        ``rules`` is a version of the rules for applying Raft commands. Pairs are
-        reported if that version would treat their IDs as equal.
+        ``rules`` is a version of the rules for applying Raft commands. Two records
+        conflict if their IDs differ only by case and that version treats such IDs as
+        equal.
         """
         if rules.fold is self.rules.fold:
             return []

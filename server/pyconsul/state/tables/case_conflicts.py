@@ -48,7 +48,12 @@ class DroppedRecord(NamedTuple):
 def find_conflicts(
     kind: str, node: str, names: Collection[str]
 ) -> Iterator[CaseConflict]:
-    """Yield the pairs of names that differ only by case."""
+    """Yield a ``CaseConflict`` for each pair of ``names`` that differ only by case.
+
+    ``kind`` is the type of the named records: ``service``, ``check`` or a config entry
+    kind. ``node`` is the node that has the services or checks, and is empty for config
+    entries.
+    """
     if len(set(map(str.lower, names))) == len(names):
         return
     seen: dict[str, str] = {}

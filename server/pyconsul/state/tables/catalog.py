@@ -256,10 +256,12 @@ class Catalog:
         """Raise ``CommandError`` if the name of ``node`` belongs to a node with another
         ID.
 
-        ``known`` is the registered node that has the ID of ``node``, if any. A new node
-        can take the name of a dead node, whose ``serfHealth`` check is missing or
-        critical. A renamed node can do so only if ``rules.renames_replace_dead_nodes``
-        is set.
+        ``known`` is the registered node that has the same ID as ``node``, if any.
+
+        A new node may take the name of a dead node, which is a node whose
+        ``serfHealth`` check is missing or critical. An existing node may be renamed to
+        a dead node's name only if the current version of the rules for applying Raft
+        commands allows that.
         """
         holder = self.nodes.get(node.node.lower())
         if holder is None or not holder.node.id or holder is known:
@@ -380,10 +382,11 @@ class Catalog:
     def _unlink_instance(
         self, index: int, old: Instance, new: NodeService | None
     ) -> None:
-        """Remove a service instance from the by-name and by-upstream lookup tables.
+        """Remove the service instance ``old`` from the catalog's lookup tables.
 
-        ``new`` is the registration that replaces the instance, or ``None`` if the
-        instance is deleted.
+        These tables find instances by service name and by upstream. ``new`` is the
+        registration that replaces ``old``, or ``None`` if the instance is deleted.
+        ``index`` is the Raft index of the write.
         """
         self._with_undo(self._remove_from_groups, self._add_to_groups, old)
         name = old.svc.service.lower()
@@ -587,9 +590,10 @@ class Catalog:
         return entry
 
     def load_service(self, entry: NodeEntry, service: NodeService) -> None:
-        """Insert a service instance from a snapshot.
+        """Insert a service instance from a snapshot into the catalog node ``entry``.
 
-        If two instances have the same ID, the newer instance is kept.
+        If the node already has an instance with the same ID, the instance with the
+        higher modify index is kept.
         """
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])
@@ -609,10 +613,11 @@ class Catalog:
     def _drop_older(
         self, entry: NodeEntry, *records: NodeService | HealthCheck
     ) -> NodeService | HealthCheck:
-        """Return the older of two restored services or checks whose IDs collide.
+        """Choose which of two services or checks with colliding IDs a restore discards.
 
-        The older record has the lower modify index. If the IDs differ by case, it is
-        also added to ``dropped``, the list of records that the restore skipped.
+        ``records`` are the two records, and ``entry`` is their catalog node. Return the
+        record with the lower modify index. If the two IDs differ by case, that record
+        is also added to ``self.dropped``, so that its loss can be reported.
         """
         older, newer = sorted(records, key=lambda record: record.modify_index)
         first, second = (

@@ -75,7 +75,12 @@ class CatalogReads:
     def service_nodes(
         self, name: str, tags: Sequence[str] | None, meta: Meta, connect: bool
     ) -> Read:
-        """Return a service's instances with their nodes."""
+        """Return the instances of the service ``name``, each with its node.
+
+        An instance must have all ``tags``, and its node must have the metadata
+        ``meta``. If ``connect`` is true, the result has the proxies and Connect-native
+        instances that accept mesh traffic for the service.
+        """
         chosen = self._choose(name, tags, meta, connect)
         return self._service_read([i.service_row() for i in chosen], name, connect)
 
@@ -87,7 +92,13 @@ class CatalogReads:
         connect: bool,
         passing_only: bool,
     ) -> Read:
-        """Return a service's instances with their nodes and checks."""
+        """Return the instances of the service ``name``, each with its node and checks.
+
+        An instance must have all ``tags``, and its node must have the metadata
+        ``meta``. If ``connect`` is true, the result has the proxies and Connect-native
+        instances that accept mesh traffic for the service. If ``passing_only`` is true,
+        all checks of an instance must be passing.
+        """
         chosen = self._choose(name, tags, meta, connect)
         if passing_only:
             chosen = [instance for instance in chosen if instance.is_passing()]

@@ -1,12 +1,13 @@
-"""The catalog's in-memory nodes and service instances, with their cached rows.
+"""The catalog's in-memory nodes and service instances, with cached query results.
 
 Names and IDs are case-insensitive, and results are sorted without regard to case, as
-observed in Consul 1.8. The exception is version 1 of the rules for applying Raft
-commands, under which service and check IDs are case-sensitive.
+observed in Consul 1.8. Only version 1 of the rules for applying Raft commands treats
+service and check IDs as case-sensitive.
 
-Records are immutable and are replaced as a whole. The rows that combine several records
-(``ServiceInstance`` and ``CheckServiceNode``) are built on first read and cached until
-one of their records changes, so their JSON is encoded only once.
+Records are immutable, so an update replaces the whole record. Some query results
+(``ServiceInstance`` and ``CheckServiceNode``) combine a node, a service and checks.
+Such a result is built on first read and cached until one of its records changes, so its
+JSON is encoded only once.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ TRANSPARENT = "*"
 
 
 class NodeEntry:
-    """A catalog node with its service instances and checks.
+    """A catalog node with its service instances and health checks, keyed by ID.
 
-    Instances and checks are keyed by ID. The function ``fold`` normalizes the case of
-    those IDs.
+    The constructor argument ``fold`` is the function that converts an ID to its lookup
+    key. It lowercases the ID if IDs are case-insensitive.
     """
 
     __slots__ = (
@@ -255,8 +256,8 @@ def connect_names(service: NodeService) -> list[str]:
 def upstream_names(service: NodeService) -> set[str]:
     """Return the lowercase names of a proxy's registered upstream services.
 
-    A transparent proxy has no fixed upstreams, so it also gets the name
-    ``TRANSPARENT``.
+    A transparent proxy can reach services that it does not list. For such a proxy, the
+    result also includes a placeholder name, the constant ``TRANSPARENT``.
     """
     if service.kind != "connect-proxy" or not service.proxy:
         return set()

@@ -1,10 +1,12 @@
 """The leader's check that a config entry write keeps the discovery chains valid.
 
-This check runs before the write is proposed, so it can change between releases. The
-check that runs while a Raft command is applied (``state/rules/``) must never change.
+Only what the write can affect is checked: the chain of the entry's service, the chains
+that route to that service directly or indirectly, and the config entries that require
+those chains to use a certain protocol.
 
-Only affected entries are checked: the service's own chain, the chains that route to it
-directly or indirectly, and the entries that require those chains to use a protocol.
+This check runs before the write enters the Raft log, so it can change between releases.
+A separate check in ``state/rules/`` runs when the log entry is applied, and that check
+must never change.
 """
 
 from __future__ import annotations

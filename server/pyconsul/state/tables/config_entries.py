@@ -236,11 +236,12 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return self.routing_read(chain, {name for _, name in chain.seen})
 
     def routing_read(self, value: Any, names: Iterable[str]) -> Read:
-        """Wrap ``value`` in a ``Read`` that depends on the config entries in ``names``.
+        """Wrap ``value`` in a query result (``Read``) that watches config entries.
 
-        A blocking query on it wakes when a router, splitter, resolver,
-        ``service-defaults`` or ``proxy-defaults`` entry with one of these names
-        changes. As in Consul, the result has the Raft index of the whole table.
+        ``names`` lists the config entry names to watch. A blocking query on the result
+        wakes when a router, splitter, resolver, ``service-defaults`` or
+        ``proxy-defaults`` entry with one of these names changes. As in Consul, the
+        result has the Raft index of the whole config entry table.
         """
         journal = self.journal
         space = journal.watch.tables

@@ -25,10 +25,13 @@ def _wire_map_schema(
 ) -> Schema[Plain]:
     """Return the schema of a table that stores its records as plain dicts.
 
-    Dicts preserve the unknown fields that later Consul versions add. A record's primary
-    key is the value of its first non-empty field in ``keys``. If ``keys`` is empty, the
-    table has a single record. ``indexes`` lists the fields that get a secondary index.
-    An index on ``Name`` is case-insensitive.
+    Dicts preserve the unknown fields that later Consul versions add. ``name`` is the
+    table's name, and ``number`` is the type code of its records in a snapshot.
+
+    The remaining positional arguments (``keys``) are field names. A record's primary
+    key is the value of the first of these fields that is not empty. Without such
+    arguments, the table has a single record. ``indexes`` lists the fields that get a
+    secondary index. An index on ``Name`` is case-insensitive.
     """
 
     def index_values(field: str) -> Callable[[Plain], Iterable[str]]:

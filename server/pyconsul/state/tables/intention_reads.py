@@ -73,10 +73,10 @@ class IntentionReads:
 def _sources(entry: ConfigEntry) -> Iterator[Intention]:
     """Yield the intentions in a ``service-intentions`` config entry.
 
-    An entry from a restored snapshot can use features of a newer Consul version. These
-    features never allow traffic. A source in another cluster or partition matches no
-    local service. A source is denied if it has any other condition that cannot be
-    checked, such as a JWT requirement.
+    An entry from a restored snapshot can use features of a newer Consul version, and
+    such features must never allow traffic. An intention whose source is in another
+    cluster or partition is therefore skipped. An intention with any other unsupported
+    condition, such as a JWT requirement, is yielded with the action ``deny``.
     """
     for plain in entry.fields.get("Sources") or ():
         unknown = set(unknown_fields(KINDS[KIND], {"Sources": [plain]}))

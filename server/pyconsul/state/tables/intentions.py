@@ -1,7 +1,8 @@
-"""Apply intention commands in the format that Consul's leaders write.
+"""Apply the Raft commands that write intentions, in Consul's format.
 
-A command changes one of the ``Sources`` in the destination's config entry. A pre-1.9
-leader writes separate legacy records instead.
+A command from a Consul 1.9 or later leader changes one item of the ``Sources`` list in
+the destination service's ``service-intentions`` config entry. A command from an older
+leader writes a record in the separate table of legacy intentions.
 """
 
 from __future__ import annotations

@@ -88,9 +88,10 @@ class KVTable:
         return self.rows.get(to_byte_key(key))
 
     def get(self, key: str) -> Read:
-        """Read a key's row; for a missing key, the value is ``None``.
+        """Read one KV entry and return it as a query result (``Read``).
 
-        The result for a missing key has the Raft index of the whole KV table.
+        If the key does not exist, the result holds ``None`` instead of a row, and has
+        the Raft index of the whole KV table.
         """
         name = to_byte_key(key)
         row = self.rows.get(name)
@@ -113,11 +114,11 @@ class KVTable:
         return self._prefix_read(below, prefix)
 
     def list_keys(self, prefix: str, separator: str) -> Read:
-        """Read the names of the KV keys under a prefix.
+        """Read the names of the KV keys under a prefix, as a query result (``Read``).
 
         Each name is truncated after the first ``separator`` that follows the prefix. If
-        there are very many names, the value is a ``LazyValue`` that is computed
-        incrementally.
+        there are very many names, the result holds a ``LazyValue`` instead of a list,
+        so that the list can be computed without blocking the event loop.
         """
         prefix = to_byte_key(prefix)
         if separator:
@@ -191,9 +192,11 @@ class KVTable:
         return self._journal.index("kvs", "tombstones")
 
     def _prefix_read(self, value: object, prefix: str) -> Read:
-        """Return a ``Read`` of ``value`` that watches all keys under a prefix.
+        """Wrap ``value`` in a query result (``Read``) that watches a KV key prefix.
 
-        ``prefix`` must already be converted with ``to_byte_key``.
+        A blocking query on the result wakes when any key under ``prefix`` changes.
+        ``prefix`` must already have one character per UTF-8 byte, as ``to_byte_key``
+        returns it.
         """
         cells = (Cell(self._journal.watch.prefixes, prefix),)
         if not prefix:
@@ -216,10 +219,11 @@ class KVTable:
         return self._write(index, entry, row, row.record.session if row else "")
 
     def cas(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write a key with check-and-set, and return the stored entry.
+        """Write a KV entry with check-and-set at the Raft index ``index``.
 
-        Returns ``None`` if the entry's modify index differs from the stored one. An
-        index of 0 means that the key must not exist.
+        The write happens only if ``entry.modify_index`` equals the key's current modify
+        index, where 0 means that the key must not exist. Return the stored entry, or
+        ``None`` if the comparison fails.
         """
         row = self.find(entry.key)
         if (row.record.modify_index if row is not None else 0) != entry.modify_index:
@@ -298,10 +302,12 @@ class KVTable:
         self._bump_index(index)
 
     def _delete_by_characters(self, index: int, prefix: str) -> None:
-        """Delete the keys under a non-empty prefix, comparing characters, not bytes.
+        """Delete the KV keys that start with a non-empty ``prefix``.
 
-        Version 1 of the rules for applying Raft commands uses this for non-ASCII
-        prefixes.
+        This method compares Unicode characters, whereas the usual recursive delete
+        compares UTF-8 bytes. It is used only for non-ASCII prefixes under version 1 of
+        the rules for applying Raft commands, so that old logs replay with the same
+        result.
         """
         found = (row.record.key for row in self.rows.values(to_byte_key(prefix)))
         keys = [key for key in found if key.startswith(prefix)]
@@ -376,10 +382,14 @@ class KVTable:
         session: str,
         lock_index: int | None = None,
     ) -> DirEntry:
-        """Store a KV entry and return the stored entry.
+        """Store a KV entry at the Raft index ``index`` and return the stored entry.
 
-        ``row`` is the key's current row. If the entry is unchanged, nothing is written.
-        Otherwise the blocking queries on the key wake at the next commit.
+        ``row`` is the key's current row, or ``None`` for a new key. ``session`` is the
+        ID of the session that holds the key's lock after the write, or empty.
+        ``lock_index``, if given, replaces the entry's count of lock acquisitions.
+
+        If the entry is unchanged, nothing is written. Otherwise the blocking queries on
+        the key wake at the next commit.
         """
         key = entry.key
         name = to_byte_key(key)

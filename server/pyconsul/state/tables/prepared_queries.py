@@ -86,10 +86,12 @@ class PreparedQueryTable(Table[PreparedQuery]):
         return self.as_read([found] if found is not None else [])
 
     def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
-        """Return the prepared query with this ID or name, or ``None``.
+        """Return the prepared query whose ID or name is ``wanted``, or ``None``.
 
-        If a query template matches the name, the rendered query is returned. Raises
-        ``ConsulError``.
+        If the name matches a query template, the template's variables are filled in.
+        ``segment`` is the requesting agent's network segment, which a template can
+        refer to. Raises ``ConsulError`` if ``wanted`` is the ID of a template or if the
+        template cannot be rendered.
         """
         found = None if uuid_problem(wanted) else self.find(wanted)
         if found is not None:

@@ -135,7 +135,11 @@ def check_ids(session: Session) -> list[str]:
 
 
 def uuid_problem(uuid: str, *, strict: bool = False) -> str:
-    """Return the reason why a string is not a UUID, or ``""`` if it is valid."""
+    """Return the reason why a string is not a UUID, or ``""`` if it is valid.
+
+    As in Consul, the positions of the dashes are not checked, unless ``strict`` is
+    true.
+    """
     if (_STRICT_UUID if strict else _UUID).fullmatch(uuid):
         return ""
     if len(uuid) != 36:
