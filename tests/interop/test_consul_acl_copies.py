@@ -56,8 +56,10 @@ def sides(
 
 def test_tokens_of_the_primary_are_judged_by_copies(sides: Sides) -> None:
     primary, other = sides
+    # A token that is replicated before its policy has no permissions yet.
     other.eventually(
-        "/v1/acl/replication", lambda found: found["ReplicatedTokenIndex"] > 0
+        "/v1/acl/replication",
+        lambda found: min(found["ReplicatedTokenIndex"], found["ReplicatedIndex"]) > 0,
     )
     rules = 'key_prefix "a" { policy = "write" }'
     made = primary.put("/v1/acl/policy", {"Name": "a", "Rules": rules})

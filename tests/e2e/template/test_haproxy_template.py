@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from http.client import HTTPException
 from pathlib import Path
 from types import ModuleType
 
@@ -55,7 +56,8 @@ class Traffic(threading.Thread):
             sent = time.monotonic()
             try:
                 answer = demo.http("GET", self.url).decode().strip()
-            except OSError as error:
+            # Killing a backend can also cut a response short.
+            except (OSError, HTTPException) as error:
                 answer = f"error: {error}"
             self.answers.append((sent, answer))
 
