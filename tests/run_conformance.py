@@ -37,7 +37,7 @@ START = f"agent -dev -node=node1 -datacenter=dc1 -bind=127.0.0.1{PORTS}"
 IN_CLUSTER = f"{sys.executable} -m conformance_cluster AGENT {{data}}{PORTS}"
 # Its programs are forked, not started: there are 500 in a run.
 KIT = [sys.executable, str(HERE / "support" / "programs.py")]
-KIT += [str(HERE / "conformance" / "run.py"), "-v"]
+KIT += [str(HERE / "conformance_exceptions.py"), "-v"]
 
 
 def selected(listing: str) -> tuple[set[str], set[str]]:

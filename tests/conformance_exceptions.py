@@ -1,0 +1,71 @@
+"""Run the conformance suite with the exceptions of ``conformance_exceptions.toml``.
+
+The suite in ``conformance/`` is an unchanged copy, so this script extends its
+comparison from the outside. It takes the arguments of ``conformance/run.py``.
+"""
+
+from __future__ import annotations
+
+import re
+import runpy
+import sys
+import tomllib
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+
+HERE = Path(__file__).parent
+sys.path.insert(0, str(HERE / "conformance"))
+
+from match import Comparison  # noqa: E402
+from steps import Runner  # noqa: E402
+
+EXCEPTIONS = tomllib.loads((HERE / "conformance_exceptions.toml").read_text())[
+    "exception"
+]
+
+
+@dataclass(frozen=True)
+class AllowingAddedFields(Comparison):
+    added: frozenset[str] = frozenset()
+
+    def _objects(self, expected, actual, path):
+        known = {
+            key: value
+            for key, value in actual.items()
+            if key in expected or key not in self.added
+        }
+        return super()._objects(expected, known, path)
+
+
+def as_recorded(value, exceptions):
+    """Return a response in which newer texts are replaced by those of Consul 1.10."""
+    if isinstance(value, dict):
+        return {key: as_recorded(one, exceptions) for key, one in value.items()}
+    if isinstance(value, list):
+        return [as_recorded(one, exceptions) for one in value]
+    if isinstance(value, bytes):
+        text = as_recorded(value.decode(errors="surrogateescape"), exceptions)
+        return text.encode(errors="surrogateescape")
+    if isinstance(value, str):
+        for one in exceptions:
+            if "pattern" in one:
+                value = re.sub(one["pattern"], one["recorded"], value)
+    return value
+
+
+def problems(runner, expect, answer, how, compare=Runner._problems):
+    exceptions = [
+        one
+        for one in EXCEPTIONS
+        if any(fnmatch(runner.case.name, case) for case in one.get("cases", ["*"]))
+    ]
+    added = frozenset(field for one in exceptions for field in one.get("added", ()))
+    how = AllowingAddedFields(how.loose, how.unordered, added)
+    if any(compare(runner, expect, answer, how)):
+        yield from compare(runner, expect, as_recorded(answer, exceptions), how)
+
+
+if __name__ == "__main__":
+    Runner._problems = problems
+    runpy.run_path(str(HERE / "conformance" / "run.py"), run_name="__main__")
