@@ -97,7 +97,9 @@ INNER = {
         "change_history": "",
         "lock_delay": "",
         "pending_writes": "",
-        "context": "authmethod change_history lock_delay pending_writes",
+        "server_features": "",
+        "context": "authmethod change_history lock_delay pending_writes "
+        "server_features",
         "catalog_writes": "context",
         "leader": "context catalog_writes",
         "federation": "context leader",

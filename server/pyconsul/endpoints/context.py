@@ -20,6 +20,7 @@ from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.pending_writes import PendingWrites
+from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
@@ -239,6 +240,7 @@ class Context(Protocol):
     pending: PendingWrites
     jwks_cache: JwksCache
     history: ChangeHistory
+    older_servers: OlderServers
 
     def now(self) -> float:
         """Return the current time in seconds on a monotonic clock."""

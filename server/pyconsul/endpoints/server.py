@@ -104,6 +104,7 @@ from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.pending_writes import PendingWrites
+from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
@@ -265,6 +266,9 @@ class Server:
         self.session_timers = SessionTimers(self)
         self.tombstones = TombstoneReaper(self)
         self.cluster = ClusterTasks(self)
+        self.older_servers = OlderServers(
+            lambda: self.cluster.wan.members() if self.cluster.wan else ()
+        )
         self.coordinates = CoordinateBatches(self)
         self.ca = CAManager(self)
         self.leaf_signer = LeafSigner(self, self.ca)

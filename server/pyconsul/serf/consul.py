@@ -147,6 +147,7 @@ def wan_tags(server: ServerTags) -> dict[str, str]:
     tags["raft_vsn"] = str(RAFT_VERSION)
     tags["ft_fs"] = "1"
     tags["ft_si"] = "1"
+    tags["ft_nf"] = "1"
     if server.bootstrap or server.expect == 1:
         tags["bootstrap"] = "1"
     elif server.expect > 1:
@@ -157,6 +158,14 @@ def wan_tags(server: ServerTags) -> dict[str, str]:
     if server.use_tls:
         tags["use_tls"] = "1"
     return tags
+
+
+def stores_newer_fields(server: ServerInfo) -> bool:
+    """Return whether a server stores the record fields of Consul 1.11 to 1.22.
+
+    pyconsul has a feature flag for this, because operators can override its version.
+    """
+    return "nf" in server.feature_flags or server.build >= (1, 22, 0)
 
 
 def wan_name(node_name: str, datacenter: str) -> str:

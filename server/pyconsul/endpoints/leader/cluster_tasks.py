@@ -103,6 +103,7 @@ class ClusterTasks:
 
     def on_members(self, event: MemberEvent) -> None:
         """Pass a LAN membership event to the member reconciler."""
+        self._server.older_servers.on_members(event)
         self.members.handle(event)
 
 
