@@ -1,6 +1,9 @@
 """pyconsul: the agent, the server and the ``pyconsul`` command."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
-CONSUL_VERSION = "1.10.11"
-"""The Consul release whose formats and API responses pyconsul implements."""
+CONSUL_VERSION = "1.22.0"
+"""The Consul API version that agents report, unless the key ``version`` is set.
+
+It has no suffix, because version constraints such as Nomad's reject pre-releases.
+"""

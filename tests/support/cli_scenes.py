@@ -63,8 +63,8 @@ HERE = f"{sys.executable} -m pyconsul.cli.main"
 CREATED = "Created remote execution session: <uuid>"
 WRITTEN = "Success! Data written to: "
 CAPTURE = "==> Capture validation failed: "
-HEAD = "Node  Address          Status  Type    Build    Protocol  DC   Segment"
-MEMBER = "n1    127.0.0.1:<n>  alive   server  1.10.11  2         dc1  <all>"
+HEAD = "Node  Address          Status  Type    Build   Protocol  DC   Segment"
+MEMBER = "n1    127.0.0.1:<n>  alive   server  1.22.0  2         dc1  <all>"
 ENTRY = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
 WEB_WRITTEN = "Config entry written: service-defaults/web"
 SERVER_WARNING = (
@@ -74,7 +74,7 @@ SERVER_WARNING = (
     "    that are not server nodes. Store them as securely as CA keys.",
 )
 SPOKEN = (
-    "Consul v1.10.11",
+    "Consul v1.22.0",
     "Protocol 2 spoken by default, understands 2 to 3 (agent will automatically use "
     "protocol >2 when speaking to compatible agents)",
     "",
@@ -210,7 +210,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "version -format=json",
             out=(
                 "{",
-                '   "Version": "1.10.11",',
+                '   "Version": "1.22.0",',
                 '   "Revision": "",',
                 '   "Prerelease": "",',
                 '   "RPC": {',
@@ -365,10 +365,10 @@ SCENES: dict[str, tuple[Step, ...]] = {
             out=("Saved and verified snapshot to index <n>",),
         ),
         Step(
-            "snapshot inspect -kvdetails -kvfilter=foo x-1.10.11-dc1-n1-leader.snap",
+            "snapshot inspect -kvdetails -kvfilter=foo x-1.22.0-dc1-n1-leader.snap",
             out=INSPECTED,
         ),
-        Step("snapshot decode x-1.10.11-dc1-n1-leader.snap", out=DECODED),
+        Step("snapshot decode x-1.22.0-dc1-n1-leader.snap", out=DECODED),
         Step(
             "snapshot save -append-filename=nope x.snap",
             err=("Error: unknown value for -append-filename: nope",),
@@ -378,7 +378,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "kv delete -recurse foo/", out=("Success! Deleted keys with prefix: foo/",)
         ),
         Step(
-            "snapshot restore x-1.10.11-dc1-n1-leader.snap", out=("Restored snapshot",)
+            "snapshot restore x-1.22.0-dc1-n1-leader.snap", out=("Restored snapshot",)
         ),
         Step("kv get -recurse foo", out=("foo/bar/baz:1", "foo/x/y:1")),
     ),
@@ -482,7 +482,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "operator area members -peer-datacenter=dc2",
             out=(
                 "Area<any>RTT",
-                "<uuid>  n1.dc1  127.0.0.1:<n>  alive   1.10.11  2         dc1  0s",
+                "<uuid>  n1.dc1  127.0.0.1:<n>  alive   1.22.0  2         dc1  0s",
             ),
         ),
         Step("operator area members -id=x", err=('No area with ID "x"',), status=1),
@@ -600,7 +600,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "-archive=false -output=found",
             out=(
                 "==> Starting debugger and capturing static information...",
-                "     Agent Version: '1.10.11'",
+                "     Agent Version: '1.22.0'",
                 "          Interval: '10s'",
                 "          Duration: '10s'",
                 "            Output: 'found'",

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pyconsul import CONSUL_VERSION
+from pyconsul import __version__
 from pyconsul.agent.host import host_facts, private_ipv4
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
@@ -132,7 +132,8 @@ def banner(config: AgentConfig) -> str:
     tls = tls_settings(config.raw, "internal_rpc")
     auto = wants_certificate(config.raw) or issues_agent_certificates(config.raw)
     rows = (
-        ("Version", f"'{CONSUL_VERSION}'"),
+        ("Version", f"'{config.version}'"),
+        ("pyconsul", f"'{__version__}'"),
         ("Node ID", f"'{config.node_id}'"),
         ("Node name", f"'{config.node_name}'"),
         ("Datacenter", f"'{config.datacenter}' (Segment: '{segment}')"),

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from pyconsul import CONSUL_VERSION
 from pyconsul.config.addresses import AddressResolver, HostFacts
 from pyconsul.config.definitions import (
     check_from_config,
@@ -189,6 +190,7 @@ class _Builder:
             "datacenter": datacenter,
             "primary_datacenter": str(primary or datacenter).lower(),
             "node_id": str(raw.get("node_id", "")).lower(),
+            "version": raw.get("version") or CONSUL_VERSION,
             "dev_mode": self._dev,
             "server": server,
             "domain": str(raw.get("domain", "consul")).rstrip(".") + ".",

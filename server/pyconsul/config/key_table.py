@@ -52,7 +52,7 @@ _TYPES = {"string": "string", "bool": "boolean", "int": "integer", "float64": "n
 _TOPICS = {
     "Node identity and data directory": (
         "data_dir datacenter disable_host_node_id locality node_id node_meta "
-        "node_name pid_file"
+        "node_name pid_file version*"
     ),
     "Addresses and ports": (
         "addresses advertise_addr* bind_addr client_addr ports serf_lan serf_wan "

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from pyconsul import CONSUL_VERSION
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
@@ -146,6 +147,8 @@ class AgentConfig:
     node_name: str
     datacenter: str = "dc1"
     node_id: str = ""
+    version: str = CONSUL_VERSION
+    """The Consul version that the agent reports."""
     data_dir: str = ""
     dev_mode: bool = False
     server: bool = False

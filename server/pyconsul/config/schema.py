@@ -932,6 +932,10 @@ SCHEMA = obj(
     verify_incoming_rpc=_VERIFY_RPC,
     verify_outgoing=_VERIFY_OUTGOING,
     verify_server_hostname=_VERIFY_NAMES,
+    version=S(
+        "Consul version that the agent reports in the HTTP API, gossip tags and node "
+        "metadata. It does not change which features are available."
+    ),
     watches=ListOf(ANY)(
         "Watches, which run a program or call a URL when data changes."
     ),

@@ -29,6 +29,8 @@ SPARE_FILES = 20
 """File descriptors the process needs besides those of its connections."""
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_VERSION = re.compile(r"([0-9]{1,9}\.){2}[0-9]{1,9}([-+][0-9A-Za-z.+-]{1,32})?")
+"""Other agents ignore a server whose ``build`` tag has no version in this form."""
 _DOMAIN = re.compile(r"(?=.{1,230}$)[!-\-/-~]{1,63}(\.[!-\-/-~]{1,63})*")
 """Matches a valid DNS domain. Labels can contain any printable ASCII character except a
 space (see RFC 2181, section 11). The length limit leaves room for prefixes such as
@@ -95,6 +97,8 @@ def _identity(fields: Fields) -> Iterator[str]:
             "failed to setup node ID: specified NodeID is invalid: "
             "uuid string is wrong length"
         )
+    if _VERSION.fullmatch(version := fields["version"]) is None:
+        yield f'version must be a version number such as "1.22.0", not "{version}"'
     yield from _plain_name("primary_datacenter", fields["primary_datacenter"])
     try:
         validate_meta(fields.get("node_meta"))

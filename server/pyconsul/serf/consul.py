@@ -35,6 +35,8 @@ ACLS_UNKNOWN: Final = "3"
 
 This value is never sent in a tag.
 """
+PYCONSUL_TAG: Final = "pyconsul"
+"""The tag that holds pyconsul's own version. Consul and pyconsul 0.1 do not send it."""
 _UNIQUE_IDS_SINCE: Final = (0, 8, 5)
 """The first Consul version that generates unique node IDs."""
 _HOLDERS_MAX: Final = 1 << 16
@@ -55,11 +57,12 @@ class AgentTags(msgspec.Struct, frozen=True, kw_only=True):
     datacenter: str
     node_id: str
     version: str
-    """The Consul version, such as ``1.10.11``.
+    """The Consul version, such as ``1.22.0``.
 
     The ``build`` tag consists of this version and the revision.
     """
     revision: str = ""
+    pyconsul_version: str = ""
     segment: str = ""
     acls: str = ACLS_DISABLED
     reconnect_timeout: str = ""
@@ -74,6 +77,8 @@ class ServerTags(AgentTags, frozen=True, kw_only=True):
     wan_join_port: int = 0
     bootstrap: bool = False
     expect: int = 0
+    grpc_port: int = 0
+    grpc_tls_port: int = 0
     use_tls: bool = False
     read_replica: bool = False
     rpc_host: str = ""
@@ -157,6 +162,10 @@ def wan_tags(server: ServerTags) -> dict[str, str]:
         tags["read_replica"] = "1"
     if server.use_tls:
         tags["use_tls"] = "1"
+    if server.grpc_port > 0:
+        tags["grpc_port"] = str(server.grpc_port)
+    if server.grpc_tls_port > 0:
+        tags["grpc_tls_port"] = str(server.grpc_tls_port)
     return tags
 
 
@@ -246,6 +255,15 @@ def build_version(text: str) -> tuple[int, int, int] | None:
         return None
     major, minor, patch = map(int, found.group().split("."))
     return major, minor, patch
+
+
+def pyconsul_version(member: Member) -> tuple[int, int, int] | None:
+    """Return the version of pyconsul that a member runs, as (major, minor, patch).
+
+    Return ``None`` if the member runs Consul or pyconsul 0.1. The ``build`` tag cannot
+    identify the program, because the key ``version`` sets it to any value.
+    """
+    return build_version(member.tags.get(PYCONSUL_TAG, ""))
 
 
 def acl_mode(member: Member) -> str:
@@ -396,7 +414,7 @@ class _EventPayload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _common(agent: AgentTags, role: str) -> dict[str, str]:
-    return {
+    tags = {
         "role": role,
         "dc": agent.datacenter,
         "segment": agent.segment,
@@ -407,6 +425,9 @@ def _common(agent: AgentTags, role: str) -> dict[str, str]:
         "build": f"{agent.version}:{agent.revision}",
         "acls": agent.acls,
     }
+    if agent.pyconsul_version:
+        tags[PYCONSUL_TAG] = agent.pyconsul_version
+    return tags
 
 
 def _check_id(

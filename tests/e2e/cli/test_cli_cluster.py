@@ -87,11 +87,11 @@ def status_of(node: Node, name: str) -> str:
 def test_members(cluster: Cluster) -> None:
     head = ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]
     servers = [
-        [s.name, f"{s.address}:8301", "alive", "server", "1.10.11", "2", "dc1", "<all>"]
+        [s.name, f"{s.address}:8301", "alive", "server", "1.22.0", "2", "dc1", "<all>"]
         for s in cluster.servers
     ]
     clients = [
-        [c.name, f"{c.address}:8301", "alive", "client", "1.10.11", "2", "dc1",
+        [c.name, f"{c.address}:8301", "alive", "client", "1.22.0", "2", "dc1",
          "<default>"]
         for c in cluster.clients
     ]  # fmt: skip
@@ -350,7 +350,7 @@ def test_debug(cluster: Cluster, tmp_path: Path) -> None:
     lines = out.decode().splitlines()
     assert (process.returncode, err) == (0, b"")
     assert lines[1:6] == [
-        "     Agent Version: '1.10.11'",
+        "     Agent Version: '1.22.0'",
         "          Interval: '10s'",
         "          Duration: '10s'",
         "            Output: 'out.tar.gz'",

@@ -140,7 +140,7 @@ def test_the_token_is_sent(
 @pytest.mark.parametrize("word", ["version", "--version", "-v"])
 def test_version(run: Any, word: str) -> None:
     status, out, _ = run(word)
-    assert (status, out.splitlines()[0]) == (0, "Consul v1.10.11")
+    assert (status, out.splitlines()[0]) == (0, "Consul v1.22.0")
 
 
 def test_version_in_an_unknown_format_fails(run: Any) -> None:

@@ -108,6 +108,7 @@ SAMPLES: dict[str, Any] = {
     "telemetry.prometheus_retention_time": "9s",
     "ui_config.content_path": "mine",
     "ui_content_path": "mine",
+    "version": "1.20.0",
     "watches": [{"type": "nodes", "args": ["true"]}],
 }
 """Values where the type does not say what is a valid one."""

@@ -23,6 +23,7 @@ from pyconsul.serf.consul import (
     encode_user_event,
     lan_merge_check,
     lan_tags,
+    pyconsul_version,
     server_info,
     wan_merge_check,
     wan_name,
@@ -77,6 +78,13 @@ def test_client_tags_are_those_of_a_real_client() -> None:
     assert client_tags(agent) == TAGS["c1"]
     kept = msgspec.structs.replace(agent, reconnect_timeout="2h")
     assert client_tags(kept)["rc_tm"] == "2h"
+
+
+def test_tags_identify_pyconsul_whatever_consul_version_it_reports() -> None:
+    ours = msgspec.structs.replace(SERVER, pyconsul_version="0.2.0")
+    for tags in (lan_tags(ours), wan_tags(ours), client_tags(ours)):
+        assert pyconsul_version(member("s1", **tags)) == (0, 2, 0)
+    assert pyconsul_version(member("s1", **TAGS["s1"])) is None
 
 
 def test_wan_tags_lack_what_is_local() -> None:

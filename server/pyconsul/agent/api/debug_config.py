@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul import CONSUL_VERSION
 from pyconsul.agent.secrets import HIDDEN, hidden, redact_join_entry
 from pyconsul.config.model import AgentConfig, Gossip
 from pyconsul.types.durations import format_duration
@@ -78,7 +77,7 @@ def _node(config: AgentConfig) -> dict[str, Any]:
         "ServerMode": config.server,
         "TaggedAddresses": dict(config.tagged_addresses),
         "TranslateWANAddrs": config.translate_wan_addrs,
-        "Version": CONSUL_VERSION,
+        "Version": config.version,
         "VersionPrerelease": "",
     }
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from pyconsul import CONSUL_VERSION
+from pyconsul import __version__
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.api.agent import Agent
@@ -145,7 +145,8 @@ class FullAgent(Agent):
                 "NodeID": config.node_id,
                 "Revision": "",
                 "Server": config.server,
-                "Version": CONSUL_VERSION,
+                "Version": config.version,
+                "Pyconsul": __version__,
             },
             "DebugConfig": debug_config(config),
             "Coord": {
@@ -168,7 +169,7 @@ class FullAgent(Agent):
             "build": {
                 "prerelease": "",
                 "revision": "",
-                "version": CONSUL_VERSION,
+                "version": config.version,
             },
             "consul": {
                 "acl": "enabled" if config.acl_enabled else "disabled",
@@ -305,8 +306,9 @@ class FullAgent(Agent):
         return {
             "SHA": "",
             "BuildDate": "0001-01-01T00:00:00Z",
-            "HumanVersion": CONSUL_VERSION,
+            "HumanVersion": self.config.version,
             "FIPS": "",
+            "Pyconsul": __version__,
         }
 
     def monitor(self, level: str, as_json: bool) -> Callable[[Sink], None]:

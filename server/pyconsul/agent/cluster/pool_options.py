@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from pyconsul import CONSUL_VERSION
+from pyconsul import __version__
 from pyconsul.agent.tls_files import RPC, tls_files
 from pyconsul.config.addresses import ANY
 from pyconsul.config.model import AgentConfig, Gossip, Segment
@@ -101,7 +101,8 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
             AgentTags(
                 datacenter=config.datacenter,
                 node_id=config.node_id,
-                version=CONSUL_VERSION,
+                version=config.version,
+                pyconsul_version=__version__,
                 segment=config.segment,
                 acls=_acls(config),
                 reconnect_timeout=format_duration(rejoin) if rejoin else "",
@@ -217,7 +218,8 @@ def _server_tags(config: AgentConfig) -> ServerTags:
     return ServerTags(
         datacenter=config.datacenter,
         node_id=config.node_id,
-        version=CONSUL_VERSION,
+        version=config.version,
+        pyconsul_version=__version__,
         acls=_acls(config),
         port=config.ports.server,
         wan_join_port=config.ports.serf_wan,

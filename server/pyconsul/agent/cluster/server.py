@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from pyconsul import CONSUL_VERSION
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
@@ -179,7 +178,7 @@ class ServerDelegate:
                 node_id=config.node_id,
                 address=config.advertise_addr,
                 server_port=config.ports.server,
-                version=CONSUL_VERSION,
+                version=config.version,
                 acl=acl_options(config),
                 connect=connect_options(config),
                 auto_config=auto_config_options(config, pools),
