@@ -1,0 +1,204 @@
+"""Measures requests through a client agent, with ACLs and TLS, compared with Consul.
+
+    make bench-production
+    make bench-production ARGS='--rows health --against OTHER/.venv/bin/pyconsul'
+
+Each program runs one durable server and one client agent. The benchmark alternates
+between the programs and prints medians. It requires wrk, h2load and dnsperf.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import math
+import re
+import shutil
+import statistics
+from typing import NamedTuple
+from urllib.parse import quote
+
+from harness import BIN
+from production_loads import (
+    KEYS,
+    NODES,
+    SERVICES,
+    TOKENS,
+    Cluster,
+    Load,
+    dns,
+    h2load,
+    locks,
+    with_churn,
+    wrk,
+)
+from secured_cluster import certificates, cpu_s, exit_on_sigterm
+
+KV = f'"/v1/kv/app/" .. R({KEYS})'
+KV_PATH = "/v1/kv/app/{}"
+HEALTH = f'"/v1/health/service/svc-" .. R({SERVICES}) .. "?passing"'
+HEALTH_PATH = "/v1/health/service/svc-{}?passing"
+FILTER = quote(
+    'Service.Meta.version == "1.1" and "http" in Service.Tags'
+    ' and Node.Meta.zone != "z0"'
+)
+VALUE = 'string.rep("v", 64)'
+_SET = (
+    f"""'{{"KV":{{"Verb":"set","Key":"app/' .. R({KEYS}) .. """
+    f"""'","Value":"{"dnZ2" * 21}"}}}}'"""
+)
+TXN = '"[" .. ' + ' .. "," .. '.join([_SET] * 8) + ' .. "]"'
+REGISTER = (
+    """string.format('{"Node":"node-%d","SkipNodeUpdate":true,"""
+    """"Service":{"ID":"job-%d","Service":"job-%d","Tags":["http"],"Port":%d},"""
+    """"Check":{"CheckID":"job-%d","Name":"alive","Status":"passing","""
+    """"ServiceID":"job-%d"}}', """
+    f"n % {NODES}, n % 1000, n % 200, 1 + n % 60001, n % 1000, n % 1000)"
+)
+
+
+class Row(NamedTuple):
+    name: str
+    load: Load
+    cache: str = "none"
+    """The pyconsul process whose cache serves a repeated request."""
+    optional: bool = False
+    """Whether the row runs only with ``--all`` or ``--rows``."""
+
+
+ROWS = [
+    Row("KV GET, 10,000 keys", wrk(KV), "server"),
+    Row("KV GET, 1,000 tokens", wrk(KV, token=f"R({TOKENS})")),
+    Row("KV GET ?stale", wrk(KV + ' .. "?stale"'), "server", True),
+    Row("KV GET, 1 connection", wrk(KV, connections=1), "server", True),
+    Row("KV GET, HTTPS", wrk(KV, tls=True), "server", True),
+    Row("KV GET, HTTP/2", h2load(KV_PATH, KEYS), "server"),
+    Row(
+        "KV GET, HTTPS, at a server", wrk(KV, tls=True, at_server=True), "server", True
+    ),
+    Row("KV GET, HTTP/2, at a server", h2load(KV_PATH, KEYS, at_server=True), "server"),
+    Row("Health, 1,000 services", wrk(HEALTH), "server"),
+    Row("Health ?filter", wrk(HEALTH + f' .. "&filter={FILTER}"'), "server", True),
+    Row(
+        "Health, HTTP/2, at a server",
+        h2load(HEALTH_PATH, SERVICES, at_server=True),
+        "server",
+        True,
+    ),
+    Row("Health under churn", with_churn(wrk(HEALTH)), "server"),
+    Row("KV PUT", wrk(KV, "PUT", VALUE)),
+    Row("KV PUT, 1 connection", wrk(KV, "PUT", VALUE, connections=1), optional=True),
+    Row(
+        "KV PUT, 64 connections, at a server",
+        wrk(KV, "PUT", VALUE, connections=64, at_server=True),
+    ),
+    Row("Transaction of 8 sets", wrk('"/v1/txn"', "PUT", TXN)),
+    Row("Session create, acquire, release, destroy", locks, optional=True),
+    Row("Catalog register", wrk('"/v1/catalog/register"', "PUT", REGISTER)),
+    # These rows are last because the client agent continues to watch the services.
+    Row("DNS, 1,000 services", dns, "client agent"),
+    Row(
+        "Health ?cached under churn",
+        with_churn(wrk(HEALTH + ' .. "&cached"')),
+        "client agent",
+    ),
+]
+
+
+class Result(NamedTuple):
+    rate: float
+    client_us: float
+    server_us: float
+
+
+def measure(cluster: Cluster, load: Load, seconds: int) -> Result:
+    """Return the rate, and the CPU time per operation of both agents."""
+    pids = cluster.client.pid, cluster.server.pid
+    before = [cpu_s(pid) for pid in pids]
+    completed = load(cluster, seconds)
+    count = completed.operations or math.nan
+    client, server = (
+        (cpu_s(pid) - start) * 1e6 / count
+        for pid, start in zip(pids, before, strict=True)
+    )
+    return Result(count / completed.seconds, client, server)
+
+
+def compare(
+    clusters: list[Cluster], load: Load, rounds: int, seconds: int
+) -> list[Result]:
+    """Return each cluster's median result. An additional first round fills caches."""
+    runs = [
+        [measure(cluster, load, seconds) for cluster in clusters]
+        for _ in range(rounds + 1)
+    ]
+    return [
+        Result(*map(statistics.median, zip(*results, strict=True)))
+        for results in zip(*runs[1:], strict=True)
+    ]
+
+
+def cells_of(ours: Result, others: list[Result]) -> list[str]:
+    """Return the table cells of one row. A ratio above 1 means that we are faster."""
+
+    def cells(result: Result) -> list[str]:
+        cpu = f"{result.client_us:.0f} + {result.server_us:.0f}"
+        return [f"{result.rate:,.0f}/s", cpu]
+
+    found = cells(ours)
+    for other in others:
+        by_cpu = (other.client_us + other.server_us) / (ours.client_us + ours.server_us)
+        found += [*cells(other), f"{ours.rate / other.rate:.2f}×", f"{by_cpu:.2f}×"]
+    return found
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument(
+        "--against",
+        action="append",
+        metavar="PROGRAM",
+        help="a Consul or pyconsul program to compare with, or 'none'; can be "
+        "repeated (default: consul, if it is on PATH)",
+    )
+    parser.add_argument("--rows", metavar="REGEX", help="run only the matching rows")
+    parser.add_argument("--all", action="store_true", help="add the optional rows")
+    parser.add_argument("--rounds", type=int, default=3, help="default: 3")
+    parser.add_argument("--seconds", type=int, default=1, help="per round; default: 1")
+    arguments = parser.parse_args()
+    if arguments.against is None:
+        arguments.against = ["consul"] if shutil.which("consul") else []
+    arguments.against = [name for name in arguments.against if name != "none"]
+    for program in ("wrk", "h2load", "dnsperf", *arguments.against):
+        if not shutil.which(program):
+            parser.error(f"cannot find the program {program}")
+    return arguments
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    if arguments.rows:
+        rows = [row for row in ROWS if re.search(arguments.rows, row.name, re.I)]
+    else:
+        rows = [row for row in ROWS if arguments.all or not row.optional]
+    columns = ["Workload", "Cache hit in", "pyconsul", "CPU µs (agent + server)"]
+    for program in arguments.against:
+        columns += [program, "CPU µs", "Speed by rate", "Speed by CPU"]
+    exit_on_sigterm()
+    with certificates() as tls, contextlib.ExitStack() as stack:
+        programs = [str(BIN / "pyconsul"), *arguments.against]
+        clusters = [
+            Cluster(stack, program, 2 * number, tls)
+            for number, program in enumerate(programs)
+        ]
+        print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|", flush=True)
+        for row in rows:
+            ours, *others = compare(
+                clusters, row.load, arguments.rounds, arguments.seconds
+            )
+            cells = [row.name, row.cache, *cells_of(ours, others)]
+            print(f"| {' | '.join(cells)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
