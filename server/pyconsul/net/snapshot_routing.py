@@ -144,7 +144,7 @@ class ServerSnapshots:
 
     def _token_secrets(self) -> set[str]:
         rows = self._server.state.table(TOKENS).rows.values()
-        return {row.record.get("SecretID") for row in rows}
+        return {row.record.secret_id for row in rows}
 
     def _check(self, request: SnapshotRequest) -> None:
         if not self._server.resolver.resolve(request.token).acl_write():

@@ -8,9 +8,12 @@ Consul's format, so either program can restore the other's snapshots.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import cast
+from typing import NamedTuple, Protocol, TypeVar, cast
 
-from pyconsul.state.memdb.schema import Schema, maps, plain_map
+from msgspec import Struct
+
+from pyconsul.state.commands import encode_plain
+from pyconsul.state.memdb.schema import Schema, Table, maps, plain_map
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.declared import (
     AUTH_METHODS,
@@ -19,12 +22,16 @@ from pyconsul.state.tables.declared import (
     CA_PROVIDER_STATES,
     CA_ROOTS,
     FEDERATION_STATES,
+    POLICIES,
+    ROLES,
     SYSTEM_METADATA,
     TOKENS,
 )
 from pyconsul.state.tables.intentions import change_intention
+from pyconsul.types.acl import ACLToken
 from pyconsul.types.errors import CommandError, UnknownCommandError
-from pyconsul.types.gomsgpack import Plain
+from pyconsul.types.gomsgpack import Plain, to_plain
+from pyconsul.types.mesh import CAConfiguration
 
 Apply = Callable[[Tables, int, Plain], object]
 """A function that applies one Raft command to the tables at a given Raft index.
@@ -47,49 +54,89 @@ The number is kept among the tables' Raft indexes.
 """
 _MODIFIED = "ModifyIndex"
 
-# The record and ID fields of the batch commands, by the type byte of the write command,
-# which is also the record type. The next type byte is the delete command.
+
+class _Indexed(Protocol):
+    @property
+    def create_index(self) -> int: ...
+    @property
+    def modify_index(self) -> int: ...
+
+
+R = TypeVar("R", bound=_Indexed)
+S = TypeVar("S", bound=Struct)
+T = TypeVar("T")
+
+
+class _BatchFields(NamedTuple):
+    """The fields that list the records to write and the keys to delete."""
+
+    records: str
+    keys: str
+
+
+# A record's type byte is also the type byte of its write command. The next type byte is
+# the delete command.
 _BATCHES = {
-    17: ("Tokens", "TokenIDs"),
-    19: ("Policies", "PolicyIDs"),
-    23: ("Roles", "RoleIDs"),
-    25: ("BindingRules", "BindingRuleIDs"),
-    27: ("AuthMethods", "AuthMethodNames"),
+    TOKENS.number: _BatchFields("Tokens", "TokenIDs"),
+    POLICIES.number: _BatchFields("Policies", "PolicyIDs"),
+    ROLES.number: _BatchFields("Roles", "RoleIDs"),
+    BINDING_RULES.number: _BatchFields("BindingRules", "BindingRuleIDs"),
+    AUTH_METHODS.number: _BatchFields("AuthMethods", "AuthMethodNames"),
 }
 
 
-def _stored(tables: Tables, kind: Schema[Plain], record: Plain) -> Plain:
-    """Return the stored record with the same key as ``record``, or an empty dict."""
-    return tables.declared[kind.number].find(kind.key(record)) or {}
+def acl_write_command(kind: Schema[S], records: Iterable[S], **flags: bool) -> bytes:
+    """Encode the Raft command that stores ACL records; ``flags`` are extra fields."""
+    plain = [to_plain(one) for one in records]
+    return encode_plain(kind.number, {_BATCHES[kind.number].records: plain, **flags})
+
+
+def acl_delete_command(kind: Schema[S], keys: Iterable[str], **flags: bool) -> bytes:
+    """Encode the Raft command that deletes the ACL records with these keys."""
+    body = {_BATCHES[kind.number].keys: list(keys), **flags}
+    return encode_plain(kind.number + 1, body)
+
+
+def _table(tables: Tables, kind: Schema[T]) -> Table[T]:
+    return tables.declared[kind.number]
+
+
+def _stored(tables: Tables, kind: Schema[T], body: Plain) -> T | None:
+    """Return the stored record with the same key as the msgpack map ``body``."""
+    return _table(tables, kind).find(kind.key(kind.read(body)))
 
 
 def _write(
     tables: Tables,
     index: int,
-    kind: Schema[Plain],
-    record: Plain,
-    stored: Plain | None = None,
+    kind: Schema[R],
+    body: Plain,
+    stored: R | None = None,
     modified: int = 0,
 ) -> None:
-    """Store the dict ``record`` in the table for the schema ``kind``.
+    """Store the record that the msgpack map ``body`` encodes.
 
     ``index`` is the Raft index of the write. It becomes the record's ``ModifyIndex``,
     unless a non-zero ``modified`` overrides it. A new record also gets ``index`` as its
     ``CreateIndex``. ``stored`` is the record's previous version, which the caller can
     pass to save a lookup.
     """
-    created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
-    indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
-    tables.declared[kind.number].put(index, dict(sorted(indexed.items())))
+    stored = stored or _stored(tables, kind, body)
+    created = (stored.create_index if stored else 0) or index
+    _table(tables, kind).put_map(index, _dated(body, created, modified or index))
 
 
-def _is_stale(stored: Plain, record: Plain) -> bool:
-    """Return whether ``stored`` was modified or deleted after ``record`` was read.
+def _dated(body: Plain, created: int, modified: int) -> Plain:
+    return dict(sorted((body | {"CreateIndex": created, _MODIFIED: modified}).items()))
+
+
+def _is_stale(stored: _Indexed | None, body: Plain) -> bool:
+    """Return whether ``stored`` was modified or deleted after ``body`` was read.
 
     This is the check-and-set comparison of the two ``ModifyIndex`` values.
     """
-    known = record.get(_MODIFIED, 0)
-    return stored.get(_MODIFIED, 0) > known or bool(known and not stored)
+    known = body.get(_MODIFIED, 0)
+    return (stored.modify_index if stored else 0) > known or bool(known and not stored)
 
 
 # -- ACLs
@@ -105,8 +152,8 @@ def _set_batch(number: int, field: str) -> Apply:
             is_cas = bool(body.get("CAS"))
             if secret and not stored:
                 # A legacy token is keyed by its secret until it has an accessor ID.
-                old: Plain = table.find(secret) or {}
-                stored, is_cas = old, is_cas and bool(not old or record.get(_MODIFIED))
+                stored = table.find(secret)
+                is_cas = is_cas and bool(not stored or record.get(_MODIFIED))
             if is_cas and _is_stale(stored, record):
                 continue
             if secret and record.get("AccessorID"):
@@ -137,11 +184,12 @@ def _delete_method_records(
     If ``keep_global`` is true, global tokens are kept and only local tokens are
     deleted.
     """
-    for kind in (TOKENS, BINDING_RULES):
-        table = tables.declared[kind.number]
-        for record in table.where("AuthMethod", method):
-            if kind is BINDING_RULES or record.get("Local") or not keep_global:
-                table.delete(index, kind.key(record))
+    tokens, rules = _table(tables, TOKENS), _table(tables, BINDING_RULES)
+    for token in tokens.where("AuthMethod", method):
+        if token.local or not keep_global:
+            tokens.delete(index, TOKENS.key(token))
+    for rule in rules.where("AuthMethod", method):
+        rules.delete(index, rule.id)
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
@@ -161,14 +209,14 @@ def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
 def _legacy_acl(tables: Tables, index: int, body: Plain) -> object:
     """Apply a command for a legacy (pre-1.4) token, which embeds its rules."""
     acl, op = plain_map(body.get("ACL")), body.get("Op")
-    secret, tokens = acl.get("ID") or "", tables.declared[TOKENS.number]
+    secret, tokens = acl.get("ID") or "", _table(tables, TOKENS)
     found = tokens.where("SecretID", secret)
-    stored: Plain = found[0] if found else {}
+    stored = found[0] if found else ACLToken()
     if op == "delete":
         tokens.delete(index, TOKENS.key(stored))
     elif op in ("set", "force-set"):
         token = {
-            "AccessorID": stored.get("AccessorID") or "",
+            "AccessorID": stored.accessor_id,
             "Description": acl.get("Name") or "",
             "Rules": acl.get("Rules") or "",
             "SecretID": secret,
@@ -193,7 +241,7 @@ def _connect_ca(tables: Tables, index: int, body: Plain) -> object:
         _write(tables, index, CA_PROVIDER_STATES, state)
     elif op == "delete-provider-state":
         state = plain_map(body.get("ProviderState"))
-        states.delete(index, CA_PROVIDER_STATES.key(state))
+        states.delete(index, CA_PROVIDER_STATES.read(state).id)
     elif op == "increment-provider-serial":
         # As observed in Consul 1.7.3, serials start after the provider table's index.
         indexes = tables.journal.indexes
@@ -217,18 +265,18 @@ def _set_ca(tables: Tables, index: int, body: Plain, op: str) -> bool:
         if tables.journal.indexes.get(CA_ROOTS.name, 0) != body.get("Index", 0):
             return False
         roots = tables.declared[CA_ROOTS.number]
-        given = {CA_ROOTS.key(root): root for root in maps(body.get("Roots"))}
+        given = {CA_ROOTS.read(root).id: root for root in maps(body.get("Roots"))}
         for key in roots.rows.keys() - given.keys():
             roots.delete(index, key)
         for root in given.values():
             _write(tables, index, CA_ROOTS, root)
     if op != "set-roots":
         config = plain_map(body.get("Config") or {})
-        stored = _stored(tables, CA_CONFIG, config)
+        stored = _stored(tables, CA_CONFIG, config) or CAConfiguration()
         known = config.get("ModifyIndex")
-        if known and known != stored.get("ModifyIndex", 0):
+        if known and known != stored.modify_index:
             return False
-        cluster = config.get("ClusterID") or stored.get("ClusterID", "")
+        cluster = config.get("ClusterID") or stored.cluster_id
         # When written with the roots, Consul 1.7.3 stores index + 1. The next
         # check-and-set uses that number, so all servers must agree on it.
         modified = index + (op == "set-roots-config")
@@ -267,10 +315,12 @@ def _federation_state(tables: Tables, index: int, body: Plain) -> object:
 
 def _metadata(tables: Tables, index: int, body: Plain) -> object:
     entry, op = plain_map(body.get("Entry")), body.get("Op")
+    table = _table(tables, SYSTEM_METADATA)
     if op == "delete":
-        tables.declared[SYSTEM_METADATA.number].delete(index, entry.get("Key"))
+        table.delete(index, entry.get("Key"))
     elif op == "upsert":
-        _write(tables, index, SYSTEM_METADATA, entry)
+        stored = _stored(tables, SYSTEM_METADATA, entry) or {}
+        table.put(index, _dated(entry, stored.get("CreateIndex") or index, index))
     else:
         raise UnknownCommandError(f"SystemMetadata operation {op!r}")
     return True

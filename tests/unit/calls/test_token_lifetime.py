@@ -336,7 +336,7 @@ async def test_only_a_plain_initial_management_token_is_recreated(secure_init):
     await world.set_policy(replace(world.policy, rules='acl = "write"'))
     table = world.cluster.state.table(TOKENS)
     (root,) = table.where("SecretID", ROOT)
-    await world.delete_token(root["AccessorID"], world.token.secret_id)
+    await world.delete_token(root.accessor_id, world.token.secret_id)
     AclInitializer(world.server).start()
     await settle()
     assert bool(table.where("SecretID", ROOT)) != secure_init

@@ -148,7 +148,7 @@ def test_a_follower_hears_of_a_token_made_a_moment_ago() -> None:
         await settle()
         assert not first.done(), "the log has to come here first"
         cluster.log.is_leader = True
-        propose(cluster.server, TOKENS, "Tokens", [made])
+        propose(cluster.server, TOKENS, made)
         cluster.log.is_leader = False
         for reply in (first, second):
             with pytest.raises(PermissionDeniedError, match="Permission denied"):

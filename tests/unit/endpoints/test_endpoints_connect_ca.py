@@ -71,9 +71,9 @@ def test_the_first_leader_makes_a_root_and_the_next_keeps_it() -> None:
         assert found.serial_number == root["SerialNumber"]
         [state] = cluster.state.table(CA_PROVIDER_STATES).all()
         # What Consul 1.7 and 1.10 have it under, when no key was brought along.
-        assert state["ID"].startswith("07:80:c8:de:f6:41:86:29:8f:9c:b8:17:d6:48")
-        assert state["RootCert"] == root["RootCert"]
-        assert "PRIVATE KEY" in state["PrivateKey"]
+        assert state.id.startswith("07:80:c8:de:f6:41:86:29:8f:9c:b8:17:d6:48")
+        assert state.root_cert == root["RootCert"]
+        assert "PRIVATE KEY" in state.private_key
 
         written = len(cluster.log.commands)
         cluster.log.lead(False)
@@ -131,7 +131,7 @@ def test_a_leader_that_stops_early_leaves_a_whole_authority_to_the_next() -> Non
             _, found = await ask(cluster, "GET roots")
             [root] = found["Roots"]
             [state] = cluster.state.table(CA_PROVIDER_STATES).all()
-            assert state["RootCert"] == root["RootCert"]
+            assert state.root_cert == root["RootCert"]
             assert found["TrustDomain"] == f"{CLUSTER}.consul"
             cluster.server.stop()
 
@@ -181,7 +181,7 @@ def test_other_settings_are_kept_as_given_and_the_root_stays() -> None:
         assert config["Config"] == {"leaf_cert_ttl": "48h"}
         assert await ask(cluster, "GET roots") == (200, before)
         [held] = cluster.state.table(CA_CONFIG).all()
-        assert held["ClusterID"] == CLUSTER
+        assert held.cluster_id == CLUSTER
 
         for body, answer in [
             (
@@ -240,7 +240,7 @@ def test_who_knows_only_the_old_root_trusts_what_the_new_one_signs() -> None:
         crossed.verify_directly_issued_by(old)
         # Only the key of the root that signs is kept.
         [state] = cluster.state.table(CA_PROVIDER_STATES).all()
-        assert state["PrivateKey"] == wanted["Config"]["PrivateKey"]
+        assert state.private_key == wanted["Config"]["PrivateKey"]
         cluster.server.stop()
 
     run(main)

@@ -17,7 +17,7 @@ from pyconsul.state.tables.declared import (
     TOKENS,
 )
 from pyconsul.types.errors import CommandError, UnknownCommandError
-from pyconsul.types.gomsgpack import pack
+from pyconsul.types.gomsgpack import MsgpackError, pack, unpack
 
 ACCESSOR = "5bba1656-f547-e771-395b-f1e4603c269d"
 POLICIES, ROLES, RULES, METHODS = (
@@ -35,7 +35,7 @@ def held(log: Log, kind: Schema[Any]) -> list[Any]:
     other = StateStore()
     other.restore(log.store.snapshot().chunks())
     assert image(other) == image(log.store)
-    return other.table(kind).all()
+    return [unpack(one[1:]) for one in other.table(kind).snapshot_records()()]
 
 
 @pytest.mark.parametrize(
@@ -59,6 +59,28 @@ def test_acl_records_are_kept_until_deleted(
     assert found.keys() == {*record, "CreateIndex", "ModifyIndex"}
     write(log, kind.number + 1, **{ids: ["a", "unknown"]})
     assert held(log, kind) == []
+
+
+def test_typed_records_keep_the_bytes_of_unknown_fields() -> None:
+    log = Log()
+    token = {"AccessorID": "a", "Future": {"b": 1, "a": b"\xff"}, "SecretID": "s"}
+    write(log, 17, Tokens=[token])
+    assert log.store.table(TOKENS).find("a").secret_id == "s"
+    stored = dict(sorted((token | {"CreateIndex": 1, "ModifyIndex": 1}).items()))
+    assert b"\x11" + pack(stored) in b"".join(log.store.snapshot().chunks())
+
+
+def test_an_undecodable_record_is_stored_and_deleted_but_not_used() -> None:
+    log = Log()
+    token = {"AccessorID": "a", "AuthMethod": "jwt", "Policies": 7, "SecretID": "s"}
+    assert write(log, 17, Tokens=[token]) is True
+    assert write(log, 17, Tokens=[token]) is True
+    assert held(log, TOKENS) == [token | {"CreateIndex": 1, "ModifyIndex": 2}]
+    [found] = log.store.table(TOKENS).where("SecretID", "s")
+    with pytest.raises(MsgpackError, match=r"ACLToken\.Policies"):
+        assert found.policies
+    write(log, 28, AuthMethodNames=["jwt"])
+    assert held(log, TOKENS) == []
 
 
 def test_an_auth_method_takes_its_tokens_and_rules_along() -> None:
@@ -184,7 +206,7 @@ def test_intentions_of_before_config_entries() -> None:
     for number in "12":
         write(log, 12, Op="create", Intention={"ID": number, "Action": "allow"})
     write(log, 12, Op="delete", Intention={"ID": "1"})
-    assert [one.id for one in held(log, INTENTIONS)] == ["2"]
+    assert [one["ID"] for one in held(log, INTENTIONS)] == ["2"]
     write(log, 12, Op="delete-all", Intention=None)
     assert held(log, INTENTIONS) == []
 

@@ -15,8 +15,9 @@ from pyconsul.endpoints.acl.common import (
     check_name,
     check_read,
     check_write,
-    propose,
     propose_deletion,
+    stub_of,
+    write_record,
 )
 from pyconsul.endpoints.acl.tokens import TTL_MAX, TTL_MIN
 from pyconsul.endpoints.authmethod.validators import (
@@ -43,7 +44,6 @@ from pyconsul.types.acl import (
 )
 from pyconsul.types.durations import format_duration
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
 _NAME_MAX = 128
@@ -51,8 +51,7 @@ _NAME_MAX = 128
 
 def find_method(server: Context, name: str) -> ACLAuthMethod | None:
     """Return the ACL auth method with this name, or ``None`` if it does not exist."""
-    record = server.state.table(AUTH_METHODS).find(name)
-    return None if record is None else from_plain(record, ACLAuthMethod)
+    return server.state.table(AUTH_METHODS).find(name)
 
 
 # -- auth methods
@@ -75,9 +74,7 @@ def list_methods(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
     """``ACL.AuthMethodList``: return stubs of all auth methods, sorted by name."""
     check_read(server, authz)
     table = server.state.table(AUTH_METHODS)
-    return table.as_read(
-        [from_plain(one, ACLAuthMethodListStub) for one in table.all()]
-    )
+    return table.as_read([stub_of(one, ACLAuthMethodListStub) for one in table.all()])
 
 
 def write_method(
@@ -117,13 +114,8 @@ def write_method(
     except ConsulError as error:
         raise ConsulError(f"Invalid Auth Method: {error}") from None
 
-    def stored(result: object) -> Reply:
-        return Reply(find_method(server, given.name) or given)
-
     def written(reached: object) -> Future[Reply]:
-        return then_shielded(
-            propose(server, AUTH_METHODS, "AuthMethods", [given]), stored
-        )
+        return then(write_record(server, AUTH_METHODS, given), Reply)
 
     return then(check_issuer(given, server.jwks_cache), written)
 
@@ -136,12 +128,12 @@ def delete_method(
     The method's binding rules and the tokens that it issued are also deleted.
     """
     check_write(server, authz)
-    names, options = [args.auth_method_name], server.options
+    options = server.options
     is_secondary = options.datacenter != (
         options.primary_datacenter or options.datacenter
     )
     more = {KEEP_GLOBAL_TOKENS: True} if is_secondary else {}
-    done = propose_deletion(server, AUTH_METHODS, "AuthMethodNames", names, **more)
+    done = propose_deletion(server, AUTH_METHODS, args.auth_method_name, **more)
     return then_shielded(done, lambda _: Reply(True))
 
 
@@ -154,9 +146,7 @@ def read_rule(
     """``ACL.BindingRuleRead``: return the binding rule with an ID, or ``None``."""
     check_read(server, authz)
     check_id(args.binding_rule_id, "binding rule")
-    table = server.state.table(BINDING_RULES)
-    record = table.find(args.binding_rule_id)
-    return table.as_read(None if record is None else from_plain(record, ACLBindingRule))
+    return server.state.table(BINDING_RULES).get(args.binding_rule_id)
 
 
 def list_rules(
@@ -166,7 +156,7 @@ def list_rules(
     check_read(server, authz)
     table, method = server.state.table(BINDING_RULES), args.auth_method
     records = table.where("AuthMethod", method) if method else table.all()
-    return table.as_read([from_plain(one, ACLBindingRule) for one in records])
+    return table.as_read(records)
 
 
 def write_rule(
@@ -180,17 +170,13 @@ def write_rule(
         existing = table.find(rule.id)
         if existing is None:
             raise ConsulError(f"cannot find binding rule {rule.id}")
-        rule = replace(rule, auth_method=rule.auth_method or existing["AuthMethod"])
-        if rule.auth_method != existing["AuthMethod"]:
+        rule = replace(rule, auth_method=rule.auth_method or existing.auth_method)
+        if rule.auth_method != existing.auth_method:
             raise ConsulError("the AuthMethod field of an Binding Rule is immutable")
     else:
         rule = replace(rule, id=str(uuid.uuid4()))
     _check_rule(server, rule)
-
-    def stored(result: object) -> Reply:
-        return Reply(from_plain(table.find(rule.id) or {}, ACLBindingRule))
-
-    return then_shielded(propose(server, BINDING_RULES, "BindingRules", [rule]), stored)
+    return then(write_record(server, BINDING_RULES, rule), Reply)
 
 
 def _check_rule(server: Context, rule: ACLBindingRule) -> None:
@@ -231,8 +217,7 @@ def delete_rule(
     """``ACL.BindingRuleDelete``: delete a binding rule; an unknown ID is ignored."""
     check_write(server, authz)
     check_id(args.binding_rule_id, "binding rule")
-    ids = [args.binding_rule_id]
-    done = propose_deletion(server, BINDING_RULES, "BindingRuleIDs", ids)
+    done = propose_deletion(server, BINDING_RULES, args.binding_rule_id)
     return then_shielded(done, lambda _: Reply(True))
 
 

@@ -16,20 +16,18 @@ from pyconsul.acl.explanations import (
 from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Level
 from pyconsul.endpoints.acl.common import check_enabled, with_policy_names
 from pyconsul.endpoints.acl.resolver import token_rules_of
-from pyconsul.endpoints.acl.tokens import find_token_by_secret
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, roles_of
 from pyconsul.endpoints.context import Context
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.declared import ROLES, TOKENS
+from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLAuthorizationResponse,
     ACLExplainRequest,
     ACLExplanation,
-    ACLRole,
     RemoteACLAuthorizationRequest,
 )
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import Reply
 
 _REQUESTS_MAX = 64
@@ -114,11 +112,9 @@ def _deciders(
     token = find_token_by_secret(server, args.token)
     if token is None:
         return ["agent-local token"] if args.token else []
-    table = server.state.table(ROLES)
-    records = [table.find(link.id) for link in token.roles or ()]
-    roles = [from_plain(one, ACLRole) for one in records if one]
     roles = [
-        replace(one, policies=with_policy_names(server, one.policies)) for one in roles
+        replace(one, policies=with_policy_names(server, one.policies))
+        for one in roles_of(server, token)
     ]
     token = replace(token, policies=with_policy_names(server, token.policies))
     sources = [

@@ -15,6 +15,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
+    find_by_name,
     hash_of,
     propose,
     with_policy_names,
@@ -28,7 +29,7 @@ from pyconsul.state.apply_acl_mesh import BOOTSTRAP
 from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.acl import ACLPolicy, ACLToken, ACLTokenPolicyLink
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.gomsgpack import from_plain, to_plain
+from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
@@ -83,7 +84,7 @@ class AclInitializer:
                 rules=_MANAGEMENT_RULES,
             )
             policy = replace(policy, hash=hash_of(policy, "id", "rules"))
-            _log_failure(propose(server, POLICIES, "Policies", [policy]))
+            _log_failure(propose(server, POLICIES, policy))
         is_bootstrapped = server.state.table_index(BOOTSTRAP) > 1
         if not is_bootstrapped:
             # Create these before the token that completes the bootstrap, so that an
@@ -99,26 +100,26 @@ class AclInitializer:
             _log_failure(self._create_management_token(secret))
         if tokens.find(ANONYMOUS_ID) is None:
             token = _token(ANONYMOUS_ID, ANONYMOUS, "Anonymous Token", "")
-            _log_failure(propose(server, TOKENS, "Tokens", [token]))
+            _log_failure(propose(server, TOKENS, token))
         assign_accessors(server)
 
     def _create_configured_token(self, first: InitialToken) -> None:
         server = self._server
         if server.state.table(TOKENS).where("SecretID", first.secret):
             return
-        named = server.state.table(POLICIES).where("Name", first.name.lower())
-        policy_id = named[0]["ID"] if named else str(uuid.uuid4())
+        named = find_by_name(server, POLICIES, first.name)
+        policy_id = named.id if named else str(uuid.uuid4())
         if not named:
             policy = ACLPolicy(id=policy_id, name=first.name, rules=first.rules)
             policy = replace(policy, hash=hash_of(policy, "id", "name", "rules"))
-            _log_failure(propose(server, POLICIES, "Policies", [policy]))
+            _log_failure(propose(server, POLICIES, policy))
         token = _token(str(uuid.uuid4()), first.secret, first.name, policy_id)
-        _log_failure(propose(server, TOKENS, "Tokens", [token]))
+        _log_failure(propose(server, TOKENS, token))
 
     def _create_management_token(self, secret: str) -> Future[object]:
         token = _token(str(uuid.uuid4()), secret, "Master Token")
         if self._server.state.table_index(BOOTSTRAP) > 1:
-            return propose(self._server, TOKENS, "Tokens", [token])
+            return propose(self._server, TOKENS, token)
         return _bootstrap(self._server, token, 0)
 
     def stop(self) -> None:
@@ -181,8 +182,7 @@ def bootstrap(
     def on_applied(result: object) -> Reply:
         if reset:
             Path(server.options.acl.reset_file).unlink(missing_ok=True)
-        record = server.state.table(TOKENS).find(token.accessor_id) or {}
-        found = from_plain(record, ACLToken)
+        found = server.state.table(TOKENS).find(token.accessor_id) or token
         return Reply(replace(found, policies=with_policy_names(server, found.policies)))
 
     return then_shielded(_bootstrap(server, token, reset), on_applied)

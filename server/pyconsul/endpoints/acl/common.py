@@ -8,19 +8,22 @@ from __future__ import annotations
 import re
 import uuid
 from asyncio import Future
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.state import commands
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
 from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.tables.declared import POLICIES, ROLES
 from pyconsul.types.acl import (
     ACLNodeIdentity,
+    ACLPolicy,
+    ACLRole,
     ACLServiceIdentity,
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
@@ -30,9 +33,9 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.gomsgpack import Plain, to_plain
 
 R = TypeVar("R", bound=msgspec.Struct)
+N = TypeVar("N", ACLPolicy, ACLRole)
 RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 """The ID prefix of built-in ACL records."""
 REDACTED_SECRET = "<hidden>"
@@ -116,6 +119,17 @@ def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
     return blake2b(msgspec.msgpack.encode(values), digest_size=32).digest()
 
 
+def stub_of(record: msgspec.Struct, stub: type[R], **more: object) -> R:
+    """Return the list entry of an ACL record, with the fields that ``stub`` has."""
+    names = (name for name in stub.__struct_fields__ if name not in more)
+    return stub(**{name: getattr(record, name) for name in names}, **more)
+
+
+def find_by_name(server: Context, kind: Schema[N], name: str) -> N | None:
+    """Return the policy or role with this name, ignoring case."""
+    return next(iter(server.state.table(kind).where("Name", name.lower())), None)
+
+
 # -- links
 
 
@@ -143,7 +157,7 @@ def link_roles(
 
 def _linked(
     server: Context,
-    kind: Schema[Plain],
+    kind: Schema[N],
     links: Iterable[ACLTokenPolicyLink | ACLTokenRoleLink],
     what: str,
 ) -> Sequence[str]:
@@ -156,10 +170,10 @@ def _linked(
                 raise ConsulError(f'No such ACL {what} with ID "{link.id}"')
             ids[link.id] = None
             continue
-        named = table.where("Name", link.name.lower())
-        if not named:
+        named = find_by_name(server, kind, link.name)
+        if named is None:
             raise ConsulError(f'No such ACL {what} with name "{link.name}"')
-        ids[named[0]["ID"]] = None
+        ids[named.id] = None
     return list(ids)
 
 
@@ -180,13 +194,13 @@ def with_role_names(
 
 
 def _named(
-    server: Context, kind: Schema[Plain], ids: Iterable[str]
+    server: Context, kind: Schema[N], ids: Iterable[str]
 ) -> Iterable[tuple[str, str]]:
     table = server.state.table(kind)
     for one in ids:
         record = table.find(one)
         if record is not None:
-            yield one, record["Name"]
+            yield one, record.name
 
 
 # -- identities
@@ -258,24 +272,22 @@ def _is_identity(name: str) -> bool:
 # -- writes
 
 
-def propose(
-    server: Context, kind: Schema[Plain], field: str, records: Iterable[Any]
-) -> Future[object]:
-    """Propose a Raft command that stores ACL records.
-
-    ``field`` is the name of the command field that lists the records.
-    """
-    plain = [to_plain(one) for one in records]
-    return server.log.propose(commands.encode_plain(kind.number, {field: plain}))
+def propose(server: Context, kind: Schema[R], *records: R) -> Future[object]:
+    """Propose a Raft command that stores ACL records."""
+    return server.log.propose(acl_write_command(kind, records))
 
 
 def propose_deletion(
-    server: Context, kind: Schema[Plain], field: str, keys: Iterable[str], **more: bool
+    server: Context, kind: Schema[R], *keys: str, **flags: bool
 ) -> Future[object]:
-    """Propose a Raft command that deletes the ACL records with these keys.
+    """Propose a Raft command that deletes the ACL records with these keys."""
+    return server.log.propose(acl_delete_command(kind, keys, **flags))
 
-    ``field`` is the name of the command field that lists the keys. ``more`` holds
-    additional boolean fields of the command.
-    """
-    body: Mapping[str, Any] = {field: list(keys), **more}
-    return server.log.propose(commands.encode_plain(kind.number + 1, body))
+
+def write_record(server: Context, kind: Schema[R], record: R) -> Future[R]:
+    """Store an ACL record through Raft and return it with its Raft indexes."""
+
+    def stored(result: object) -> R:
+        return server.state.table(kind).find(kind.key(record)) or record
+
+    return then_shielded(propose(server, kind, record), stored)

@@ -11,6 +11,7 @@ import logging
 import time
 from asyncio import Task
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from pyconsul.calls.token_cell import expiration_s
@@ -20,7 +21,7 @@ from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.acl import ACLToken
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain
+from pyconsul.types.gomsgpack import MsgpackError
 
 _log = logging.getLogger("server.acl")
 
@@ -75,7 +76,7 @@ class TokenReaper:
                 _log.warning('failed to delete expired ACL tokens: error="%s"', error)
             await asyncio.sleep(next_scan - self._server.now())
 
-    def _scan(self) -> SlicedWork[list[tuple[float, Plain]]]:
+    def _scan(self) -> SlicedWork[list[tuple[float, ACLToken]]]:
         """Return the ACL tokens that expire within ``SCAN_INTERVAL_S`` seconds.
 
         Tokens that have already expired are included. Each item is a pair of the
@@ -85,33 +86,30 @@ class TokenReaper:
         is_primary = options.primary_datacenter in ("", options.datacenter)
         horizon = self._unix_time() + SCAN_INTERVAL_S
         rows = list(self._server.state.table(TOKENS).rows.values())
-        expiring: list[tuple[float, Plain]] = []
+        expiring: list[tuple[float, ACLToken]] = []
         for at, row in enumerate(rows):
-            record: Plain = row.record
-            if record.get("ExpirationTime") and (is_primary or record.get("Local")):
-                try:
-                    expires_at = expiration_s(from_plain(record, ACLToken))
-                except MsgpackError:
-                    continue  # Nobody can use a token that cannot be decoded.
-                if expires_at <= horizon:
-                    expiring.append((expires_at, record))
+            token: ACLToken = row.record
+            # A token that cannot be decoded is unusable, so it need not expire.
+            with suppress(MsgpackError):
+                if (is_primary or token.local) and expiration_s(token) <= horizon:
+                    expiring.append((expiration_s(token), token))
             if not at % BATCH:
                 yield
         expiring.sort(key=lambda pair: -pair[0])
         return expiring
 
-    async def _delete_batch(self, expiring: list[tuple[float, Plain]]) -> bool:
+    async def _delete_batch(self, expiring: list[tuple[float, ACLToken]]) -> bool:
         """Pop one batch of expired tokens from the end of ``expiring`` and delete them.
 
         Returns whether any token in the list had expired.
         """
         now, table = self._unix_time(), self._server.state.table(TOKENS)
-        due: list[Plain] = []
+        due: list[ACLToken] = []
         while expiring and expiring[-1][0] <= now and len(due) < BATCH:
             due.append(expiring.pop()[1])
         # Since the scan, an accessor ID might have been reused for a new token.
         keys = [TOKENS.key(one) for one in due if table.find(TOKENS.key(one)) is one]
         if keys:
-            await propose_deletion(self._server, TOKENS, "TokenIDs", keys)
+            await propose_deletion(self._server, TOKENS, *keys)
             _log.debug("deleted expired ACL tokens: amount=%d", len(keys))
         return bool(due)

@@ -29,6 +29,7 @@ from pyconsul.endpoints.acl.tokens import find_token_by_secret, is_expired
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
+from pyconsul.state.apply_acl_mesh import acl_write_command
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.acl import (
@@ -39,7 +40,7 @@ from pyconsul.types.acl import (
     ACLTokenPolicyLink,
 )
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
 CLIENT, MANAGEMENT = "client", "management"
@@ -86,7 +87,7 @@ def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> 
     check_read(server, authz)
     check_write(server, authz)  # The result contains secrets.
     table = server.state.table(TOKENS)
-    tokens = [from_plain(record, ACLToken) for record in table.all()]
+    tokens = table.all()
     found = [acl for one in tokens if not is_expired(one) for acl in _legacy_form(one)]
     return table.as_read(sorted(found, key=lambda acl: acl.id))
 
@@ -118,23 +119,18 @@ def assign_accessors(server: Context, secrets: Iterable[str] | None = None) -> N
         return
     table = server.state.table(TOKENS)
     found = table.all() if secrets is None else map(table.find, secrets)
-    tokens = [from_plain(one, ACLToken) for one in found if _lacks_accessor(one)]
+    tokens = [one for one in found if one is not None and not one.accessor_id]
     if not tokens:
         return
-    records: list[Plain] = []
+    records: list[ACLToken] = []
     for token in tokens:
         token = replace(token, accessor_id=str(uuid.uuid4()))
         if token.type == MANAGEMENT:
             token = replace(token, policies=[ACLTokenPolicyLink(id=MANAGEMENT_ID)])
         hashed = hash_of(token, "description", "rules", "type")
-        records.append(to_plain(replace(token, hash=hashed)))
+        records.append(replace(token, hash=hashed))
     # CAS skips the tokens that are changed or deleted concurrently.
-    body = {"Tokens": records, "CAS": True}
-    server.log.propose(commands.encode_plain(TOKENS.number, body))
-
-
-def _lacks_accessor(record: Plain | None) -> bool:
-    return record is not None and not record.get("AccessorID")
+    server.log.propose(acl_write_command(TOKENS, records, CAS=True))
 
 
 def _check(server: Context, given: ACL) -> None:
@@ -142,7 +138,7 @@ def _check(server: Context, given: ACL) -> None:
     if given.type not in (CLIENT, MANAGEMENT):
         raise ConsulError("Invalid ACL Type")
     stored = server.state.table(TOKENS).where("SecretID", given.id)
-    if stored and not stored[0].get("Type"):
+    if stored and not stored[0].type:
         raise ConsulError("Cannot use legacy endpoint to modify a non-legacy token")
     if not stored and server.state.table(TOKENS).find(given.id) is not None:
         raise ConsulError("Invalid ACL ID: it is the AccessorID of another token")

@@ -30,7 +30,6 @@ from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state.tables.declared import BINDING_RULES, ROLES, TOKENS
 from pyconsul.types.acl import (
     ACLAuthMethod,
-    ACLBindingRule,
     ACLLoginParams,
     ACLLoginRequest,
     ACLLogoutRequest,
@@ -44,7 +43,6 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import Reply
 
@@ -123,8 +121,7 @@ def _apply_binding_rules(
         group: {**dict.fromkeys(names, ""), **facts.get(group, {})}
         for group, names in sample_identity(method).items()
     }
-    for record in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
-        rule = from_plain(record, ACLBindingRule)
+    for rule in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
         if not compile_selector(rule.selector, method.type)(facts):
             continue
         name, is_valid = bound_name(rule.bind_type, rule.bind_name, variables)
@@ -161,7 +158,7 @@ def logout(server: Context, args: ACLLogoutRequest, authz: Authorizer) -> Future
         raise AclNotFoundError
     if not token.auth_method:
         raise PermissionDeniedError
-    done = propose_deletion(server, TOKENS, "TokenIDs", [token.accessor_id])
+    done = propose_deletion(server, TOKENS, token.accessor_id)
     return then_shielded(done, lambda _: Reply(True))
 
 

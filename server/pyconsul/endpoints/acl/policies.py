@@ -18,17 +18,19 @@ from pyconsul.endpoints.acl.common import (
     check_name,
     check_read,
     check_write,
+    find_by_name,
     hash_of,
     link_policies,
-    propose,
     propose_deletion,
+    stub_of,
     validate_node_identities,
     validate_service_identities,
     with_policy_names,
+    write_record,
 )
-from pyconsul.endpoints.acl.tokens import find_token_by_secret
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, roles_of
 from pyconsul.endpoints.context import Context
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import POLICIES, ROLES
 from pyconsul.types.acl import (
@@ -49,7 +51,6 @@ from pyconsul.types.errors import (
     AclNotFoundError,
     ConsulError,
 )
-from pyconsul.types.gomsgpack import Plain, from_plain
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
 POLICY_NAME_MAX, _ROLE_NAME_MAX = 128, 256
@@ -66,8 +67,8 @@ def read_policy(server: Context, args: ACLPolicyGetRequest, authz: Authorizer) -
         check_id(args.policy_id, "policy")
         record = table.find(args.policy_id)
     else:
-        record = next(iter(table.where("Name", args.policy_name.lower())), None)
-    return table.as_read(None if record is None else from_plain(record, ACLPolicy))
+        record = find_by_name(server, POLICIES, args.policy_name)
+    return table.as_read(record)
 
 
 def read_policies(
@@ -89,24 +90,22 @@ def resolve_policies(
     token = find_token_by_secret(server, args.token)
     if token is None:
         raise AclNotFoundError
-    own = {link.id for link in token.policies or ()}
-    for link in token.roles or ():
-        role = server.state.table(ROLES).find(link.id) or {}
-        own |= {policy["ID"] for policy in role.get("Policies") or ()}
+    holders = (token, *roles_of(server, token))
+    own = {link.id for holder in holders for link in holder.policies or ()}
     return _policies(server, [one for one in args.policy_ids or () if one in own])
 
 
 def _policies(server: Context, ids: Iterable[str]) -> Read:
     table = server.state.table(POLICIES)
     found = [table.find(one) for one in ids]
-    return table.as_read([from_plain(one, ACLPolicy) for one in found if one])
+    return table.as_read([one for one in found if one])
 
 
 def list_policies(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.PolicyList``: return stubs of all policies, sorted by ID."""
     check_read(server, authz)
     table = server.state.table(POLICIES)
-    return table.as_read([from_plain(one, ACLPolicyListStub) for one in table.all()])
+    return table.as_read([stub_of(one, ACLPolicyListStub) for one in table.all()])
 
 
 def write_policy(
@@ -123,8 +122,8 @@ def write_policy(
             raise ConsulError(f"cannot find policy {given.id}")
         if given.id == MANAGEMENT_ID:
             _check_management(given, existing)
-    same = table.where("Name", given.name.lower())
-    if same and same[0]["ID"] != given.id:
+    same = find_by_name(server, POLICIES, given.name)
+    if same and same.id != given.id:
         raise ConsulError(
             f"Invalid Policy: {_name_taken('Policy', given.name, new=not given.id)}"
         )
@@ -132,16 +131,12 @@ def write_policy(
     policy = replace(given, id=given.id or str(uuid.uuid4()))
     hashed = hash_of(policy, "id", "name", "description", "rules", "datacenters")
     policy = replace(policy, hash=hashed)
-
-    def stored(result: object) -> Reply:
-        return Reply(from_plain(table.find(policy.id) or {}, ACLPolicy))
-
-    return then_shielded(propose(server, POLICIES, "Policies", [policy]), stored)
+    return then(write_record(server, POLICIES, policy), Reply)
 
 
-def _check_management(given: ACLPolicy, stored: Plain) -> None:
+def _check_management(given: ACLPolicy, before: ACLPolicy) -> None:
     """Reject changes to the global-management policy's rules or datacenters."""
-    before, changed = from_plain(stored, ACLPolicy), ""
+    changed = ""
     if given.rules != before.rules:
         changed = "Rules for"
     elif (given.datacenters or []) != (before.datacenters or []):
@@ -174,16 +169,15 @@ def delete_policy(
         raise ConsulError(
             "Delete operation not permitted on the builtin global-management policy"
         )
-    stored = server.state.table(POLICIES).find(args.policy_id) or {}
-    done = propose_deletion(server, POLICIES, "PolicyIDs", [args.policy_id])
-    return then_shielded(done, lambda _: Reply(str(stored.get("Name", ""))))
+    stored = server.state.table(POLICIES).find(args.policy_id) or ACLPolicy()
+    done = propose_deletion(server, POLICIES, args.policy_id)
+    return then_shielded(done, lambda _: Reply(stored.name))
 
 
 # -- roles
 
 
-def _role(server: Context, record: Plain) -> ACLRole:
-    role = from_plain(record, ACLRole)
+def _role(server: Context, role: ACLRole) -> ACLRole:
     return replace(role, policies=with_policy_names(server, role.policies))
 
 
@@ -195,7 +189,7 @@ def read_role(server: Context, args: ACLRoleGetRequest, authz: Authorizer) -> Re
         check_id(args.role_id, "role")
         record = table.find(args.role_id)
     else:
-        record = next(iter(table.where("Name", args.role_name.lower())), None)
+        record = find_by_name(server, ROLES, args.role_name)
     return table.as_read(None if record is None else _role(server, record))
 
 
@@ -258,8 +252,8 @@ def write_role(
         check_given_id(given.id, "Role")
         if table.find(given.id) is None:
             raise ConsulError(f"cannot find role {given.id}")
-    same = table.where("Name", given.name.lower())
-    if same and same[0]["ID"] != given.id:
+    same = find_by_name(server, ROLES, given.name)
+    if same and same.id != given.id:
         raise ConsulError(
             f"Invalid Role: {_name_taken('Role', given.name, new=not given.id)}"
         )
@@ -281,12 +275,8 @@ def write_role(
         "service_identities",
         "node_identities",
     )
-    role = replace(role, hash=hashed)
-
-    def stored(result: object) -> Reply:
-        return Reply(_role(server, table.find(role.id) or {}))
-
-    return then_shielded(propose(server, ROLES, "Roles", [role]), stored)
+    written = write_record(server, ROLES, replace(role, hash=hashed))
+    return then(written, lambda stored: Reply(_role(server, stored)))
 
 
 def delete_role(
@@ -295,9 +285,9 @@ def delete_role(
     """``ACL.RoleDelete``: delete a role, if it exists, and return its name."""
     check_write(server, authz)
     check_id(args.role_id, "role")
-    stored = server.state.table(ROLES).find(args.role_id) or {}
-    done = propose_deletion(server, ROLES, "RoleIDs", [args.role_id])
-    return then_shielded(done, lambda _: Reply(str(stored.get("Name", ""))))
+    stored = server.state.table(ROLES).find(args.role_id) or ACLRole()
+    done = propose_deletion(server, ROLES, args.role_id)
+    return then_shielded(done, lambda _: Reply(stored.name))
 
 
 HANDLERS = {

@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from pyconsul.endpoints.acl.resolver import ANONYMOUS_ID
 from pyconsul.endpoints.federation.replication import PrimaryCall
-from pyconsul.state import commands
+from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
 from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
@@ -35,7 +35,6 @@ from pyconsul.types.acl import (
     TokenResponse,
 )
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import Plain, raw_bytes, to_plain
 from pyconsul.types.messages import DCSpecificRequest
 
 R = TypeVar("R", ACLPolicy, ACLRole, ACLToken)
@@ -55,17 +54,11 @@ class _ListEntry(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class _CommandBuilder:
-    """Builds the Raft commands that replicate one type of ACL record.
+@dataclass(frozen=True)
+class _CommandBuilder(Generic[R]):
+    """Builds the Raft commands that replicate one type of ACL record."""
 
-    ``records`` names the field of the write command that lists the records. ``keys``
-    names the field of the delete command that lists their IDs.
-    """
-
-    kind: Schema[Plain]
-    records: str
-    keys: str
+    kind: Schema[R]
     more: tuple[str, ...] = ()
     """The names of the boolean fields that are set to true in the write command."""
 
@@ -75,11 +68,12 @@ class _CommandBuilder:
         These records are missing in this datacenter or have a different hash.
         """
         table = state.table(self.kind)
-        stored = {key: table.find(key) or {} for key in remote}
         return [
             key
             for key, one in remote.items()
-            if not one.hash or raw_bytes(stored[key].get("Hash")) != one.hash
+            if not (
+                one.hash and (stored := table.find(key)) and stored.hash == one.hash
+            )
         ]
 
     def deletions(
@@ -93,18 +87,15 @@ class _CommandBuilder:
         gone = [
             key
             for record in state.table(self.kind).all()
-            if not record.get("Local") and (key := self.kind.key(record)) not in remote
+            if not getattr(record, "local", False)
+            and (key := self.kind.key(record)) not in remote
         ]
-        return [
-            commands.encode_plain(self.kind.number + 1, {self.keys: batch})
-            for batch in _batches(gone)
-        ]
+        return [acl_delete_command(self.kind, batch) for batch in _batches(gone)]
 
     def write(self, records: Iterable[R]) -> bytes:
         """Return the Raft command that stores these ACL records."""
-        plain = [to_plain(_without_link_names(one)) for one in records]
         more = dict.fromkeys(self.more, True)
-        return commands.encode_plain(self.kind.number, {self.records: plain, **more})
+        return acl_write_command(self.kind, map(_without_link_names, records), **more)
 
 
 def _batches(items: Sequence[Any]) -> Iterable[list[Any]]:
@@ -116,7 +107,7 @@ class PolicyReplicator:
 
     name = "ACL policies"
     list_call = "ACL.PolicyList", DCSpecificRequest()
-    _writer = _CommandBuilder(POLICIES, "Policies", "PolicyIDs")
+    _writer = _CommandBuilder(POLICIES)
 
     async def changes(
         self, state: StateStore, remote: list[ACLPolicyListStub], ask: PrimaryCall
@@ -143,7 +134,7 @@ class RoleReplicator:
 
     name = "ACL roles"
     list_call = "ACL.RoleList", ACLRoleListRequest()
-    _writer = _CommandBuilder(ROLES, "Roles", "RoleIDs", ("AllowMissingLinks",))
+    _writer = _CommandBuilder(ROLES, ("AllowMissingLinks",))
 
     async def changes(
         self, state: StateStore, remote: list[ACLRole], ask: PrimaryCall
@@ -171,9 +162,7 @@ class TokenReplicator:
 
     name = "ACL tokens"
     list_call = "ACL.TokenList", ACLTokenListRequest(include_global=True)
-    _writer = _CommandBuilder(
-        TOKENS, "Tokens", "TokenIDs", ("AllowMissingLinks", "FromReplication")
-    )
+    _writer = _CommandBuilder(TOKENS, ("AllowMissingLinks", "FromReplication"))
 
     async def changes(
         self, state: StateStore, remote: list[ACLTokenListStub], ask: PrimaryCall

@@ -17,9 +17,8 @@ from pyconsul.calls.token_cell import TokenCell, expiration_s
 from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
-from pyconsul.types.acl import ACLPolicy, ACLRole, ACLToken
+from pyconsul.types.acl import ACLToken
 from pyconsul.types.errors import AclNotFoundError
-from pyconsul.types.gomsgpack import Plain, from_plain
 from pyconsul.types.messages import Cell
 
 T = TypeVar("T", bound=Struct)
@@ -34,7 +33,7 @@ _CACHE_MAX: Final = 10_000
 def accessor_of(state: StateStore, secret: str) -> str:
     """Return a token's accessor ID for logging, or ``""`` for an unknown secret."""
     found = state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
-    return str(found[0]["AccessorID"]) if found else ""
+    return found[0].accessor_id if found else ""
 
 
 class _ResolvedToken(CacheEntry):
@@ -58,17 +57,16 @@ def token_rules_of(
     those records change.
     """
 
-    def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
+    def find(kind: Schema[T], key: str) -> T | None:
         table = state.table(kind)
         if cells is not None:
             cells.append(table.row_cell(key))
-        found = table.find(key)
-        return None if found is None else from_plain(found, record)
+        return table.find(key)
 
     return TokenRules(
         token,
-        lambda policy: find(POLICIES, policy, ACLPolicy),
-        lambda role: find(ROLES, role, ACLRole),
+        lambda policy: find(POLICIES, policy),
+        lambda role: find(ROLES, role),
         datacenter,
     )
 
@@ -178,8 +176,8 @@ class TokenResolver:
             return _ResolvedToken(
                 secret, authorizer, TokenCell(sources, inf, self._now)
             )
-        token = from_plain(found[0], ACLToken)
-        cells: list[Cell] = [table.row_cell(TOKENS.key(found[0]))]
+        token = found[0]
+        cells: list[Cell] = [table.row_cell(TOKENS.key(token))]
         authorizer = self.authorizer_for(token, cells)
         cell = TokenCell(cells, expiration_s(token), self._now)
         return _ResolvedToken(secret, authorizer, cell)

@@ -145,7 +145,7 @@ it to the primary.
 def _is_local(server: Context, accessor_id: str) -> bool:
     """Return whether an accessor ID belongs to a local token of this datacenter."""
     stored = server.state.table(TOKENS).find(accessor_id)
-    return stored is not None and bool(stored.get("Local"))
+    return stored is not None and stored.local
 
 
 def _writes_token(server: Context, args: ACLTokenSetRequest) -> bool:
@@ -159,7 +159,7 @@ def _writes_token(server: Context, args: ACLTokenSetRequest) -> bool:
 
 def _is_local_logout(server: Context, args: Any) -> bool:
     found = server.state.table(TOKENS).where("SecretID", args.token)
-    return not found or bool(found[0].get("Local"))
+    return not found or found[0].local
 
 
 def _has_methods(server: Context, args: Any) -> bool:

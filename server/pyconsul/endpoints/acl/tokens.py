@@ -20,20 +20,22 @@ from pyconsul.endpoints.acl.common import (
     is_uuid,
     link_policies,
     link_roles,
-    propose,
     propose_deletion,
+    stub_of,
     validate_node_identities,
     validate_service_identities,
     with_policy_names,
     with_role_names,
+    write_record,
 )
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
 from pyconsul.endpoints.context import Context
-from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.declared import TOKENS
+from pyconsul.state.tables.declared import ROLES, TOKENS
 from pyconsul.types.acl import (
+    ACLRole,
     ACLToken,
     ACLTokenBatchGetRequest,
     ACLTokenDeleteRequest,
@@ -52,9 +54,10 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.gomsgpack import Plain, from_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import Reply
+
+_Links = Sequence[ACLTokenPolicyLink | ACLTokenRoleLink] | None
 
 TTL_MIN, TTL_MAX = 60 * SECOND, 24 * 3600 * SECOND
 _BATCH: Final = 50
@@ -79,16 +82,21 @@ def is_expired(token: ACLToken) -> bool:
 
 def find_token(server: Context, accessor_id: str) -> ACLToken | None:
     """Return the unexpired token with this accessor ID, or ``None``."""
-    record = server.state.table(TOKENS).find(accessor_id)
-    token = None if record is None else from_plain(record, ACLToken)
+    token = server.state.table(TOKENS).find(accessor_id)
     return None if token is None or is_expired(token) else token
 
 
 def find_token_by_secret(server: Context, secret: str) -> ACLToken | None:
     """Return the unexpired token with this secret ID, or ``None``."""
     found = server.state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
-    token = from_plain(found[0], ACLToken) if found else None
+    token = found[0] if found else None
     return None if token is None or is_expired(token) else token
+
+
+def roles_of(server: Context, token: ACLToken) -> list[ACLRole]:
+    """Return the roles that a token links to, omitting deleted roles."""
+    table = server.state.table(ROLES)
+    return [role for link in token.roles or () if (role := table.find(link.id))]
 
 
 def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLToken:
@@ -170,21 +178,24 @@ def list_tokens(server: Context, args: ACLTokenListRequest, authz: Authorizer) -
 
 
 def _stubs(
-    server: Context, records: list[Plain], authz: Authorizer
+    server: Context, records: list[ACLToken], authz: Authorizer
 ) -> SlicedWork[list[ACLTokenListStub]]:
     stubs: list[ACLTokenListStub] = []
     for at in range(0, len(records), _BATCH):
-        tokens = [from_plain(one, ACLToken) for one in records[at : at + _BATCH]]
         stubs += [
-            _stub(_for_response(server, one, authz))
-            for one in tokens
+            stub_of(
+                _for_response(server, one, authz),
+                ACLTokenListStub,
+                legacy=bool(one.type),
+            )
+            for one in records[at : at + _BATCH]
             if not is_expired(one)
         ]
         yield
     return stubs
 
 
-def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[Plain]:
+def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[ACLToken]:
     table = server.state.table(TOKENS)
     by_method = args.auth_method
     if bool(by_method) + bool(args.policy) + bool(args.role) > 1:
@@ -194,23 +205,17 @@ def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[Plain]:
     records = table.where("AuthMethod", by_method) if by_method else table.all()
     both = args.include_local == args.include_global
     for record in records:
-        if not both and bool(record.get("Local")) != args.include_local:
+        if not both and record.local != args.include_local:
             continue
-        if args.policy and not _links_to(record, "Policies", args.policy):
+        if args.policy and not _links_to(record.policies, args.policy):
             continue
-        if args.role and not _links_to(record, "Roles", args.role):
+        if args.role and not _links_to(record.roles, args.role):
             continue
         yield record
 
 
-def _links_to(record: Plain, field: str, wanted: str) -> bool:
-    return any(link["ID"] == wanted for link in record.get(field) or ())
-
-
-def _stub(token: ACLToken) -> ACLTokenListStub:
-    fields = ACLTokenListStub.__struct_fields__
-    values = {name: getattr(token, name) for name in fields if name != "legacy"}
-    return ACLTokenListStub(**values, legacy=bool(token.type))
+def _links_to(links: _Links, wanted: str) -> bool:
+    return any(link.id == wanted for link in links or ())
 
 
 # -- writes
@@ -276,7 +281,7 @@ def delete(
         raise ConsulError(
             "Deletion of the request's authorization token is not permitted"
         )
-    done = propose_deletion(server, TOKENS, "TokenIDs", [args.token_id])
+    done = propose_deletion(server, TOKENS, args.token_id)
     return then_shielded(done, lambda _: Reply(args.token_id))
 
 
@@ -297,19 +302,11 @@ def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
         node_identities=validate_node_identities(token.node_identities, "token"),
     )
     token = replace(token, hash=hash_of(token, *_HASHED))
-    written = propose(server, TOKENS, "Tokens", [token])
-
-    def stored(result: object) -> Reply:
-        record = server.state.table(TOKENS).find(token.accessor_id)
-        now = token if record is None else from_plain(record, ACLToken)
-        return Reply(_for_response(server, now, authz))
-
-    return then_shielded(written, stored)
+    written = write_record(server, TOKENS, token)
+    return then(written, lambda stored: Reply(_for_response(server, stored, authz)))
 
 
-def _check_links(
-    what: str, links: Sequence[ACLTokenPolicyLink | ACLTokenRoleLink] | None
-) -> None:
+def _check_links(what: str, links: _Links) -> None:
     for one in (link.id for link in links or () if link.id):
         try:
             check_id(one, what)

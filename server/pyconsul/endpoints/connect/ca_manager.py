@@ -36,7 +36,7 @@ from pyconsul.state import commands
 from pyconsul.state.tables.declared import CA_CONFIG, CA_PROVIDER_STATES, CA_ROOTS
 from pyconsul.types.durations import HOUR
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError, ConsulError
-from pyconsul.types.gomsgpack import from_plain, to_plain
+from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import CAConfiguration, CAProviderState, CARequest, CARoot
 from pyconsul_client.backoff import Backoff
@@ -99,12 +99,11 @@ class CAManager:
     def config(self) -> CAConfiguration | None:
         """Return the stored CA configuration, or ``None`` before initialization."""
         found = self._server.state.table(CA_CONFIG).all()
-        return from_plain(found[0], CAConfiguration) if found else None
+        return found[0] if found else None
 
     def roots(self) -> list[CARoot]:
         """Return the stored CA roots, sorted by ID."""
-        found = self._server.state.table(CA_ROOTS).all()
-        return [from_plain(root, CARoot) for root in found]
+        return self._server.state.table(CA_ROOTS).all()
 
     def signer(self) -> Signer:
         """Return the key and certificate that currently sign leaf certificates.
@@ -441,8 +440,7 @@ class CAManager:
 
         A provider state is the record that holds a current or former CA signing key.
         """
-        found = self._server.state.table(CA_PROVIDER_STATES).all()
-        return [from_plain(state, CAProviderState) for state in found]
+        return self._server.state.table(CA_PROVIDER_STATES).all()
 
     async def _replace_roots(
         self, roots: list[CARoot], config: CAConfiguration

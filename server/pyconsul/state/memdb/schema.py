@@ -82,6 +82,12 @@ class Schema(Generic[R]):
     This preserves the order of the records, their unknown fields, and any records that
     cannot be decoded.
     """
+    written_as_map: bool = False
+    """Whether commands write the records with ``Table.put_map``.
+
+    Such a table also keeps the unknown fields of the records in Raft commands. If a
+    snapshot has no Raft index for the table, the table gets the snapshot's index.
+    """
 
 
 def struct_reader(kind: type[S]) -> Callable[[Any], S]:
@@ -178,7 +184,21 @@ class Table(Generic[R]):
             created = index if old is None else old.record.create_index
             dated = replace(cast(Any, record), create_index=created, modify_index=index)
             record = cast(R, dated)
-        if old is not None:
+        self._store(index, key, record)
+        return record
+
+    def put_map(self, index: int, body: Plain) -> None:
+        """Insert or replace the record that the msgpack map ``body`` encodes.
+
+        Snapshots contain ``body`` unchanged, so it must include the Raft indexes.
+        """
+        record = self.schema.read(body)
+        key = self.schema.key(record)
+        self._store(index, key, record)
+        self.journal.put(self._verbatim, key, pack(body))
+
+    def _store(self, index: int, key: Any, record: R) -> None:
+        if (old := self.rows.get(key)) is not None:
             self._unlink(key, old.record)
         self.journal.put(self.rows, key, Row(record))
         for name, values in self.schema.indexes.items():
@@ -188,7 +208,6 @@ class Table(Generic[R]):
                     self.journal.put(entries, value, {})
                 self.journal.put(entries[value], key, None)
         self._changed(index, key, record)
-        return record
 
     def delete(self, index: int, key: Any) -> bool:
         """Delete the record with this key and return whether it existed."""
@@ -246,7 +265,9 @@ class Table(Generic[R]):
         """
         if not self.schema.keep_verbatim:
             record = with_default_indexes(record, last_index)
-        index = getattr(record, "modify_index", last_index)
+        index = last_index
+        if not self.schema.written_as_map:
+            index = getattr(record, "modify_index", last_index)
         key = self.schema.key(record)
         self.rows[key] = Row(record)
         for name, values in self.schema.indexes.items():

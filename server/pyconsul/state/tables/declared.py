@@ -7,7 +7,10 @@ that write these tables use Consul's format and are applied in ``apply_acl_mesh.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final, NoReturn, TypeVar, cast
+
+from msgspec import Struct
+from msgspec.structs import fields
 
 from pyconsul.state.memdb.schema import (
     TRANSIENT_INDEX_PREFIX,
@@ -15,52 +18,132 @@ from pyconsul.state.memdb.schema import (
     plain_map,
     struct_reader,
 )
-from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.acl import (
+    ACLAuthMethod,
+    ACLBindingRule,
+    ACLPolicy,
+    ACLRole,
+    ACLToken,
+)
+from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
 from pyconsul.types.intentions import Intention
-from pyconsul.types.mesh import FederationState
+from pyconsul.types.mesh import (
+    CAConfiguration,
+    CAProviderState,
+    CARoot,
+    FederationState,
+)
+
+S = TypeVar("S", bound=Struct)
+
+_IDENTIFYING_FIELDS: Final = frozenset(
+    ("ID", "AccessorID", "SecretID", "Name", "AuthMethod", "ClusterID")
+)
 
 
-def _wire_map_schema(
-    name: str, number: int, *keys: str, indexes: Iterable[str] = ()
-) -> Schema[Plain]:
-    """Return the schema of a table that stores its records as plain dicts.
+class _UndecodableRecord:
+    """Stands in for an ACL or CA record that has a field of an unexpected type.
 
-    Dicts preserve the unknown fields that later Consul versions add. ``name`` is the
-    table's name, and ``number`` is the type code of its records in a snapshot.
-
-    The remaining positional arguments (``keys``) are field names. A record's primary
-    key is the value of the first of these fields that is not empty. Without such
-    arguments, the table has a single record. ``indexes`` lists the fields that get a
-    secondary index. An index on ``Name`` is case-insensitive.
+    The commands that replace or delete the record must work on every server, so the
+    fields that they read are available. Reading any other field raises the decoding
+    error. A token or policy that cannot be decoded therefore authorizes no request.
     """
 
-    def index_values(field: str) -> Callable[[Plain], Iterable[str]]:
-        if field == "Name":
-            return lambda record: (str(record.get(field) or "").lower(),)
-        return lambda record: (str(record.get(field) or ""),)
+    def __init__(self, kind: type[Struct], body: Plain, error: MsgpackError) -> None:
+        self._message = str(error)
+        self.local = bool(body.get("Local"))
+        self.create_index = body.get("CreateIndex") or 0
+        self.modify_index = body.get("ModifyIndex") or 0
+        for field in fields(kind):
+            if field.encode_name in _IDENTIFYING_FIELDS:
+                setattr(self, field.name, str(body.get(field.encode_name) or ""))
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise MsgpackError(self._message)
+
+
+def _record_schema(
+    kind: type[S],
+    name: str,
+    number: int,
+    key: Callable[[S], str],
+    **indexes: Callable[[S], str],
+) -> Schema[S]:
+    """Return the schema of a table of ACL or CA records of the type ``kind``.
+
+    ``name`` is the table's name, and ``number`` is the type code of its records in a
+    snapshot. Each of ``indexes`` returns a record's value in that secondary index.
+    """
+
+    def read(body: Any) -> S:
+        plain = plain_map(body)
+        try:
+            return from_plain(plain, kind)
+        except MsgpackError as error:
+            return cast(S, _UndecodableRecord(kind, plain, error))
+
+    def as_values(value: Callable[[S], str]) -> Callable[[S], Iterable[str]]:
+        return lambda record: (value(record),)
 
     return Schema(
         name=name,
         number=number,
-        key=lambda record: next((str(record[k]) for k in keys if record.get(k)), ""),
+        key=key,
+        read=read,
+        indexes={index: as_values(value) for index, value in indexes.items()},
+        keep_verbatim=True,
+        written_as_map=True,
+    )
+
+
+def _wire_map_schema(name: str, number: int, key: str = "") -> Schema[Plain]:
+    """Return the schema of a table that stores its records as plain dicts.
+
+    ``key`` is the field that holds the primary key. Without it, the table has a single
+    record.
+    """
+    return Schema(
+        name=name,
+        number=number,
+        key=lambda record: str((key and record.get(key)) or ""),
         read=plain_map,
         write=dict[str, Any],
-        indexes={field: index_values(field) for field in indexes},
         keep_verbatim=True,
     )
 
 
-# Legacy (pre-1.4) tokens have only a secret ID.
-TOKENS = _wire_map_schema(
-    "acl-tokens", 17, "AccessorID", "SecretID", indexes=("SecretID", "AuthMethod")
+TOKENS = _record_schema(
+    ACLToken,
+    "acl-tokens",
+    17,
+    # Legacy (pre-1.4) tokens have only a secret ID.
+    lambda token: token.accessor_id or token.secret_id,
+    SecretID=lambda token: token.secret_id,
+    AuthMethod=lambda token: token.auth_method,
 )
-POLICIES = _wire_map_schema("acl-policies", 19, "ID", indexes=("Name",))
-ROLES = _wire_map_schema("acl-roles", 23, "ID", indexes=("Name",))
-BINDING_RULES = _wire_map_schema("acl-binding-rules", 25, "ID", indexes=("AuthMethod",))
-AUTH_METHODS = _wire_map_schema("acl-auth-methods", 27, "Name")
-CA_ROOTS = _wire_map_schema("connect-ca-roots", 13, "ID")
-CA_PROVIDER_STATES = _wire_map_schema("connect-ca-builtin", 14, "ID")
-CA_CONFIG = _wire_map_schema(TRANSIENT_INDEX_PREFIX + "connect-ca-config", 15)
+POLICIES = _record_schema(
+    ACLPolicy, "acl-policies", 19, lambda one: one.id, Name=lambda one: one.name.lower()
+)
+ROLES = _record_schema(
+    ACLRole, "acl-roles", 23, lambda one: one.id, Name=lambda one: one.name.lower()
+)
+BINDING_RULES = _record_schema(
+    ACLBindingRule,
+    "acl-binding-rules",
+    25,
+    lambda rule: rule.id,
+    AuthMethod=lambda rule: rule.auth_method,
+)
+AUTH_METHODS = _record_schema(
+    ACLAuthMethod, "acl-auth-methods", 27, lambda method: method.name
+)
+CA_ROOTS = _record_schema(CARoot, "connect-ca-roots", 13, lambda root: root.id)
+CA_PROVIDER_STATES = _record_schema(
+    CAProviderState, "connect-ca-builtin", 14, lambda state: state.id
+)
+CA_CONFIG = _record_schema(
+    CAConfiguration, TRANSIENT_INDEX_PREFIX + "connect-ca-config", 15, lambda _: ""
+)
 SYSTEM_METADATA = _wire_map_schema("system-metadata", 31, "Key")
 
 INTENTIONS = Schema(
