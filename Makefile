@@ -28,7 +28,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 .DEFAULT_GOAL := test
 .PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs \
-	bench bench-production bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -117,6 +117,10 @@ soak: $(VENV)/.dev
 # Measures requests through a client agent with ACLs and TLS, compared with Consul.
 bench-production: $(VENV)/.dev
 	$(BIN)/python tests/bench/production.py $(ARGS)
+
+# Measures servers under a fleet of emulated client agents.
+bench-fleet: $(VENV)/.dev
+	$(BIN)/python tests/bench/fleet.py $(ARGS)
 
 bench-cluster: $(VENV)/.dev
 	$(BIN)/python tests/bench/cluster.py $(ARGS)

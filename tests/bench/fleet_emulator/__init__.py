@@ -1,0 +1,1 @@
+"""The emulated client agents and the scenarios of `make bench-fleet`."""
