@@ -19,6 +19,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Protocol, cast
 
+from pyconsul.lib.tls_connection import start_tls
 from pyconsul.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
 from pyconsul_client.system.memory_certs import load_certificate
@@ -283,11 +284,9 @@ async def connect(
     plain, _ = await dial(asyncio.Protocol)
     try:
         plain.write(bytes((tag,)))
-        secured = await loop.start_tls(
+        secured = await start_tls(
             plain, protocol, context, server_hostname=names[0] if names else None
         )
-        if secured is None:
-            raise ConnectionResetError("connection closed during the TLS handshake")
         shown = secured.get_extra_info("ssl_object")
         if names and (reason := check_names(shown, names)):
             raise ConnectionAbortedError(reason)

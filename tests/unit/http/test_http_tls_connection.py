@@ -6,10 +6,13 @@ import asyncio
 import ssl
 from pathlib import Path
 
+import pytest
+import uvloop
 from certificates import server_files
 
 from pyconsul.http.wire.server import CLIENT_CONNECTIONS
 from pyconsul.http.wire.tls_listener import TlsListener
+from pyconsul.lib.tls_connection import start_tls
 
 SIZE = 3 << 20
 
@@ -47,6 +50,27 @@ def test_all_that_is_sent_arrives_in_order(tmp_path: Path) -> None:
         await listener.close()
 
     asyncio.run(asyncio.wait_for(act(), 30))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_paused_client_receives_all_data_before_the_end(tmp_path: Path, run) -> None:
+    [files] = server_files(tmp_path, "dc1")
+
+    async def act() -> None:
+        context = files.https_context()
+        listener = TlsListener("127.0.0.1", 0, lambda: context, Echo, 30.0)
+        loop = asyncio.get_running_loop()
+        plain, _ = await loop.create_connection(asyncio.Protocol, *listener.address)
+        reader = asyncio.StreamReader(limit=1000)  # It pauses after every delivery.
+        protocol = asyncio.StreamReaderProtocol(reader)
+        secured = await start_tls(plain, protocol, files.client_context())
+        protocol.connection_made(secured)
+        sent = bytes(range(256)) * (SIZE // 256)
+        secured.write(sent)
+        assert await reader.read(-1) == b"got" + sent
+        await listener.close()
+
+    run(asyncio.wait_for(act(), 30))
 
 
 def test_a_client_may_open_at_once_what_it_may_have_open(tmp_path: Path) -> None:

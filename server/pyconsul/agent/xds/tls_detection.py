@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, cast
 
-from pyconsul.http.wire.tls_connection import TlsConnection
+from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul_client.system.listen import peer_address
 

@@ -14,7 +14,7 @@ import ssl
 from collections import Counter
 from collections.abc import Callable
 
-from pyconsul.http.wire.tls_connection import TlsConnection
+from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address

@@ -19,6 +19,7 @@ import msgspec
 
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import method_names
+from pyconsul.lib.tls_connection import start_tls
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul.net.rpc.connections import (
     READER_LIMIT,
@@ -308,12 +309,12 @@ class RpcServer:
         inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s
         try:
-            secured = await self.loop.start_tls(
+            secured = await start_tls(
                 plain,
                 inside,
                 tls.server_context(newcomers=new),
                 server_side=True,
-                ssl_handshake_timeout=timeout_s,
+                timeout_s=timeout_s,
             )
         except OSError as error:
             peer = plain.get_extra_info("peername")
@@ -456,22 +457,10 @@ class _FirstByte(_AwaitingTag, asyncio.BufferedProtocol):
 
 
 class _TlsTag(_AwaitingTag, asyncio.Protocol):
-    """Reads the protocol byte that a client sends after the TLS handshake.
-
-    Data can arrive before ``connection_made`` is called, and is buffered until then.
-    """
-
-    _early = b""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        if self._early:
-            self.data_received(b"")
+    """Reads the protocol byte that a client sends after the TLS handshake."""
 
     def data_received(self, data: bytes) -> None:
-        self._early += data
-        if self._transport is not None:
-            self.tagged(self._early[0], self._early[1:])
+        self.tagged(data[0], data[1:])
 
 
 class _TlsWithoutCertificate(_TlsTag):
@@ -481,9 +470,7 @@ class _TlsWithoutCertificate(_TlsTag):
     """
 
     def data_received(self, data: bytes) -> None:
-        self._early += data
-        if self._transport is not None:
-            self.tagged(TAG_TLS_INSECURE, self._early)
+        self.tagged(TAG_TLS_INSECURE, data)
 
 
 def _is_tls(transport: asyncio.Transport) -> bool:

@@ -1,8 +1,8 @@
-"""A lightweight server-side TLS layer between a TCP transport and a protocol.
+"""A lightweight TLS layer between a TCP transport and a protocol.
 
 asyncio's own TLS layer takes twice as much CPU time as handling a small request. This
 layer sends a small response as one TLS record in one write, and it tries to decrypt
-only when data is pending.
+only when data is pending. HTTPS, gRPC and the RPC port use it.
 """
 
 from __future__ import annotations
@@ -17,6 +17,52 @@ from pyconsul.lib.futures import fail, succeed
 RECORD = 1 << 14
 """Maximum payload of a TLS record in bytes."""
 
+HANDSHAKE_TIMEOUT_S = 60.0
+
+
+async def start_tls(
+    plain: asyncio.Transport,
+    protocol: asyncio.BaseProtocol,
+    context: ssl.SSLContext,
+    *,
+    server_side: bool = False,
+    server_hostname: str | None = None,
+    timeout_s: float = HANDSHAKE_TIMEOUT_S,
+) -> TlsConnection:
+    """Upgrade the connection ``plain`` to TLS and return the new transport.
+
+    ``protocol`` receives no data before the caller's next ``await``, so the caller can
+    verify the peer and must then call ``protocol.connection_made``. On failure, the
+    connection is closed and ``OSError`` is raised.
+    """
+    tls = TlsConnection(
+        context, _Paused, server_side=server_side, server_hostname=server_hostname
+    )
+    plain.set_protocol(tls)
+    tls.connection_made(plain)
+    plain.resume_reading()
+    try:
+        async with asyncio.timeout(timeout_s or None):
+            await tls.ready
+    except TimeoutError:
+        plain.abort()
+        raise ConnectionAbortedError("the TLS handshake timed out") from None
+    except asyncio.CancelledError:
+        plain.abort()
+        raise
+    if plain.is_closing():
+        raise ConnectionResetError("connection closed during the TLS handshake")
+    tls.set_protocol(protocol)
+    tls.resume_reading()
+    return tls
+
+
+class _Paused(asyncio.Protocol):
+    """Holds back a new connection's data until ``start_tls`` attaches a protocol."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        cast("asyncio.Transport", transport).pause_reading()
+
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """A TLS layer between a TCP transport and an inner protocol such as HTTP.
@@ -27,6 +73,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """
 
     __slots__ = (
+        "_error",
         "_loop",
         "_paused",
         "_protocol",
@@ -39,12 +86,20 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     )
 
     def __init__(
-        self, context: ssl.SSLContext, make: Callable[[], asyncio.Protocol]
+        self,
+        context: ssl.SSLContext,
+        make: Callable[[], asyncio.Protocol],
+        *,
+        server_side: bool = True,
+        server_hostname: str | None = None,
     ) -> None:
         super().__init__()
         self._loop = asyncio.get_running_loop()
         self._received, self._to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._received, self._to_send, server_side=True)
+        self._tls = context.wrap_bio(
+            self._received, self._to_send, server_side, server_hostname
+        )
+        self._error: ssl.SSLError | None = None
         self._protocol_factory = make
         self._raw: asyncio.Transport = cast("asyncio.Transport", None)
         self._protocol: asyncio.Protocol | None = None
@@ -55,15 +110,23 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     # -- protocol interface, called by the TCP transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the underlying TCP transport."""
+        """Store the underlying TCP transport; a client also starts the handshake."""
         self._raw = cast("asyncio.Transport", transport)
+        if not self._tls.server_side:
+            self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
         """Process received TLS data: continue the handshake, or decrypt it."""
         self._received.write(data)
         if self._protocol is None and not self._continue_handshake():
             return
-        self._read(len(data))
+        self._read(min(len(data), RECORD))
+
+    def eof_received(self) -> None:
+        """Deliver the data that arrived before the end of the TCP stream."""
+        if self._protocol is not None:
+            self._paused = False
+            self._read()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol that runs over TLS that the connection has closed.
@@ -72,7 +135,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         through the future ``self.ready``.
         """
         if self._protocol is not None:
-            self._protocol.connection_lost(exc)
+            self._protocol.connection_lost(exc or self._error)
         fail(self.ready, exc or ConnectionResetError("EOF in the handshake"))
 
     def pause_writing(self) -> None:
@@ -104,28 +167,38 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _read(self, size: int = RECORD) -> None:
-        """Pass decrypted data to the inner protocol until reading is paused.
+        """Decrypt all complete records and pass them to the inner protocol together.
 
-        Each step reads up to ``size`` bytes.
+        Each step of the decryption allocates ``size`` bytes.
         """
-        tls, received, inner = self._tls, self._received, self._protocol
-        assert inner is not None
-        while not (self._paused or self._raw.is_closing()):
-            try:
-                data = tls.read(size)
-            except ssl.SSLWantReadError:
-                break
-            except ssl.SSLError:
-                self._raw.abort()
-                return
-            if not data:
-                self.close()
-                return
-            inner.data_received(data)
-            if len(data) < size and not received.pending:
-                return  # a full read might have left data in the record
-        if self._to_send.pending:  # TLS itself has a message to send
-            self._flush()
+        if self._paused or self._raw.is_closing():
+            return
+        tls, received = self._tls, self._received
+        parts: list[bytes] = []
+        is_open = True
+        try:
+            while data := tls.read(size):
+                parts.append(data)
+                # A full read might have left data in the record.
+                if len(data) == size:
+                    size = RECORD
+                elif not received.pending:
+                    break
+            else:
+                is_open = False
+        except ssl.SSLWantReadError:
+            self._flush()  # TLS itself might have a message to send.
+        except ssl.SSLZeroReturnError:
+            is_open = False
+        except ssl.SSLError as error:
+            self._error = error
+        if parts:
+            assert self._protocol is not None
+            self._protocol.data_received(b"".join(parts))
+        if self._error is not None:
+            self._raw.abort()
+        elif not is_open:
+            self.close()
 
     def _flush(self) -> None:
         if self._to_send.pending:
@@ -154,7 +227,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
                 while rest:
                     rest = rest[tls.write(rest) :]
                     raw.write(to_send.read())
-        except ssl.SSLError:
+        except ssl.SSLError as error:
+            self._error = error
             raw.abort()
 
     def writelines(
@@ -196,7 +270,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             return
         try:
             self._tls.unwrap()
-        except ssl.SSLError:  # do not wait for the client's close_notify
+        except ssl.SSLError:  # do not wait for the peer's close_notify
             pass
         self._flush()
         self._raw.close()
