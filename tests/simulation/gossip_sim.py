@@ -15,7 +15,7 @@ from typing import Any
 
 from sim_network import Clock, Machine, Network, Weather
 
-from pyconsul.gossip.codec import encode_push_pull
+from pyconsul.gossip.codec import encode_node, encode_push_pull
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import (
     LAN,
@@ -28,6 +28,7 @@ from pyconsul.gossip.messages import (
     Settings,
 )
 from pyconsul.gossip.stream import StreamError, StreamReader
+from pyconsul.lib.timeslice import run_to_end
 from pyconsul.serf.core import Serf
 from pyconsul.serf.member import MemberEvent, Status, UserEvent
 from pyconsul.serf.outputs import QueryDone, QueryEvent, QueryReply
@@ -184,9 +185,9 @@ class GossipSim:
                     own.versions,
                 )
             )
-        told = encode_push_pull(False, everyone, b"")
+        told = encode_push_pull(False, list(map(encode_node, everyone)), b"")
         for node in self.nodes:
-            node.serf.receive_stream(told, self.now)
+            run_to_end(node.serf.receive_stream(told, self.now))
             empty_queues(node.serf)
             self._settle(node)
 
@@ -304,7 +305,7 @@ class GossipSim:
         def end(reply: bytes | None) -> None:
             if not ends:
                 ends.append(True)
-                node.serf.stream_done(stream.id, reply, self.now)
+                run_to_end(node.serf.stream_done(stream.id, reply, self.now))
                 self._settle(node)
 
         self._later(node, stream.deadline, lambda: end(None))
@@ -345,7 +346,7 @@ class GossipSim:
         except StreamError as error:
             return error.answer
         assert message is not None, "a dialer wrote half a message"
-        reply: bytes | None = target.serf.receive_stream(message, self.now)
+        reply: bytes | None = run_to_end(target.serf.receive_stream(message, self.now))
         self._settle(target)
         return reply or b""
 

@@ -33,13 +33,14 @@ from pyconsul.gossip import lzw
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import DecodeError, Settings
 from pyconsul.gossip.packet import open_packet
-from pyconsul.gossip.stream import StreamError, StreamReader
+from pyconsul.gossip.stream import StreamError, StreamReader, decompressed
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.wire.connection import Connection
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.server import HttpServer
 from pyconsul.lib.grpc import framed
+from pyconsul.lib.timeslice import run_to_end
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import FramingError, PairReader
 from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
@@ -127,7 +128,7 @@ def _gossip_message(message: bytes) -> None:
         3: gossip_codec.decode_suspect,
         4: gossip_codec.decode_alive,
         5: gossip_codec.decode_dead,
-        6: gossip_codec.decode_push_pull,
+        6: lambda body: run_to_end(gossip_codec.decode_push_pull(body)),
         11: gossip_codec.decode_nack,
     }
     if message and message[0] in readers:
@@ -137,6 +138,7 @@ def _gossip_message(message: bytes) -> None:
 def _gossip_stream(data: bytes) -> None:
     message = StreamReader(Keyring()).feed(data)
     if message is not None:
+        message = run_to_end(decompressed(message))
         if message[:1] == b"\x08":
             gossip_codec.decode_user_stream(message[1:])
         _gossip_message(message)
@@ -348,7 +350,7 @@ def readers() -> dict[str, Reader]:
         ),
         "lzw": Reader(
             [lzw.compress(b"abcabcabcd" * 20)],
-            lambda data: lzw.decompress(data, LIMIT),
+            lambda data: run_to_end(lzw.decompress(data, LIMIT)),
             (DecodeError,),
         ),
         "rpc": Reader(calls, _rpc, (FramingError, ConsulError)),

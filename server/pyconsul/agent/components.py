@@ -34,7 +34,7 @@ from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
 from pyconsul.net.gossip.options import PoolEvent
-from pyconsul.serf.consul import NEW_LEADER_EVENT, decode_user_event
+from pyconsul.serf.consul import NEW_LEADER_EVENT, decode_user_event, server_info
 from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
@@ -289,7 +289,7 @@ class Components:
         if isinstance(event, MemberEvent):
             self._collectors.on_lan(event)
             log_members(event, "lan")
-            if event.kind == "join":
+            if event.kind == "join" and any(map(server_info, event.members)):
                 self._pools.servers_changed.set()
             self._delegate.on_members(event)
         elif isinstance(event, UserEvent):

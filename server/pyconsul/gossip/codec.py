@@ -9,7 +9,7 @@ and raise ``DecodeError``.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Annotated, Any, TypeVar, cast
 
@@ -24,12 +24,14 @@ from pyconsul.gossip.messages import (
     IndirectPing,
     MessageType,
     Nack,
+    Node,
     NodeState,
     Ping,
     PushPull,
     RemoteNode,
     Suspect,
 )
+from pyconsul.lib.timeslice import SlicedWork
 
 msgpack: Any = _untyped  # it has no type stubs
 
@@ -40,8 +42,10 @@ UInt16 = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 UInt32 = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
 _NIL = msgspec.Raw(b"\xc0")
 _VERSION_BYTES = 6
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
 _NODES_MAX = 1 << 20
 _HEADER_BYTES_MAX = 1024
+_NODES_PER_STEP = 128
 
 
 # Primitives.
@@ -75,17 +79,17 @@ def pack_bytes(value: bytes) -> bytes:
     return pack_raw(value) if value else b"\xc0"
 
 
-@lru_cache(maxsize=8192)
 def pack_text(value: str) -> bytes:
     """Encode a string, such as a node name, as a msgpack raw value."""
     return pack_raw(value.encode("utf-8", "surrogateescape"))
 
 
-@lru_cache(maxsize=8192)
 def pack_host(host: str) -> bytes:
     """Encode an IP address as 4 or 16 raw bytes, or as nil if it is ``""``."""
     if not host:
         return b"\xc0"
+    if ":" not in host:  # Much faster than ``ipaddress``.
+        return pack_raw(bytes(map(int, host.split("."))))
     return pack_raw(ipaddress.ip_address(host.partition("%")[0]).packed)
 
 
@@ -93,16 +97,14 @@ def host_of(packed: bytes) -> str:
     """Format a packed IP address as a string; empty input returns ``""``."""
     if not packed:
         return ""
+    if len(packed) == 4 or (len(packed) == 16 and packed.startswith(_IPV4_MAPPED)):
+        return f"{packed[-4]}.{packed[-3]}.{packed[-2]}.{packed[-1]}"
     try:
-        address = ipaddress.ip_address(packed)
+        return str(ipaddress.ip_address(packed))
     except ValueError:
         raise DecodeError(f"invalid IP address of {len(packed)} bytes") from None
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-        return str(address.ipv4_mapped)
-    return str(address)
 
 
-@lru_cache(maxsize=8192)
 def _host_in(raw: bytes) -> str:
     return host_of(_open_raw(raw))
 
@@ -354,7 +356,7 @@ def encode_alive(alive: Alive) -> bytes:
     )
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=256)
 def decode_alive(body: bytes) -> Alive:
     """Decode an alive message, padding its protocol versions to six bytes.
 
@@ -374,24 +376,10 @@ def decode_alive(body: bytes) -> Alive:
 # Streams.
 
 
-def encode_push_pull(
-    join: bool, nodes: Sequence[RemoteNode], user_state: bytes
-) -> bytes:
-    """Encode a push/pull message, in which a node sends a peer its membership state.
-
-    The message has a header, the known ``nodes`` and ``user_state``, which is the state
-    of the Serf layer. ``join`` is true if the exchange is part of joining the pool.
-    """
-    parts = [
-        b"\x06\x83\xa4Join",
-        b"\xc3" if join else b"\xc2",
-        b"\xa5Nodes",
-        pack_uint(len(nodes)),
-        b"\xacUserStateLen",
-        pack_uint(len(user_state)),
-    ]
-    for node in nodes:
-        parts += (
+def encode_node(node: Node | RemoteNode) -> bytes:
+    """Encode one node's record in a push/pull message."""
+    return b"".join(
+        (
             b"\x87\xa4Addr",
             pack_host(node.host),
             b"\xabIncarnation",
@@ -407,8 +395,25 @@ def encode_push_pull(
             b"\xa3Vsn",
             pack_bytes(node.versions),
         )
-    parts.append(user_state)
-    return b"".join(parts)
+    )
+
+
+def encode_push_pull(join: bool, records: Sequence[bytes], user_state: bytes) -> bytes:
+    """Encode a push/pull message, in which a node sends a peer its membership state.
+
+    The message has a header, the ``records`` that ``encode_node`` returned for the
+    known nodes, and ``user_state``, which is the state of the Serf layer. ``join`` is
+    true if the exchange is part of joining the pool.
+    """
+    header = (
+        b"\x06\x83\xa4Join",
+        b"\xc3" if join else b"\xc2",
+        b"\xa5Nodes",
+        pack_uint(len(records)),
+        b"\xacUserStateLen",
+        pack_uint(len(user_state)),
+    )
+    return b"".join((*header, *records, user_state))
 
 
 class StreamHeader(msgspec.Struct, rename="pascal", gc=False):
@@ -432,7 +437,7 @@ def decode_header(body: _Buffer) -> StreamHeader:
     return _decoded(_decode_header, body)
 
 
-def split_header(body: bytes) -> tuple[StreamHeader, int]:
+def split_header(body: _Buffer) -> tuple[StreamHeader, int]:
     """Decode the header at the start of a stream message's ``body``.
 
     Return the header and its encoded length in bytes.
@@ -447,27 +452,52 @@ def split_header(body: bytes) -> tuple[StreamHeader, int]:
     return decode_header(body[:end]), end
 
 
-def decode_push_pull(body: bytes) -> PushPull:
-    """Decode the body of a push/pull message into its nodes and user state."""
+def decode_push_pull(
+    body: _Buffer, is_wanted: Callable[[RemoteNode], bool] | None = None
+) -> SlicedWork[PushPull]:
+    """Decode the body of a push/pull message into its nodes and user state.
+
+    The result omits the nodes for which ``is_wanted`` returns false.
+    """
     header, start = split_header(body)
     end = len(body) - header.user_state_len
     if end < start:
         raise DecodeError("push/pull is shorter than its header says")
-    # The nodes lie between the header and the user state; decode them as an array.
-    array = b"\xdd" + header.nodes.to_bytes(4, "big") + body[start:end]
-    nodes = [
-        RemoteNode(
-            wire.name,
-            _host_in(bytes(wire.addr)),
-            wire.port,
-            _bytes_of(wire.meta),
-            wire.incarnation,
-            wire.state,
-            _versions_in(bytes(wire.vsn)),
-        )
-        for wire in _decoded(_decode_nodes, array)
-    ]
-    return PushPull(header.join, nodes, body[end:])
+    nodes: list[RemoteNode] = []
+    for array in _node_arrays(memoryview(body)[start:end], header.nodes):
+        nodes += filter(is_wanted, map(_remote_node, _decoded(_decode_nodes, array)))
+        yield
+    return PushPull(header.join, nodes, bytes(body[end:]))
+
+
+def _node_arrays(records: memoryview, count: int) -> Iterator[bytes]:
+    """Split ``count`` concatenated node records into short msgpack arrays."""
+    unpacker = msgpack.Unpacker(raw=True, strict_map_key=False)
+    unpacker.feed(records)
+    end = 0
+    for done in range(0, count, _NODES_PER_STEP):
+        size = min(_NODES_PER_STEP, count - done)
+        try:
+            for _ in range(size):
+                unpacker.skip()
+        except (ValueError, msgpack.exceptions.UnpackException) as error:
+            raise DecodeError(f"msgpack decode error: {error!r}") from error
+        start, end = end, cast(int, unpacker.tell())
+        yield b"\xdc" + size.to_bytes(2, "big") + records[start:end]
+    if end != len(records):
+        raise DecodeError("push/pull is longer than its header says")
+
+
+def _remote_node(wire: _Node) -> RemoteNode:
+    return RemoteNode(
+        wire.name,
+        _host_in(bytes(wire.addr)),
+        wire.port,
+        _bytes_of(wire.meta),
+        wire.incarnation,
+        wire.state,
+        _versions_in(bytes(wire.vsn)),
+    )
 
 
 def encode_user_stream(payload: bytes) -> bytes:
@@ -475,12 +505,12 @@ def encode_user_stream(payload: bytes) -> bytes:
     return b"\x08\x81\xaaUserMsgLen" + pack_uint(len(payload)) + payload
 
 
-def decode_user_stream(body: bytes) -> bytes:
+def decode_user_stream(body: _Buffer) -> bytes:
     """Return the payload of a memberlist user message that was received over TCP."""
     header, start = split_header(body)
     if len(body) != start + header.user_msg_len:
         raise DecodeError("user message is not as long as its header says")
-    return body[start:]
+    return bytes(body[start:])
 
 
 def encode_error(text: str) -> bytes:

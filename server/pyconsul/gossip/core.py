@@ -3,6 +3,10 @@
 The I/O layer passes in received packets, TCP messages and the current time. After each
 call, it performs the actions that ``take_outputs`` returns. It also calls ``tick`` at
 the time that ``next_deadline`` returns.
+
+A TCP message can list thousands of nodes, so the methods that process one return a
+generator. The I/O layer runs it in time slices, takes the outputs after each step, and
+can call any other method between steps.
 """
 
 from __future__ import annotations
@@ -19,7 +23,6 @@ from pyconsul.gossip.codec import (
     decode_indirect_ping,
     decode_nack,
     decode_ping,
-    decode_push_pull,
     decode_suspect,
     decode_user_stream,
     encode_ack,
@@ -48,9 +51,10 @@ from pyconsul.gossip.outbox import CRC_PROTOCOL, Outbox
 from pyconsul.gossip.packet import LABEL_BYTES_MAX, open_packet
 from pyconsul.gossip.probe import Prober
 from pyconsul.gossip.rules import StateRules
-from pyconsul.gossip.stream import StreamReader
+from pyconsul.gossip.stream import StreamReader, decompressed
 from pyconsul.gossip.table import NodeTable
 from pyconsul.gossip.timers import Timers
+from pyconsul.lib.timeslice import SlicedWork
 from pyconsul_client.formats.host_port import join_host_port
 
 _PING = MessageType.PING.value
@@ -105,6 +109,7 @@ class Memberlist:
         self._keyring = keyring
         self._delegate = delegate
         self._rng = rng
+        self._now = now  # The latest time passed in, for work that spans time slices.
         self._exchanges: dict[int, _Exchange] = {}  # by stream id
         self.packets_dropped = 0
         """The number of received packets and messages that were dropped as invalid.
@@ -150,6 +155,7 @@ class Memberlist:
 
     def tick(self, now: float) -> None:
         """Run the probe, gossip and push/pull timers that are due at ``now``."""
+        self._now = now
         self._timers.run(now)
 
     def next_deadline(self) -> float:
@@ -202,6 +208,7 @@ class Memberlist:
 
     def receive_packet(self, data: bytes, source: Address, now: float) -> None:
         """Process a UDP packet; drop and count any messages that cannot be decoded."""
+        self._now = now
         try:
             messages = open_packet(data, self._keyring, self._settings)
         except DecodeError:
@@ -259,24 +266,27 @@ class Memberlist:
             verify_outgoing=settings.verify_outgoing,
         )
 
-    def receive_stream(self, message: bytes, now: float) -> bytes | None:
+    def receive_stream(self, message: bytes, now: float) -> SlicedWork[bytes | None]:
         """Process a memberlist message that a peer sent over a TCP connection.
 
         Return the bytes of the reply, or ``None`` if the message needs no reply.
         """
+        self._now = max(self._now, now)
         try:
-            return self._serve(message, now)
+            return (yield from self._serve(message))
         except DecodeError as error:
             return self._outbox.encode_reply(encode_error(str(error)))
 
-    def _serve(self, message: bytes, now: float) -> bytes | None:
-        kind, body = message[0], message[1:]
+    def _serve(self, message: bytes) -> SlicedWork[bytes | None]:
+        message = yield from decompressed(message)
+        kind, body = message[0], memoryview(message)[1:]
         if kind == _PUSH_PULL:
-            remote = decode_push_pull(body)
+            remote = yield from self._merger.decode(body)
             # Build the reply first, so it holds the state from before the merge.
             answer = self._outbox.encode_reply(self._merger.local_message(remote.join))
+            yield
             try:
-                self._merger.merge(remote, now)
+                yield from self._merger.merge(remote, lambda: self._now)
             except MergeRefusedError as error:
                 self._outbox.outputs.append(MergeRefused(str(error)))
             return answer
@@ -290,18 +300,21 @@ class Memberlist:
             return None
         raise DecodeError(f"unexpected message type {kind} in a stream")
 
-    def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
+    def stream_done(
+        self, stream_id: int, reply: bytes | None, now: float
+    ) -> SlicedWork[None]:
         """Process the result of a TCP exchange that an ``OpenStream`` output requested.
 
         ``reply`` is the parsed response, or ``None`` if the exchange failed.
         """
+        self._now = max(self._now, now)
         exchange = self._exchanges.pop(stream_id, None)
         if exchange is None:
-            self._prober.on_stream(stream_id, _ack_in(reply))
+            self._prober.on_stream(stream_id, (yield from _ack_in(reply)))
             return
         error = ""
         try:
-            self._finish_exchange(reply, now)
+            yield from self._finish_exchange(reply)
         except GossipError as problem:
             error = str(problem)
         if exchange.join:
@@ -313,15 +326,17 @@ class Memberlist:
                 error = f"Failed to join {where}: {error}"
             self._outbox.outputs.append(Joined(stream_id, error))
 
-    def _finish_exchange(self, reply: bytes | None, now: float) -> None:
+    def _finish_exchange(self, reply: bytes | None) -> SlicedWork[None]:
         if not reply:
             raise GossipError("no response")
-        kind, body = reply[0], reply[1:]
+        reply = yield from decompressed(reply)
+        kind, body = reply[0], memoryview(reply)[1:]
         if kind == _ERROR:
             raise GossipError(f"remote error: {decode_error(body)}")
         if kind != _PUSH_PULL:
             raise GossipError(f"received invalid msgType ({kind})")
-        self._merger.merge(decode_push_pull(body), now)
+        remote = yield from self._merger.decode(body)
+        yield from self._merger.merge(remote, lambda: self._now)
 
     # Operations for the layer above.
 
@@ -377,10 +392,9 @@ class Memberlist:
         return len(self._outbox.queue)
 
 
-def _ack_in(reply: bytes | None) -> Ack | None:
-    if not reply or reply[0] != _ACK:
-        return None
+def _ack_in(reply: bytes | None) -> SlicedWork[Ack | None]:
     try:
-        return decode_ack(reply[1:])
+        reply = yield from decompressed(reply or b"")
+        return decode_ack(reply[1:]) if reply[0] == _ACK else None
     except DecodeError:
         return None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
-from pyconsul.gossip.codec import encode_push_pull
+from pyconsul.gossip.codec import decode_push_pull, encode_node, encode_push_pull
 from pyconsul.gossip.messages import (
     Alive,
     Dead,
@@ -19,6 +19,7 @@ from pyconsul.gossip.messages import (
 )
 from pyconsul.gossip.rules import StateRules
 from pyconsul.gossip.table import NodeTable
+from pyconsul.lib.timeslice import SlicedWork
 
 NODES_UNSCALED = 32
 """The push/pull interval is scaled up only in pools with more nodes than this."""
@@ -39,7 +40,9 @@ def check_versions(local: Iterable[Node], remote: Iterable[RemoteNode]) -> None:
     """
     known = {node.name: node.versions for node in local if node.state is _ALIVE}
     known |= {node.name: node.versions for node in remote if node.state is _ALIVE}
-    ranges = {name: versions for name, versions in known.items() if any(versions)}
+    # A pool has few distinct versions; keep the first node's name for each.
+    names = dict(zip(reversed(known.values()), reversed(known), strict=True))
+    ranges = {name: versions for versions, name in names.items() if any(versions)}
     if not ranges:
         return
     for kind, first in (("protocol", 0), ("delegate protocol", 3)):
@@ -54,6 +57,7 @@ def check_versions(local: Iterable[Node], remote: Iterable[RemoteNode]) -> None:
 
 
 _ALIVE = NodeState.ALIVE
+_SUSPECT = NodeState.SUSPECT
 
 
 class Merger:
@@ -72,39 +76,50 @@ class Merger:
 
         ``join`` is true if the exchange is part of joining the pool.
         """
-        nodes = [
-            RemoteNode(
-                node.name,
-                node.host,
-                node.port,
-                node.meta,
-                node.incarnation,
-                node.state,
-                node.versions,
-            )
-            for node in self._table.nodes.values()
-        ]
-        return encode_push_pull(join, nodes, self._delegate.local_state(join))
+        self._local.record = encode_node(self._local)
+        records = [node.record for node in self._table.nodes.values()]
+        return encode_push_pull(join, records, self._delegate.local_state(join))
 
-    def merge(self, remote: PushPull, now: float) -> None:
+    def decode(self, body: memoryview) -> SlicedWork[PushPull]:
+        """Decode a peer's push/pull, omitting the records that would change nothing."""
+        return decode_push_pull(body, self._differs)
+
+    def _differs(self, remote: RemoteNode) -> bool:
+        node = self._table.nodes.get(remote.name)
+        return (
+            node is None
+            or remote.incarnation != node.incarnation
+            or remote.state is not node.state
+            or remote.state is _SUSPECT  # It can confirm the suspicion.
+            or remote.meta != node.meta
+            or remote.host != node.host
+            or remote.port != node.port
+            or remote.versions != node.versions
+        )
+
+    def merge(self, remote: PushPull, clock: Callable[[], float]) -> SlicedWork[None]:
         """Merge the membership state that a peer sent in a push/pull exchange.
 
-        Raises ``MergeRefusedError`` if the peer's nodes are rejected.
+        Raises ``MergeRefusedError`` if the peer's nodes are rejected, before anything
+        has changed. Gossip can be processed between the steps, because each record is
+        applied like a gossip message.
         """
         check_versions(self._table.nodes.values(), remote.nodes)
+        yield
         if remote.join:
-            self._delegate.check_merge([_node_of(node) for node in remote.nodes])
+            yield from self._delegate.check_merge(map(_node_of, remote.nodes))
+        # A new agent would otherwise fill its packets for many minutes with members
+        # that the whole pool knows. Small pools form faster with the redundancy.
+        is_news = len(self._table.nodes) > 1 or len(remote.nodes) <= NODES_UNSCALED
         for node in remote.nodes:
-            self._merge_node(node, now)
+            self._merge_node(node, clock(), is_news)
+            yield
         if remote.user_state:
-            self._delegate.merge_state(remote.user_state, remote.join)
+            yield from self._delegate.merge_state(remote.user_state, remote.join)
 
-    def _merge_node(self, node: RemoteNode, now: float) -> None:
+    def _merge_node(self, node: RemoteNode, now: float, is_news: bool) -> None:
         rules = self._rules
         if node.state is NodeState.ALIVE:
-            # The common case; checking first avoids building the message.
-            if rules.is_stale(node.name, node.incarnation, node.host, node.port):
-                return
             alive = Alive(
                 node.incarnation,
                 node.name,
@@ -113,7 +128,7 @@ class Merger:
                 node.meta,
                 node.versions,
             )
-            rules.alive(alive, now)
+            rules.alive(alive, now, is_news=is_news)
         elif node.state is NodeState.LEFT:
             rules.dead(Dead(node.incarnation, node.name, node.name), now)
         else:

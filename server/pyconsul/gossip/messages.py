@@ -5,12 +5,14 @@ Addresses are ``(ip, port)`` tuples. Times are seconds on the I/O layer's clock.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Protocol, TypeAlias
 
 import msgspec
 
+from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.limits import Limit
 
@@ -179,6 +181,8 @@ class Node:
     incarnation: int = 0
     state: NodeState = NodeState.ALIVE
     changed_at: float = 0.0
+    record: bytes = b""
+    """The node's encoded record for push/pull messages, which the table maintains."""
 
     @property
     def address(self) -> Address:
@@ -228,7 +232,7 @@ class Delegate(Protocol):
         """
         ...
 
-    def merge_state(self, state: bytes, join: bool) -> None:
+    def merge_state(self, state: bytes, join: bool) -> SlicedWork[None]:
         """Merge the Serf state that a peer sent in a full state exchange (push/pull).
 
         ``join`` is true if the exchange is part of joining the pool.
@@ -258,7 +262,7 @@ class Delegate(Protocol):
         """
         ...
 
-    def check_merge(self, nodes: list[Node]) -> None:
+    def check_merge(self, nodes: Iterable[Node]) -> SlicedWork[None]:
         """Raise ``MergeRefusedError`` to reject the nodes of a joining peer."""
         ...
 

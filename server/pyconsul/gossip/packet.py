@@ -14,6 +14,7 @@ from pyconsul.gossip import lzw
 from pyconsul.gossip.codec import decode_compress, encode_compress
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import DecodeError, MessageType, Settings
+from pyconsul.lib.timeslice import run_to_end
 
 PACKET_BYTES_MAX = 65536
 DECOMPRESSED_BYTES_MAX = 1 << 20
@@ -85,7 +86,8 @@ def _unwrap(data: bytes, messages: list[bytes], depth: int) -> None:
                 _unwrap(part, messages, depth - 1)
     elif kind == _COMPRESS:
         packed = decode_compress(data[1:])
-        _unwrap(lzw.decompress(packed, DECOMPRESSED_BYTES_MAX), messages, depth - 1)
+        inner = run_to_end(lzw.decompress(packed, DECOMPRESSED_BYTES_MAX))
+        _unwrap(inner, messages, depth - 1)
     else:
         if len(data) < CRC_BYTES:
             raise DecodeError("truncated CRC")

@@ -74,12 +74,15 @@ class StateRules:
 
     # Alive.
 
-    def alive(self, alive: Alive, now: float) -> None:
-        """Apply an alive message: add or update the node, or report a name conflict."""
+    def alive(self, alive: Alive, now: float, *, is_news: bool = True) -> None:
+        """Apply an alive message: add or update the node, or report a name conflict.
+
+        The message is rebroadcast unless ``is_news`` is false.
+        """
         if alive.node == self._local.name:
             self._alive_self(alive)
             return
-        if self.is_stale(alive.node, alive.incarnation, alive.host, alive.port):
+        if self._is_stale(alive.node, alive.incarnation, alive.host, alive.port):
             return
         versions = alive.versions
         if not 0 < versions[0] <= versions[1] or not alive.host or not alive.node:
@@ -98,9 +101,11 @@ class StateRules:
         elif node.address != claimed.address and not self._is_reclaimable(node, now):
             self._delegate.on_conflict(node, claimed)
             return
+        if is_news:
+            self._broadcast(node.name, encode_alive(alive))
         self._accept(node, alive, now)
 
-    def is_stale(self, name: str, incarnation: int, host: str, port: int) -> bool:
+    def _is_stale(self, name: str, incarnation: int, host: str, port: int) -> bool:
         """Return whether an alive message repeats what is already known about another
         node.
 
@@ -125,7 +130,6 @@ class StateRules:
 
     def _accept(self, node: Node, alive: Alive, now: float) -> None:
         self._cancel_suspicion(node.name)
-        self._broadcast(node.name, encode_alive(alive))
         was_gone = node.state > NodeState.SUSPECT
         changed = node.meta != alive.meta
         node.incarnation = alive.incarnation

@@ -21,6 +21,7 @@ from pyconsul.gossip.messages import (
     Settings,
 )
 from pyconsul.gossip.packet import compressed, label_header
+from pyconsul.lib.timeslice import SlicedWork
 
 msgpack: Any = _untyped  # it has no type stubs
 
@@ -94,8 +95,9 @@ class StreamReader:
     def feed(self, data: bytes) -> bytes | None:
         """Buffer bytes and return the message once it is complete, or else ``None``.
 
-        The returned message starts with its type byte. Its label is removed, and it is
-        decrypted and decompressed. Trailing bytes are ignored. Raises ``StreamError``.
+        The returned message starts with its type byte. Its label is removed and it is
+        decrypted, but not ``decompressed`` yet. Trailing bytes are ignored. Raises
+        ``StreamError``.
         """
         size = len(self._buffer) + len(data)
         if MESSAGE_BYTES_MAX.is_below(size - _FRAME_BYTES_MAX):
@@ -133,7 +135,7 @@ class StreamReader:
             self._scanned = 1
         end = self._scanner.feed(bytes(buffer[self._scanned :]))
         self._scanned = len(buffer)
-        return None if end is None else _decompressed(bytes(buffer[: end + 1]))
+        return None if end is None else bytes(buffer[: end + 1])
 
     def _read_label(self) -> bool:
         """Verify and remove the label header; return ``False`` if it is incomplete."""
@@ -172,12 +174,16 @@ class StreamReader:
         plain = self._keyring.decrypt(
             bytes(buffer[LENGTH_HEADER_BYTES:end]), associated
         )
-        return _decompressed(plain)
+        if not plain:
+            raise DecodeError("empty message")
+        return plain
 
 
-def _decompressed(message: bytes) -> bytes:
-    if message[:1] == b"\x09":
-        message = lzw.decompress(decode_compress(message[1:]), MESSAGE_BYTES_MAX)
+def decompressed(message: bytes) -> SlicedWork[bytes]:
+    """Return a stream message without its compression; can raise ``DecodeError``."""
+    if message and message[0] == _COMPRESS:
+        packed = decode_compress(memoryview(message)[1:])
+        message = yield from lzw.decompress(packed, MESSAGE_BYTES_MAX)
     if not message:
         raise DecodeError("empty message")
     return message

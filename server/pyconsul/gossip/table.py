@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+from pyconsul.gossip.codec import encode_node
 from pyconsul.gossip.messages import Node, NodeState
 
 
@@ -115,12 +116,16 @@ class NodeTable:
         The table has two such sets, and neither contains the local node. ``self.alive``
         holds the nodes that are alive, and ``self.gossip`` holds the nodes that have
         not left.
+
+        Call this after every change to another node, because it also encodes the
+        node's push/pull record.
         """
         if node.state is not state:
             node.state = state
             node.changed_at = now
         if node.name == self._local_name:
             return
+        node.record = encode_node(node)
         if state is NodeState.ALIVE:
             self.alive.add(node)
         else:

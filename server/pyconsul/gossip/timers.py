@@ -8,6 +8,10 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 
 Action = Callable[[float], None]
+ACTIONS_PER_RUN = 64
+"""Timers that one ``Timers.run`` executes. After a partition, thousands of suspicions
+expire together.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,13 +52,16 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def run(self, now: float) -> None:
-        """Run all timers that are due at ``now``.
+        """Run the timers that are due at ``now``, at most ``ACTIONS_PER_RUN``.
 
-        Timers that are created during this call wait for the next call.
+        The others, and timers that are created during this call, wait for the next
+        call.
         """
         heap = self._heap
         last = self._number
-        while heap and heap[0][0] <= now and heap[0][1] <= last:
+        left = ACTIONS_PER_RUN
+        while left and heap and heap[0][0] <= now and heap[0][1] <= last:
             action = heappop(heap)[2].action
             if action is not None:
+                left -= 1
                 action(now)

@@ -102,6 +102,18 @@ class LazyFilter(LazyValue[list[T]]):
         return found
 
 
+def after_each_step(work: SlicedWork[T], callback: Callable[[], None]) -> SlicedWork[T]:
+    """Return ``work`` extended to call ``callback`` after each step, and at its end."""
+    while True:
+        try:
+            next(work)
+        except StopIteration as end:
+            return end.value
+        finally:
+            callback()
+        yield
+
+
 def run_to_end(work: SlicedWork[T]) -> T:
     """Run ``work`` to completion without time slicing and return its result."""
     while True:

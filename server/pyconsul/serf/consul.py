@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NoReturn, cast
 
 import msgspec
@@ -248,6 +249,7 @@ def segment_listener(member: Member, segment: str) -> tuple[str, int] | None:
     return host or member.host, port
 
 
+@lru_cache(maxsize=64)
 def build_version(text: str) -> tuple[int, int, int] | None:
     """Return the (major, minor, patch) version in a ``build`` tag, or ``None``."""
     found = _BUILD.search(text)

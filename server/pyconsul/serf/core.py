@@ -12,10 +12,12 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from heapq import heappop, heappush
+from typing import TypeVar
 
 from pyconsul.gossip import messages as gossip
 from pyconsul.gossip.core import Memberlist
 from pyconsul.gossip.keyring import Keyring
+from pyconsul.lib.timeslice import SlicedWork, after_each_step
 from pyconsul.serf import codec
 from pyconsul.serf.delegate import MergeCheck, PoolDelegate
 from pyconsul.serf.leave import GracefulLeave
@@ -35,7 +37,9 @@ from pyconsul.serf.tags import encode_tags
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConfigError, TooLargeError
 
+T = TypeVar("T")
 Output = gossip.Output | MemberEvent | UserEvent | SerfOutput
+_REAP_PAUSE_S = 0.01
 
 
 class SerfState(Enum):
@@ -140,21 +144,23 @@ class Serf:
         self.memberlist.receive_packet(data, source, now)
         self._collect_outputs()
 
-    def receive_stream(self, message: bytes, now: float) -> bytes | None:
-        """Process an inbound stream message; return the reply bytes, if any."""
-        self.now = now
-        reply = self.memberlist.receive_stream(message, now)
-        self._collect_outputs()
-        return reply
+    def receive_stream(self, message: bytes, now: float) -> SlicedWork[bytes | None]:
+        """Process an inbound stream message; return the reply bytes, if any.
 
-    def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
+        The caller must run the returned generator, and can call other methods between
+        its steps.
+        """
+        return self._collecting(self.memberlist.receive_stream(message, now), now)
+
+    def stream_done(
+        self, stream_id: int, reply: bytes | None, now: float
+    ) -> SlicedWork[None]:
         """Process the result of a TCP exchange that an ``OpenStream`` output requested.
 
-        ``reply`` is the parsed response, or ``None`` if the exchange failed.
+        ``reply`` is the parsed response, or ``None`` if the exchange failed. The caller
+        must run the returned generator to its end.
         """
-        self.now = now
-        self.memberlist.stream_done(stream_id, reply, now)
-        self._collect_outputs()
+        return self._collecting(self.memberlist.stream_done(stream_id, reply, now), now)
 
     def next_deadline(self) -> float:
         """Return the time at which ``tick`` is next due."""
@@ -395,6 +401,10 @@ class Serf:
 
     # Internals.
 
+    def _collecting(self, work: SlicedWork[T], now: float) -> SlicedWork[T]:
+        self.now = max(self.now, now)
+        return after_each_step(work, self._collect_outputs)
+
     def _collect_outputs(self) -> None:
         for output in self.memberlist.take_outputs():
             if isinstance(output, gossip.Joined):
@@ -442,7 +452,8 @@ class Serf:
         self.delegate.forget(name)
 
     def _reap(self) -> None:
-        self._table.reap(self.now)
+        if not self._table.reap(self.now):
+            self.at(self.now + _REAP_PAUSE_S, self._reap)
 
     def _check_queues(self) -> None:
         depth = self.settings.queue_depth_max

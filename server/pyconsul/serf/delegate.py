@@ -5,12 +5,13 @@ All input from other nodes reaches Serf through here. Malformed input is dropped
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from pyconsul.gossip import messages as gossip
 from pyconsul.gossip.queue import reliable_retransmit_limit
+from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.serf import codec, coordinate
 from pyconsul.serf.broadcasts import BroadcastQueue
 from pyconsul.serf.clock import LamportClock
@@ -35,6 +36,7 @@ from pyconsul.types.gomsgpack import MsgpackError
 MergeCheck = Callable[[Sequence[Member]], None]
 """A check that raises ``MergeRefusedError`` if a member must not join the pool."""
 
+_MEMBERS_PER_STEP = 256
 _RELAY = bytes((Kind.RELAY,))
 _STATUSES = {
     gossip.NodeState.DEAD: Status.FAILED,
@@ -170,7 +172,7 @@ class PoolDelegate:
         )
         return codec.encode_push_pull(state)
 
-    def merge_state(self, state: bytes, join: bool) -> None:
+    def merge_state(self, state: bytes, join: bool) -> SlicedWork[None]:
         """Merge the Serf state that a peer sent in a push/pull exchange.
 
         The state consists of the Lamport clocks, the Lamport time of each member's
@@ -191,11 +193,14 @@ class PoolDelegate:
             intent = LeaveIntent(ltime=ltime, node=name)
             if self._table.leave_intent(intent, self._host.now):
                 self._request_refutation(intent)
-        for name, ltime in remote.status_ltimes.items():
+            yield
+        for at, (name, ltime) in enumerate(remote.status_ltimes.items()):
             if name not in left and self._table.is_newer(name, ltime):
                 self._table.join_intent(
                     JoinIntent(ltime=ltime, node=name), self._host.now
                 )
+            if not at % _MEMBERS_PER_STEP:
+                yield
         if join and self.ignores_old():
             self.events.minimum = max(self.events.minimum, remote.event_ltime)
         for events in remote.events:
@@ -205,6 +210,7 @@ class PoolDelegate:
                         ltime=events.ltime, name=event.name, payload=event.payload
                     )
                 )
+                yield
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
         """Give a member the chance to deny a peer's report that it has left the pool.
@@ -251,12 +257,17 @@ class PoolDelegate:
         if self._merge is not None:
             self._merge([member_of(node)])
 
-    def check_merge(self, nodes: list[gossip.Node]) -> None:
+    def check_merge(self, nodes: Iterable[gossip.Node]) -> SlicedWork[None]:
         """Raise ``MergeRefusedError`` if any of a joining peer's nodes may not join the
         pool.
         """
-        if self._merge is not None:
-            self._merge([_remote_member(node) for node in nodes])
+        if self._merge is None:
+            return
+        members: list[Member] = []
+        for node in nodes:
+            members.append(_remote_member(node))
+            yield
+        self._merge(members)
 
     def ack_payload(self) -> bytes:
         """Return this node's encoded coordinate, or ``b""`` if coordinates are off."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from pyconsul.serf.tags import decode_tags
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 
 RECONNECT_TAG: Final = "rc_tm"
+_REAPED_PER_CALL: Final = 64
 _RECENT_INTENTS_MAX: Final = 8192
 """Maximum number of buffered intents for unknown members; the oldest are evicted."""
 
@@ -213,22 +215,29 @@ class MemberTable:
 
     # Time.
 
-    def reap(self, now: float) -> None:
+    def reap(self, now: float) -> bool:
         """Remove the failed and left members whose retention time has passed.
 
-        Expired intents for unknown members are also removed.
+        Expired intents for unknown members are also removed. Return ``False`` if there
+        were too many members for one call, and the caller must call again.
         """
-        for name in list(self.failed):
-            member = self.states[name].member
-            if now - member.left_at > self._reconnect_timeout_s(member):
-                self.forget(name)
-        for name in list(self.left):
-            member = self.states[name].member
-            if now - member.left_at > self._settings.tombstone_timeout_s:
-                self.forget(name)
+        expired = list(islice(self._expired(now), _REAPED_PER_CALL))
+        for name in expired:
+            self.forget(name)
         oldest = now - self._settings.recent_intent_timeout_s
         for name in [n for n, i in self._recent.items() if i.heard_at < oldest]:
             del self._recent[name]
+        return len(expired) < _REAPED_PER_CALL
+
+    def _expired(self, now: float) -> Iterator[str]:
+        for name in self.failed:
+            member = self.states[name].member
+            if now - member.left_at > self._reconnect_timeout_s(member):
+                yield name
+        for name in self.left:
+            member = self.states[name].member
+            if now - member.left_at > self._settings.tombstone_timeout_s:
+                yield name
 
     def forget(self, name: str) -> None:
         """Remove a member from the table and emit a ``reap`` event."""
@@ -286,7 +295,7 @@ def member_of(node: Node) -> Member:
     return _member(node.name, node.host, node.port, node.meta, node.versions)
 
 
-@lru_cache(maxsize=8192)
+@lru_cache(maxsize=1024)
 def _member(name: str, host: str, port: int, meta: bytes, versions: bytes) -> Member:
     # Cached, because alive messages repeat, as do members across simulated nodes.
     pmin, pmax, pcur, dmin, dmax, dcur = versions.ljust(6, b"\0")[:6]

@@ -26,6 +26,7 @@ from pyconsul.gossip.messages import (
 )
 from pyconsul.gossip.packet import open_packet
 from pyconsul.gossip.stream import StreamError
+from pyconsul.lib.timeslice import SlicedWork, run_to_end
 
 LATENCY_S = 0.001
 PORT = 7946
@@ -63,8 +64,9 @@ class Layer:
     def local_state(self, join: bool) -> bytes:
         return b"state of " + self.meta
 
-    def merge_state(self, state: bytes, join: bool) -> None:
+    def merge_state(self, state: bytes, join: bool) -> SlicedWork[None]:
         self.states.append((state, join))
+        yield
 
     def on_join(self, node: Node) -> None:
         self.events.append(("join", node.name))
@@ -82,9 +84,10 @@ class Layer:
         if node.name in self.refuse:
             raise MergeRefusedError(f"Member '{node.name}' is refused")
 
-    def check_merge(self, nodes: list[Node]) -> None:
+    def check_merge(self, nodes: Iterable[Node]) -> SlicedWork[None]:
         for node in nodes:
             self.check_alive(node)
+            yield
 
     def ack_payload(self) -> bytes:
         return b"\x01ack"
@@ -206,7 +209,9 @@ class Net:
         target = self._names.get(stream.address, "")
         if target not in self.lists or self.drops("tcp", name, target):
             wait_s = stream.deadline - self.now
-            self._later(wait_s, lambda: one.stream_done(stream.id, None, self.now))
+            self._later(
+                wait_s, lambda: run_to_end(one.stream_done(stream.id, None, self.now))
+            )
             return
 
         def serve() -> None:
@@ -215,7 +220,7 @@ class Net:
             try:
                 message = feed_all(reader.feed, stream.data)
                 assert message is not None
-                answer = other.receive_stream(message, self.now)
+                answer = run_to_end(other.receive_stream(message, self.now))
             except StreamError as error:
                 answer = error.answer
             self._later(LATENCY_S, lambda: finish(answer))
@@ -226,7 +231,7 @@ class Net:
                 reply = feed_all(reader.feed, answer or b"")
             except StreamError:
                 reply = None
-            one.stream_done(stream.id, reply, self.now)
+            run_to_end(one.stream_done(stream.id, reply, self.now))
 
         self._later(LATENCY_S, serve)
 

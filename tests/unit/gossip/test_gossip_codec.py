@@ -31,7 +31,8 @@ from pyconsul.gossip.packet import (
     seal_packet,
     split_compound,
 )
-from pyconsul.gossip.stream import StreamReader
+from pyconsul.gossip.stream import StreamReader, decompressed
+from pyconsul.lib.timeslice import run_to_end
 
 DATA = Path(__file__).parents[2] / "data" / "gossip"
 VECTORS: list[dict[str, Any]] = json.loads((DATA / "packets.json").read_text())[
@@ -181,6 +182,7 @@ def test_recorded_stream(vector: dict[str, Any]) -> None:
         *early, message = [reader.feed(piece) for piece in pieces]
         assert not any(early)
         assert message is not None
+        message = run_to_end(decompressed(message))
         check_stream_message(vector["decoded"], message, vector["produced_by"])
 
 
@@ -194,7 +196,7 @@ def check_stream_message(decoded: dict[str, Any], message: bytes, source: str) -
     if decoded["mt"] != "pushPull":
         check_leaf(decoded, message, real)
         return
-    push_pull = codec.decode_push_pull(message[1:])
+    push_pull = run_to_end(codec.decode_push_pull(message[1:]))
     header = decoded["header"]
     assert push_pull.join == header["Join"]
     assert len(push_pull.user_state) == header["UserStateLen"]
@@ -205,9 +207,11 @@ def check_stream_message(decoded: dict[str, Any], message: bytes, source: str) -
         assert node.incarnation == wanted["Incarnation"]
         assert (node.state, node.versions) == (wanted["State"], raw(wanted["Vsn"]))
     again = codec.encode_push_pull(
-        push_pull.join, push_pull.nodes, push_pull.user_state
+        push_pull.join,
+        list(map(codec.encode_node, push_pull.nodes)),
+        push_pull.user_state,
     )
-    assert codec.decode_push_pull(again[1:]) == push_pull
+    assert run_to_end(codec.decode_push_pull(again[1:])) == push_pull
     if real:
         assert again == message
 
@@ -233,17 +237,17 @@ def test_lzw(vector: dict[str, Any]) -> None:
     packed = lzw.compress(data)
     assert len(packed) == vector["output_length"]
     assert hashlib.sha256(packed).hexdigest() == vector["output_sha256"]
-    assert lzw.decompress(packed, len(data)) == data
+    assert run_to_end(lzw.decompress(packed, len(data))) == data
     if data:
         with pytest.raises(DecodeError, match="more than"):
-            lzw.decompress(packed, len(data) - 1)
+            run_to_end(lzw.decompress(packed, len(data) - 1))
         with pytest.raises(DecodeError):
-            lzw.decompress(packed[:-2], len(data))
+            run_to_end(lzw.decompress(packed[:-2], len(data)))
 
 
 def test_lzw_refuses_a_code_from_nowhere() -> None:
     with pytest.raises(DecodeError, match="invalid code"):
-        lzw.decompress(((300 << 9) | 256).to_bytes(4, "little"), 100)
+        run_to_end(lzw.decompress(((300 << 9) | 256).to_bytes(4, "little"), 100))
 
 
 @pytest.mark.parametrize(
@@ -292,7 +296,7 @@ def test_malformed_pings_are_refused(body: bytes) -> None:
 )
 def test_malformed_push_pulls_are_refused(body: bytes, why: str) -> None:
     with pytest.raises(DecodeError, match=why):
-        codec.decode_push_pull(body)
+        run_to_end(codec.decode_push_pull(body))
 
 
 def test_a_truncated_compound_gives_its_leading_parts() -> None:

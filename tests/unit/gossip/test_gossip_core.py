@@ -31,6 +31,7 @@ from pyconsul.gossip.messages import (
     Suspect,
 )
 from pyconsul.gossip.packet import open_packet
+from pyconsul.lib.timeslice import run_to_end
 
 KEY, OTHER_KEY = b"k" * 16, b"o" * 32
 
@@ -112,10 +113,10 @@ def test_push_pull_of_dead_and_left_nodes() -> None:
         RemoteNode("left", "10.9.9.4", PORT, b"", 1, NodeState.LEFT, VSN),
         RemoteNode("suspect", "10.9.9.7", PORT, b"", 1, NodeState.SUSPECT, VSN),
     ]
-    message = codec.encode_push_pull(False, remote, b"")
-    answer = me.one.receive_stream(message, me.now)
+    message = codec.encode_push_pull(False, list(map(codec.encode_node, remote)), b"")
+    answer = run_to_end(me.one.receive_stream(message, me.now))
     assert answer is not None
-    replied = codec.decode_push_pull(answer[1:])
+    replied = run_to_end(codec.decode_push_pull(answer[1:]))
     assert replied.user_state == b"state of meta"
     # It was written before the merge.
     assert {node.state for node in replied.nodes} == {NodeState.ALIVE}
@@ -130,19 +131,29 @@ def test_incompatible_versions_are_refused() -> None:
     remote = RemoteNode(
         "new", "10.9.9.9", PORT, b"", 1, NodeState.ALIVE, b"\5\6\6\2\5\4"
     )
-    me.one.receive_stream(codec.encode_push_pull(True, [remote], b"x"), me.now)
+    run_to_end(
+        me.one.receive_stream(
+            codec.encode_push_pull(True, [codec.encode_node(remote)], b"x"), me.now
+        )
+    )
     assert list(me.one.nodes) == ["me"]
     assert me.layer.states == []
 
 
 def test_user_messages_and_pings_in_streams() -> None:
     me = Alone()
-    assert me.one.receive_stream(codec.encode_user_stream(b"hello"), me.now) is None
+    assert (
+        run_to_end(me.one.receive_stream(codec.encode_user_stream(b"hello"), me.now))
+        is None
+    )
     assert me.layer.messages == [b"hello"]
-    ack = me.one.receive_stream(codec.encode_ping(Ping(7, "me")), me.now)
+    ack = run_to_end(me.one.receive_stream(codec.encode_ping(Ping(7, "me")), me.now))
     assert ack == codec.encode_ack(Ack(7))
-    assert me.one.receive_stream(codec.encode_ping(Ping(7, "you")), me.now) is None
-    error = me.one.receive_stream(b"\x06\x81", me.now)
+    assert (
+        run_to_end(me.one.receive_stream(codec.encode_ping(Ping(7, "you")), me.now))
+        is None
+    )
+    error = run_to_end(me.one.receive_stream(b"\x06\x81", me.now))
     assert error is not None
     assert "header" in codec.decode_error(error[1:])
 
@@ -461,7 +472,7 @@ def test_noise_is_dropped() -> None:
         data = bytearray(rng.choice(whole))
         data[rng.randrange(len(data))] = rng.randrange(256)
         me.receive(bytes(data[: rng.randrange(1, len(data) + 1)]))
-        me.one.receive_stream(bytes(data), me.now)
+        run_to_end(me.one.receive_stream(bytes(data), me.now))
     me.receive(b"", b"\x06\x80", b"\x63")
     me.run(3.0)
     assert me.one.packets_dropped > 1000
@@ -493,5 +504,7 @@ def test_presets() -> None:
 def test_push_pull_records_survive() -> None:
     node = Node(name="x", host="10.9.9.9", port=1)
     remote = RemoteNode("x", node.host, 1, b"", 0, NodeState.ALIVE, node.versions)
-    data = codec.encode_push_pull(True, [remote], b"state")
-    assert codec.decode_push_pull(data[1:]) == PushPull(True, [remote], b"state")
+    data = codec.encode_push_pull(True, [codec.encode_node(remote)], b"state")
+    assert run_to_end(codec.decode_push_pull(data[1:])) == PushPull(
+        True, [remote], b"state"
+    )

@@ -28,10 +28,11 @@ from pyconsul.gossip.queue import (
     reliable_retransmit_limit,
     retransmit_limit,
 )
-from pyconsul.gossip.stream import StreamError, StreamReader, seal_stream
+from pyconsul.gossip.stream import StreamError, StreamReader, decompressed, seal_stream
 from pyconsul.gossip.suspicion import Suspicion, shortest_timeout_s
 from pyconsul.gossip.table import NodeTable, RandomSet
 from pyconsul.gossip.timers import Timers
+from pyconsul.lib.timeslice import run_to_end
 
 A, B, C = bytes(16), b"b" * 24, b"c" * 32
 
@@ -112,7 +113,9 @@ def test_stream_round_trip(
     reader = StreamReader(ring, label, reply=not dialing)
     for at in range(len(wire) - 1):
         assert reader.feed(wire[at : at + 1]) is None
-    assert reader.feed(wire[-1:] + b"what follows is ignored") == message
+    read = reader.feed(wire[-1:] + b"what follows is ignored")
+    assert read is not None
+    assert run_to_end(decompressed(read)) == message
 
 
 def test_refusals_are_answered() -> None:
@@ -148,7 +151,6 @@ def test_streams_of_other_labels_are_refused(label: str, data: bytes) -> None:
         b"\x02\xc1",
         b"\x06\x81\xa5Nodes\xcf" + b"\x7f" * 8,
         b"\x08\x81\xaaUserMsgLen\xce\x7f\xff\xff\xff",
-        b"\x09\x82\xa4Algo\0\xa3Buf\xa0",
     ],
 )
 def test_malformed_streams_are_refused(data: bytes) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import LAN, OpenStream, SendPacket
+from pyconsul.lib.timeslice import run_to_end
 from pyconsul.serf.core import Output, Serf
 from pyconsul.serf.member import Status
 from pyconsul.serf.settings import CONSUL, Settings
@@ -137,7 +138,7 @@ class VirtualPool:
         there = self.nodes[target]
         message = there.memberlist.stream_reader().feed(stream.data)
         assert message is not None
-        reply = there.receive_stream(message, self.now)
+        reply = run_to_end(there.receive_stream(message, self.now))
         self._collect(target)
         answer: bytes | None = b""
         if stream.wants_reply:
@@ -147,7 +148,7 @@ class VirtualPool:
 
     def _end(self, name: str, stream_id: int, answer: bytes | None) -> None:
         if name not in self.cut:
-            self.nodes[name].stream_done(stream_id, answer, self.now)
+            run_to_end(self.nodes[name].stream_done(stream_id, answer, self.now))
             self._collect(name)
 
     def _target(self, name: str, address: tuple[str, int]) -> str | None:

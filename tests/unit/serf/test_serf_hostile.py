@@ -10,6 +10,7 @@ import pytest
 from serf_pool import VirtualPool
 
 from pyconsul.gossip.messages import LAN
+from pyconsul.lib.timeslice import run_to_end
 from pyconsul.serf.core import Serf
 from pyconsul.serf.delegate import PoolDelegate
 from pyconsul.serf.member import UserEvent
@@ -62,13 +63,13 @@ def test_mutated_messages_do_not_raise(seed: int) -> None:
     for _ in range(1500):
         payload = mutated(rng, rng.choice(PAYLOADS))
         delegate.on_message(payload)
-        delegate.merge_state(payload, rng.random() < 0.5)
+        run_to_end(delegate.merge_state(payload, rng.random() < 0.5))
         delegate.on_ping(serf.memberlist.local, 0.01, b"\x01" + payload[1:])
         now += 0.01
         serf.tick(now)
         serf.take_outputs()
     # It still works: everything it says can be encoded and read again.
-    delegate.merge_state(delegate.local_state(True), True)
+    run_to_end(delegate.merge_state(delegate.local_state(True), True))
     serf.user_event("still", b"here", False, now)
     assert any(
         isinstance(output, UserEvent) and output.name == "still"

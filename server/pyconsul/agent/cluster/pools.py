@@ -62,7 +62,7 @@ class Pools:
         self._config = config
         self._on_lan = on_lan
         self.servers_changed = asyncio.Event()
-        """An event that is set when LAN members join.
+        """An event that is set when servers join the LAN pool.
 
         It makes ``flood`` join new servers to the WAN and segment pools immediately.
         """

@@ -25,6 +25,7 @@ from pyconsul.gossip.messages import (
     SendPacket,
 )
 from pyconsul.lib.futures import succeed
+from pyconsul.lib.timeslice import SlicedWork, after_each_step
 from pyconsul.net.gossip.addresses import (
     AddressError,
     JoinTarget,
@@ -84,7 +85,6 @@ class GossipPool:
         self._streams: StreamExchanges | None = None
         self._processing = False
         self._stopped = False
-        self._stream_failure = ""
         self._joins: dict[int, asyncio.Future[str]] = {}
         self._queries: dict[int, tuple[QueryResult, asyncio.Future[None]]] = {}
         self._keys: dict[int, asyncio.Future[KeyResponse]] = {}
@@ -382,10 +382,8 @@ class GossipPool:
                 if self._snapshot is not None:
                     self._snapshot.append(output.text)
             case Joined():
-                done = self._joins.get(output.id)
-                if done is not None and not done.done():
-                    failed = output.error and self._stream_failure
-                    done.set_result(failed or output.error)
+                if output.id in self._joins:
+                    succeed(self._joins[output.id], output.error)
             case MergeRefused():
                 _log.warning("memberlist: Rejected a join: %s", output.reason)
             case QueryAck():
@@ -465,15 +463,16 @@ class GossipPool:
 
     # -- streams ----------------------------------------------------------
 
-    def _receive_stream(self, data: bytes) -> bytes | None:
+    def _receive_stream(self, data: bytes) -> SlicedWork[bytes | None]:
         """Pass an inbound TCP message to Serf and return Serf's reply, if any."""
-        reply = self._serf.receive_stream(data, monotonic())
-        self._process_outputs()
-        return reply
+        work = self._serf.receive_stream(data, monotonic())
+        return after_each_step(work, self._process_outputs)
 
-    def _stream_done(self, stream_id: int, reply: bytes | None, failure: str) -> None:
+    def _stream_done(
+        self, stream_id: int, reply: bytes | None, failure: str
+    ) -> SlicedWork[None]:
         """Report the reply or failure of an outbound TCP exchange to Serf."""
-        self._stream_failure = failure
-        self._serf.stream_done(stream_id, reply, monotonic())
-        self._process_outputs()
-        self._stream_failure = ""
+        if failure and (done := self._joins.get(stream_id)) is not None:
+            succeed(done, failure)  # Serf only knows that there was no response.
+        work = self._serf.stream_done(stream_id, reply, monotonic())
+        return after_each_step(work, self._process_outputs)

@@ -5,16 +5,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from typing import TypeVar
 
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import STREAMS_MAX, OpenStream
 from pyconsul.gossip.stream import StreamError, StreamReader
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.net.gossip.addresses import dial_failure
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.net.gossip.sockets import GossipTransport, close_stream
 
 _log = logging.getLogger("pyconsul.net.gossip.pool")
 _READ_BYTES = 64 << 10
+_SMALL_BYTES = 1024
+"""A message up to this size, such as a ping or a new agent's join, is not queued behind
+the push/pulls of large pools.
+"""
+
+T = TypeVar("T")
 
 
 class StreamExchanges:
@@ -23,6 +31,7 @@ class StreamExchanges:
     At most ``STREAMS_MAX`` inbound exchanges run at a time. ``receive`` is called with
     each inbound message and returns the reply. ``done`` is called after each outbound
     exchange with its ID, the reply (``None`` if none arrived) and the error message.
+    Both return generators, which run in time slices.
     """
 
     def __init__(
@@ -31,8 +40,8 @@ class StreamExchanges:
         keyring: Keyring,
         carrier: GossipTransport,
         tasks: set[asyncio.Task[None]],
-        receive: Callable[[bytes], bytes | None],
-        done: Callable[[int, bytes | None, str], None],
+        receive: Callable[[bytes], SlicedWork[bytes | None]],
+        done: Callable[[int, bytes | None, str], SlicedWork[None]],
     ) -> None:
         self._options = options
         self._keyring = keyring
@@ -40,6 +49,7 @@ class StreamExchanges:
         self._tasks = tasks
         self._receive = receive
         self._done = done
+        self._large = asyncio.Lock()
         self.incoming = 0
         self.stopped = False
 
@@ -73,7 +83,7 @@ class StreamExchanges:
         finally:
             if writer is not None:
                 await close_stream(writer)
-        self._done(stream.id, reply, failure)
+        await self._process(reply or b"", self._done(stream.id, reply, failure))
 
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -118,10 +128,21 @@ class StreamExchanges:
             return
         if data is None:
             return
-        reply = self._receive(data)
+        reply = await self._process(data, self._receive(data))
         if reply:
             writer.write(reply)
             await writer.drain()
+
+    async def _process(self, message: bytes, work: SlicedWork[T]) -> T:
+        """Run ``work``, which processes ``message``, in time slices.
+
+        Large messages are processed one at a time. If they shared the slices, all of
+        them could miss their timeout.
+        """
+        if len(message) <= _SMALL_BYTES:
+            return await await_sliced(work)
+        async with self._large:
+            return await await_sliced(work)
 
     async def _read(self, reader: asyncio.StreamReader, *, reply: bool) -> bytes | None:
         """Read one complete gossip message from a TCP connection.

@@ -1,0 +1,137 @@
+"""Push/pull and reaping in pools that are too large for one step."""
+
+import random
+
+import pytest
+
+from pyconsul.gossip import codec, lzw
+from pyconsul.gossip.messages import (
+    LAN,
+    VERSIONS_DEFAULT,
+    Dead,
+    MergeRefused,
+    NodeState,
+    RemoteNode,
+    Suspect,
+)
+from pyconsul.lib.timeslice import run_to_end
+from pyconsul.serf.consul import lan_merge_check
+from pyconsul.serf.core import Serf
+from pyconsul.serf.member import MemberEvent, Status
+from pyconsul.serf.settings import CONSUL
+from pyconsul.serf.tags import encode_tags
+
+SIZE = 300
+SOURCE = ("10.1.0.1", 8301)
+
+
+def record(number, node_id=None, incarnation=1):
+    tags = {"role": "node", "dc": "dc1", "build": "1.10.11:abc"}
+    meta = encode_tags(tags | {"id": node_id or f"id-{number}"})
+    host = f"10.1.{number // 250}.{number % 250}"
+    return RemoteNode(
+        f"n{number}", host, 8301, meta, incarnation, NodeState.ALIVE, VERSIONS_DEFAULT
+    )
+
+
+def push_pull(nodes, join=False):
+    return codec.encode_push_pull(join, [codec.encode_node(n) for n in nodes], b"")
+
+
+def agent():
+    serf = Serf(
+        "me",
+        "10.0.0.1",
+        8301,
+        settings=CONSUL,
+        memberlist_settings=LAN,
+        keyring=None,
+        tags={},
+        rng=random.Random(1),
+        now=0.0,
+        merge=lan_merge_check(datacenter="dc1", segment="", node_id="", node_name="me"),
+    )
+    serf.take_outputs()
+    return serf
+
+
+def member_events(serf):
+    return [one for one in serf.take_outputs() if isinstance(one, MemberEvent)]
+
+
+POOL = [record(number) for number in range(SIZE)]
+
+
+@pytest.fixture
+def serf():
+    serf = agent()
+    run_to_end(serf.receive_stream(push_pull(POOL), 0.0))
+    serf.take_outputs()
+    return serf
+
+
+def test_a_compressed_push_pull_adds_one_member_per_step():
+    serf = agent()
+    message = codec.encode_compress(lzw.compress(push_pull(POOL, join=True)))
+    counts = [len(member_events(serf)) for _ in serf.receive_stream(message, 0.0)]
+    assert max(counts) == 1
+    assert len(serf.members()) == SIZE + 1
+
+
+def test_gossip_between_the_steps_is_not_overwritten(serf):
+    newer = [record(number, incarnation=2) for number in range(SIZE)]
+    work = serf.receive_stream(push_pull(newer), 0.0)
+    while serf.memberlist.nodes["n0"].incarnation == 1:
+        next(work)
+    serf.receive_packet(codec.encode_dead(Dead(3, "n299", "n1")), SOURCE, 1.0)
+    run_to_end(work)
+    assert serf.member("n299").status is Status.FAILED
+    assert serf.memberlist.nodes["n298"].incarnation == 2
+
+
+def test_equal_records_are_skipped(serf):
+    assert sum(1 for _ in serf.receive_stream(push_pull(POOL, join=True), 0.0)) < 10
+
+
+def test_a_duplicate_id_rejects_the_whole_join():
+    serf = agent()
+    message = push_pull([*POOL, record(SIZE, node_id="id-0")], join=True)
+    run_to_end(serf.receive_stream(message, 0.0))
+    assert [type(one) for one in serf.take_outputs()] == [MergeRefused]
+    assert len(serf.members()) == 1
+
+
+def test_the_reply_has_each_members_current_record(serf):
+    serf.receive_packet(codec.encode_suspect(Suspect(4, "n1", "n0")), SOURCE, 1.0)
+    serf.receive_packet(codec.encode_dead(Dead(5, "n2", "n0")), SOURCE, 1.0)
+    serf.receive_packet(codec.encode_suspect(Suspect(7, "me", "n0")), SOURCE, 1.0)
+    reply = run_to_end(serf.receive_stream(push_pull([]), 1.0))
+    nodes = {n.name: n for n in run_to_end(codec.decode_push_pull(reply[1:])).nodes}
+    assert (nodes["n1"].incarnation, nodes["n1"].state) == (4, NodeState.SUSPECT)
+    assert (nodes["n2"].incarnation, nodes["n2"].state) == (5, NodeState.DEAD)
+    assert nodes["me"].incarnation == 8
+    assert nodes["n3"] == POOL[3]
+
+
+def test_only_an_agent_with_peers_rebroadcasts_a_large_pool(serf):
+    assert serf.memberlist.queue_length == 1  # its own announcement
+    other_pool = [record(number) for number in range(SIZE, SIZE + 50)]
+    run_to_end(serf.receive_stream(push_pull(other_pool, join=True), 0.0))
+    assert serf.memberlist.queue_length == 51
+
+
+def test_many_failed_members_are_reaped_over_several_ticks(serf):
+    for node in POOL:
+        serf.receive_packet(codec.encode_dead(Dead(1, node.name, "x")), SOURCE, 0.0)
+    serf.take_outputs()
+    counts = []
+    for step in range(10):
+        serf.tick(CONSUL.reconnect_timeout_s + 1 + step / 10)
+        counts.append(len(member_events(serf)))
+    assert sum(counts) == SIZE
+    assert max(counts) <= 64
+
+
+@pytest.mark.parametrize("body", [b"", b"\x09\x82\xa4Algo\0\xa3Buf\xa0", b"\x09\x80"])
+def test_a_damaged_compressed_message_gets_an_error_reply(body):
+    assert run_to_end(agent().receive_stream(body, 0.0))[0] == 13
