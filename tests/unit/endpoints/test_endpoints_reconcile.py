@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -337,3 +339,40 @@ def test_segments_are_one_datacenter() -> None:
         fleet.server.stop()
 
     run(main)
+
+
+@pytest.fixture
+def one_step_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    ticks = itertools.count()
+    clock = SimpleNamespace(perf_counter=lambda: next(ticks))
+    monkeypatch.setattr("pyconsul.lib.timeslice.time", clock)
+
+
+@pytest.mark.usefixtures("one_step_per_slice")
+def test_queued_members_are_reconciled_with_their_latest_status() -> None:
+    async def main() -> None:
+        fleet = Fleet()
+        fleet.tell("join", *(client(number) for number in range(1, 41)))
+        assert fleet.state.get_node("c39") is None
+        fleet.tell("leave", client(40, Status.LEFT))
+        for _ in range(200):
+            await asyncio.sleep(0)
+        assert fleet.state.get_node("c39") is not None
+        assert fleet.state.get_node("c40") is None
+
+    asyncio.run(main())
+
+
+def test_a_leaving_client_does_not_scan_the_pool() -> None:
+    async def main() -> None:
+        fleet = Fleet()
+        fleet.tell("join", client(1))
+        await asyncio.sleep(0)
+        assert fleet.state.get_node("c1") is not None
+        fleet.server.cluster.members.pool.members = pytest.fail
+        fleet.tell("leave", client(1, Status.LEFT))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert fleet.state.get_node("c1") is None
+
+    asyncio.run(main())

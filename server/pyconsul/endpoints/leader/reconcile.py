@@ -2,7 +2,7 @@
 
 A member is reconciled when it changes, when this server becomes leader, and every
 minute. Nothing is written if the catalog already matches, and failed writes are retried
-in the next pass.
+in the next pass. Members wait in a queue that is processed in time slices.
 """
 
 from __future__ import annotations
@@ -10,6 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import Future, TimerHandle
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from pyconsul.acl.authorizer import ALLOW_ALL
 from pyconsul.endpoints.catalog_writes import propose_deregister, propose_register
@@ -22,7 +25,9 @@ from pyconsul.endpoints.leader.gossip_pools import (
     ServerMember,
     server_of,
 )
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
 
@@ -45,6 +50,10 @@ class MemberReconciler:
         self.pool = pool
         self._autopilot = autopilot
         self._timer: TimerHandle | None = None
+        self._queue: OrderedDict[tuple[str, str], Callable[[], None]] = OrderedDict()
+        """The pending step for each node name and node ID; a later step replaces it."""
+        self._is_draining = False
+        self._alive_ids: set[str] | None = None  # Built on demand, once per change.
 
     def start(self) -> None:
         """Reconcile all gossip members immediately, and again every minute.
@@ -57,7 +66,8 @@ class MemberReconciler:
         self._arm()
 
     def stop(self) -> None:
-        """Cancel the periodic reconciliation."""
+        """Cancel the periodic reconciliation and discard the queued members."""
+        self._queue.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -73,14 +83,41 @@ class MemberReconciler:
 
     def reconcile(self) -> None:
         """Reconcile every current gossip member."""
-        for member in self.pool.members():
-            self._reconcile_member(member, "")
+        self._reconcile_all(self.pool.members(), "")
 
     def handle(self, event: MemberEvent) -> None:
         """Reconcile the members in a gossip event if this server is the leader."""
         if self._server.log.is_leader:
-            for member in event.members:
-                self._reconcile_member(member, event.kind)
+            self._reconcile_all(event.members, event.kind)
+
+    def _reconcile_all(self, members: Sequence[Member], kind: str) -> None:
+        self._alive_ids = None
+        for member in members:
+            step = partial(self._reconcile_member, member, kind)
+            self._enqueue(member.name, member.tags.get("id", ""), step)
+        self._start_draining()
+
+    def _enqueue(self, name: str, node_id: str, step: Callable[[], None]) -> None:
+        key = name, node_id
+        self._queue[key] = step
+        self._queue.move_to_end(key)
+
+    def _start_draining(self) -> None:
+        if not self._is_draining:
+            self._is_draining = True
+            run_sliced(self._drain())
+
+    def _drain(self) -> SlicedWork[None]:
+        try:
+            while self._queue:
+                _, step = self._queue.popitem(last=False)
+                try:
+                    step()
+                except ConsulError as error:
+                    _log.warning('failed to reconcile member: error="%s"', error)
+                yield
+        finally:
+            self._is_draining = False
 
     def _reconcile_member(self, member: Member, kind: str) -> None:
         tags = member.tags
@@ -150,12 +187,13 @@ class MemberReconciler:
 
     def _is_alive(self, node_id: str) -> bool:
         """Return whether a member with this node ID is alive under any name."""
-        wanted = node_id.lower()
-        return any(
-            member.status == Status.ALIVE
-            and member.tags.get("id", "").lower() == wanted
-            for member in self.pool.members()
-        )
+        if self._alive_ids is None:
+            self._alive_ids = {
+                member.tags.get("id", "").lower()
+                for member in self.pool.members()
+                if member.status is Status.ALIVE
+            }
+        return node_id.lower() in self._alive_ids
 
     def _catalog_matches(self, name: str, wanted: NodeService | None) -> bool:
         state = self._server.state
@@ -232,7 +270,8 @@ class MemberReconciler:
         if name.lower() == options.node_name.lower():
             _log.warning("deregistering self should be done by follower: name=%s", name)
             return
-        if node_id and not self._is_alive(node_id):
+        is_peer = self._server.log.configuration.get(node_id) is not None
+        if is_peer and not self._is_alive(node_id):
             # A live member with this ID was only renamed and remains a peer.
             self._autopilot.remove_server(node_id)
         node = self._server.state.get_node(name)
@@ -252,7 +291,9 @@ class MemberReconciler:
         known = {member.name.lower() for member in self.pool.members()}
         for node in self._server.state.serf_nodes():
             if node.node.lower() not in known:
-                self._deregister(node.node, node.id, "reaped")
+                step = partial(self._deregister, node.node, node.id, "reaped")
+                self._enqueue(node.node, node.id, step)
+        self._start_draining()
 
     def _register(self, request: RegisterRequest) -> None:
         proposal = propose_register(self._server, request, ALLOW_ALL)
