@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, cast
+from functools import partial
+from typing import Annotated, Any, cast
 
 import msgspec
 
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError
-from pyconsul.types.records import Record, ServiceAddress, Weights
+from pyconsul.types.field_table import Details, Trait, ValueType, fields_of
+from pyconsul.types.proxy_fields import Proxy, Upstream
+from pyconsul.types.records import CheckId, Duration, Record, ServiceFields
 from pyconsul.types.service_validation import port_problem, weights_problem
 
 _DNS_LABEL = re.compile(r"[A-Za-z0-9-]+")
@@ -26,6 +29,9 @@ META_VALUE_LENGTH = 512
 CHECK_STATES = ("passing", "warning", "critical")
 MIN_INTERVAL = SECOND
 
+_SnakeText = Annotated[str, Trait.SNAKE_CASE]
+_SnakeFlag = Annotated[bool, Trait.SNAKE_CASE]
+
 
 class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     """A health check definition.
@@ -34,40 +40,60 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     in ``CheckID``.
     """
 
-    id: str = msgspec.field(name="ID", default="")
-    check_id: str = msgspec.field(name="CheckID", default="")
+    id: Annotated[
+        str, Details(go_type="types.CheckID", config_aliases=("check_id",))
+    ] = msgspec.field(name="ID", default="")
+    check_id: Annotated[CheckId, Trait.NO_CONFIG] = msgspec.field(
+        name="CheckID", default=""
+    )
     name: str = ""
     notes: str = ""
-    service_id: str = msgspec.field(name="ServiceID", default="")
+    service_id: Annotated[_SnakeText, Details(config_aliases=("serviceid",))] = (
+        msgspec.field(name="ServiceID", default="")
+    )
     token: str = ""
     status: str = ""
-    args: list[str] | None = msgspec.field(name="ScriptArgs", default=None)
+    args: Annotated[
+        list[str] | None,
+        Details(
+            body_aliases=("Args", "script_args"),
+            config_aliases=("scriptargs", "script_args"),
+        ),
+    ] = msgspec.field(name="ScriptArgs", default=None)
     http: str = msgspec.field(name="HTTP", default="")
     header: dict[str, list[str]] | None = None
     method: str = ""
     body: str = ""
-    disable_redirects: bool = False
+    disable_redirects: _SnakeFlag = False
     tcp: str = msgspec.field(name="TCP", default="")
-    tcp_use_tls: bool = msgspec.field(name="TCPUseTLS", default=False)
+    tcp_use_tls: _SnakeFlag = msgspec.field(name="TCPUseTLS", default=False)
     udp: str = msgspec.field(name="UDP", default="")
-    interval: int = 0
-    docker_container_id: str = msgspec.field(name="DockerContainerID", default="")
+    interval: Duration = 0
+    docker_container_id: Annotated[
+        _SnakeText, Details(config_aliases=("dockercontainerid",))
+    ] = msgspec.field(name="DockerContainerID", default="")
     shell: str = ""
     grpc: str = msgspec.field(name="GRPC", default="")
-    grpc_use_tls: bool = msgspec.field(name="GRPCUseTLS", default=False)
-    tls_server_name: str = msgspec.field(name="TLSServerName", default="")
-    tls_skip_verify: bool = msgspec.field(name="TLSSkipVerify", default=False)
+    grpc_use_tls: _SnakeFlag = msgspec.field(name="GRPCUseTLS", default=False)
+    tls_server_name: _SnakeText = msgspec.field(name="TLSServerName", default="")
+    tls_skip_verify: Annotated[
+        _SnakeFlag, Details(config_aliases=("tlsskipverify",))
+    ] = msgspec.field(name="TLSSkipVerify", default=False)
     alias_node: str = ""
     alias_service: str = ""
-    timeout: int = 0
-    ttl: int = msgspec.field(name="TTL", default=0)
+    timeout: Duration = 0
+    ttl: Duration = msgspec.field(name="TTL", default=0)
     h2ping: str = msgspec.field(name="H2PING", default="")
-    h2ping_use_tls: bool = msgspec.field(name="H2PingUseTLS", default=True)
+    h2ping_use_tls: _SnakeFlag = msgspec.field(name="H2PingUseTLS", default=True)
     os_service: str = msgspec.field(name="OSService", default="")
     success_before_passing: int = 0
     failures_before_warning: int = 0
     failures_before_critical: int = 0
-    deregister_critical_service_after: int = 0
+    deregister_critical_service_after: Annotated[
+        Duration,
+        Trait.SNAKE_CASE,
+        Details(config_aliases=("deregistercriticalserviceafter",)),
+    ] = 0
     output_max_size: int = 0
 
     @property
@@ -135,27 +161,18 @@ class ConnectDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     """The ``Connect`` block of a service."""
 
     native: bool = False
-    sidecar_service: ServiceDefinition | None = None
+    sidecar_service: Annotated[ServiceDefinition | None, Trait.SNAKE_CASE] = None
 
 
-class ServiceDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
+class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=True):
     """A service instance to register at an agent, with its checks."""
 
-    kind: str = ""
-    id: str = msgspec.field(name="ID", default="")
     name: str = ""
-    tags: list[str] | None = None
-    address: str = ""
-    tagged_addresses: dict[str, ServiceAddress] | None = None
-    meta: dict[str, str] | None = None
-    port: int = 0
-    socket_path: str = ""
     check: CheckDefinition | None = None
-    checks: list[CheckDefinition] | None = None
-    weights: Weights | None = None
+    checks: Annotated[
+        list[CheckDefinition] | None, Details(go_type="structs.CheckTypes")
+    ] = None
     token: str = ""
-    enable_tag_override: bool = False
-    proxy: dict[str, Any] | None = None
     connect: ConnectDefinition | None = None
     locality: dict[str, str] | None = None
 
@@ -204,20 +221,13 @@ def _meta_problem(key: str, value: str, reserved: bool) -> str:
     return ""
 
 
-_CHECK_DURATIONS = ("interval", "timeout", "ttl", "deregister_critical_service_after")
-
-
 def check_from_config(raw: Mapping[str, Any], problems: list[str]) -> CheckDefinition:
     """Build a check from decoded configuration keys; append errors to ``problems``.
 
     Errors identify the check by its ID, as in ``check[web].ttl``.
     """
-    fields = dict(raw)
-    path = f"check[{fields.get('id', '')}]"
-    for name in _CHECK_DURATIONS:
-        if name in fields:
-            fields[name] = _duration(fields[name], f"{path}.{name}", problems)
-    return CheckDefinition(**fields)
+    path = f"check[{raw.get('id', '')}]"
+    return CheckDefinition(**_from_config(CheckDefinition, raw, path, problems))
 
 
 def service_from_config(
@@ -227,45 +237,59 @@ def service_from_config(
 
     Error messages are appended to ``problems``.
     """
-    fields = dict(raw)
-    name = fields.get("name", "")
-    if "checks" in fields:
-        fields["checks"] = [
-            check_from_config(one, problems) for one in fields["checks"]
-        ]
-    if "check" in fields:
-        # ``check`` comes last in files but first in API requests. The order matters
-        # because generated check IDs are numbered. Observed in Consul 1.8.7.
-        check = check_from_config(fields.pop("check"), problems)
-        if check != CheckDefinition():
-            fields["checks"] = [*fields.get("checks", ()), check]
+    name = raw.get("name", "")
+    fields = _from_config(ServiceDefinition, raw, f"service[{name}]", problems)
+    # ``check`` comes last in files but first in API requests. The order matters
+    # because generated check IDs are numbered. Observed in Consul 1.8.7.
+    check = fields.pop("check", CheckDefinition())
+    if check != CheckDefinition():
+        fields["checks"] = [*fields.get("checks", ()), check]
+    service = ServiceDefinition(**fields)
     try:
-        validate_meta(fields.get("meta"), kind=fields.get("kind") or "")
+        validate_meta(service.meta, kind=service.kind)
     except BadRequestError as error:
         problems.append(f"invalid meta for service {name}: {error}")
-    if "weights" in fields:
-        fields["weights"] = Weights(**fields["weights"])
-        reason = weights_problem(fields["weights"])
-        if reason:
-            problems.append(f"Invalid weight definition for service {name}: {reason}")
-    if "tagged_addresses" in fields:
-        fields["tagged_addresses"] = {
-            key: ServiceAddress(**one)
-            for key, one in fields["tagged_addresses"].items()
-        }
-    reason = port_problem(fields.get("port", 0), fields.get("tagged_addresses"))
-    if reason:
+    if service.weights and (reason := weights_problem(service.weights)):
+        problems.append(f"Invalid weight definition for service {name}: {reason}")
+    if reason := port_problem(service.port, service.tagged_addresses):
         problems.append(f"Invalid port of service {name}: {reason}")
-    if "proxy" in fields:
-        fields["proxy"] = to_pascal_case(fields["proxy"])
-    if "connect" in fields:
-        connect = dict(fields["connect"])
-        if "sidecar_service" in connect:
-            connect["sidecar_service"] = service_from_config(
-                connect["sidecar_service"], problems
+    return service
+
+
+def _from_config(
+    struct: type[msgspec.Struct], raw: Mapping[str, Any], path: str, problems: list[str]
+) -> dict[str, Any]:
+    """Convert configuration keys to the values of the fields of ``struct``.
+
+    The result is keyed by attribute name for a record, and by wire name for a block.
+    """
+    is_record = issubclass(struct, Record)
+    values: dict[str, Any] = {}
+    for field in fields_of(struct, Trait.NO_CONFIG):
+        if field.attribute in raw:
+            value, where = raw[field.attribute], f"{path}.{field.attribute}"
+            values[field.attribute if is_record else field.name] = (
+                _duration(value, where, problems)
+                if Trait.DURATION in field.traits
+                else _value_from_config(field.type, value, where, problems)
             )
-        fields["connect"] = ConnectDefinition(**connect)
-    return ServiceDefinition(**fields)
+    return values
+
+
+def _value_from_config(of: ValueType, raw: Any, path: str, problems: list[str]) -> Any:
+    if of.item is not None:
+        item = partial(_value_from_config, of.item, path=path, problems=problems)
+        if of.kind == "list":
+            return [item(one) for one in raw]
+        return {key: item(one) for key, one in raw.items()}
+    if of.struct is None:
+        return raw
+    if of.struct is CheckDefinition:
+        return check_from_config(raw, problems)
+    if of.struct is ServiceDefinition:
+        return service_from_config(raw, problems)
+    values = _from_config(of.struct, raw, path, problems)
+    return of.struct(**values) if issubclass(of.struct, Record) else values
 
 
 def dns_name_error(name: str) -> str:
@@ -296,57 +320,8 @@ def _duration(text: str, path: str, problems: list[str]) -> int:
         return 0
 
 
-_WORDS = {"id": "ID", "http": "HTTP", "tls": "TLS"}
-
-
-def to_pascal_case(raw: Any) -> Any:
-    """Return a copy of parsed settings with the keys converted to PascalCase.
-
-    Configuration files use snake_case keys, and the HTTP API uses PascalCase. The keys
-    inside a nested ``config`` object are left unchanged.
-    """
-    if isinstance(raw, dict):
-        given = cast("dict[str, Any]", raw)
-        return {
-            _pascal_word(key): value if key == "config" else to_pascal_case(value)
-            for key, value in given.items()
-        }
-    if isinstance(raw, list):
-        return [to_pascal_case(one) for one in cast("list[Any]", raw)]
-    return raw
-
-
-def _pascal_word(key: str) -> str:
-    return "".join(_WORDS.get(part, part.capitalize()) for part in key.split("_"))
-
-
-_UPSTREAM_ORDER = (
-    "DestinationType",
-    "DestinationNamespace",
-    "DestinationPartition",
-    "DestinationPeer",
-    "DestinationName",
-    "Datacenter",
-    "LocalBindAddress",
-    "LocalBindPort",
-    "LocalBindSocketPath",
-    "LocalBindSocketMode",
-    "Config",
-    "MeshGateway",
-)
-_PROXY_ORDER = (
-    "DestinationServiceName",
-    "DestinationServiceID",
-    "LocalServiceAddress",
-    "LocalServicePort",
-    "LocalServiceSocketPath",
-    "Mode",
-    "TransparentProxy",
-    "Config",
-    "Upstreams",
-    "MeshGateway",
-    "Expose",
-)
+_UPSTREAM_ORDER = tuple(one.name for one in fields_of(Upstream, Trait.NO_CONFIG))
+_PROXY_ORDER = tuple(one.name for one in fields_of(Proxy, Trait.NO_CONFIG))
 
 
 def complete_proxy(raw: Mapping[str, Any] | None) -> dict[str, Any]:

@@ -6,6 +6,17 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any
 
+import msgspec
+
+from pyconsul.types.field_table import Trait, ValueType, fields_of
+from pyconsul.types.records import (
+    SERVICE_NODE_NAMES,
+    CheckServiceNode,
+    HealthCheck,
+    Node,
+    NodeService,
+    Record,
+)
 from pyconsul_client.filter.fields import Field, Kind, Schema
 
 
@@ -42,102 +53,52 @@ def _int(path: str) -> Field:
     return Field(attrgetter(path), Kind.INT)
 
 
-def _strings(path: str) -> Field:
-    return Field(attrgetter(path), Kind.STRINGS)
-
-
 def _map(path: str, inner: Field) -> Field:
     return Field(attrgetter(path), Kind.MAP, inner=inner)
 
 
-def _key(name: str, kind: Kind = Kind.STRING, fields: Schema | None = None) -> Field:
-    return Field(_item(name), kind, fields or {})
+def _key(name: str, kind: Kind = Kind.STRING) -> Field:
+    return Field(_item(name), kind)
 
 
 _TEXT = Field(_identity, Kind.STRING)
-_ADDRESS = Field(
-    _identity,
-    Kind.OBJECT,
-    {
-        "Address": Field(_attribute("address"), Kind.STRING),
-        "Port": Field(_attribute("port"), Kind.INT),
-    },
-)
-_WEIGHTS: Schema = {
-    "Passing": Field(_attribute("passing"), Kind.INT),
-    "Warning": Field(_attribute("warning"), Kind.INT),
-}
-_CONNECT: Schema = {"Native": _key("Native", Kind.BOOL)}
-_MESH_GATEWAY: Schema = {"Mode": _key("Mode")}
-_TRANSPARENT_PROXY: Schema = {
-    "OutboundListenerPort": _key("OutboundListenerPort", Kind.INT),
-    "DialedDirectly": _key("DialedDirectly", Kind.BOOL),
-}
-_UPSTREAM: Schema = {
-    "DestinationType": _key("DestinationType"),
-    "DestinationNamespace": _key("DestinationNamespace"),
-    "DestinationName": _key("DestinationName"),
-    "Datacenter": _key("Datacenter"),
-    "LocalBindAddress": _key("LocalBindAddress"),
-    "LocalBindPort": _key("LocalBindPort", Kind.INT),
-    "LocalBindSocketPath": _key("LocalBindSocketPath"),
-    "LocalBindSocketMode": _key("LocalBindSocketMode"),
-    "MeshGateway": _key("MeshGateway", Kind.OBJECT, _MESH_GATEWAY),
-}
-_PROXY: Schema = {
-    "DestinationServiceName": _key("DestinationServiceName"),
-    "DestinationServiceID": _key("DestinationServiceID"),
-    "LocalServiceAddress": _key("LocalServiceAddress"),
-    "LocalServicePort": _key("LocalServicePort", Kind.INT),
-    "LocalServiceSocketPath": _key("LocalServiceSocketPath"),
-    "Mode": _key("Mode"),
-    "TransparentProxy": _key("TransparentProxy", Kind.OBJECT, _TRANSPARENT_PROXY),
-    "Upstreams": _key("Upstreams", Kind.OBJECTS, _UPSTREAM),
-    "MeshGateway": _key("MeshGateway", Kind.OBJECT, _MESH_GATEWAY),
-}
+_SCALARS = {"str": Kind.STRING, "int": Kind.INT, "bool": Kind.BOOL}
+_NEVER_NONE = (Node, NodeService, HealthCheck, CheckServiceNode)
 
 
-def _service(base: str, prefix: str) -> dict[str, Field]:
-    """Return the filter selectors for a service instance's fields.
+def _selectors(struct: type[msgspec.Struct], base: str = "") -> dict[str, Field]:
+    """Derive the selectors of ``struct`` from the field table.
 
-    ``base`` is the attribute path of the instance within the record, and ``prefix`` is
-    prepended to the selector names.
+    ``base`` is the attribute path of the struct within the filtered record.
     """
-    connect = Field(attrgetter(base + "connect"), Kind.OBJECT, _CONNECT)
-    override = Field(attrgetter(base + "enable_tag_override"), Kind.BOOL)
-    weights = Field(attrgetter(base + "weights"), Kind.OBJECT, _WEIGHTS)
-    return {
-        prefix + "Kind": _string(base + "kind"),
-        prefix + "ID": _string(base + "id"),
-        ("ServiceName" if prefix else "Service"): _string(base + "service"),
-        prefix + "Tags": _strings(base + "tags"),
-        prefix + "Address": _string(base + "address"),
-        prefix + "TaggedAddresses": _map(base + "tagged_addresses", _ADDRESS),
-        prefix + "Meta": _map(base + "meta", _TEXT),
-        prefix + "Port": _int(base + "port"),
-        prefix + "SocketPath": _string(base + "socket_path"),
-        prefix + "Weights": weights,
-        prefix + "EnableTagOverride": override,
-        prefix + "Proxy": Field(attrgetter(base + "proxy"), Kind.OBJECT, _PROXY),
-        prefix + "Connect": connect,
-    }
+    selectors: dict[str, Field] = {}
+    for field in fields_of(struct, Trait.NO_FILTER):
+        if struct in _NEVER_NONE:
+            get = attrgetter(base + field.attribute)
+        elif issubclass(struct, Record):
+            get = _attribute(field.attribute)
+        else:
+            get = _item(field.name)
+        selectors[field.name] = _selector(get, field.type)
+    return selectors
 
 
-def _node(base: str, meta: str) -> dict[str, Field]:
-    return {
-        "ID": _string(base + "id"),
-        "Node": _string(base + "node"),
-        "Address": _string(base + "address"),
-        "Datacenter": _string(base + "datacenter"),
-        "TaggedAddresses": _map(base + "tagged_addresses", _TEXT),
-        meta: _map(base + "meta", _TEXT),
-    }
+def _selector(get: Callable[[Any], Any], of: ValueType) -> Field:
+    if of.struct is not None:
+        return Field(get, Kind.OBJECT, _selectors(of.struct))
+    if of.item is None:
+        return Field(get, _SCALARS[of.kind])
+    if of.kind == "map":
+        return Field(get, Kind.MAP, inner=_selector(_identity, of.item))
+    if of.item.struct is not None:
+        return Field(get, Kind.OBJECTS, _selectors(of.item.struct))
+    return Field(get, Kind.STRINGS)
 
 
-NODE: Schema = _node("", "Meta")
+NODE: Schema = _selectors(Node)
 """The fields of a ``Node`` that filters on ``/v1/catalog/nodes`` can select."""
 
-NODE_SERVICE: Schema = _service("", "")
+NODE_SERVICE: Schema = _selectors(NodeService)
 """The fields of a ``NodeService`` that filter expressions can select.
 
 They apply to the ``catalog/node``, ``catalog/node-services`` and ``agent/services``
@@ -145,39 +106,24 @@ endpoints.
 """
 
 SERVICE_NODE: Schema = {
-    **_node("node.", "NodeMeta"),
-    **_service("service.", "Service"),
+    "NodeMeta" if name == "Meta" else name: field
+    for name, field in _selectors(Node, "node.").items()
+} | {
+    SERVICE_NODE_NAMES[name]: field
+    for name, field in _selectors(NodeService, "service.").items()
 }
 """The filter selectors for ``catalog/service`` results.
 
 Node and service fields are on one level, with names such as ``ServicePort``.
 """
 
-HEALTH_CHECK: Schema = {
-    "Node": _string("node"),
-    "CheckID": _string("check_id"),
-    "Name": _string("name"),
-    "Status": _string("status"),
-    "Notes": _string("notes"),
-    "Output": _string("output"),
-    "ServiceID": _string("service_id"),
-    "ServiceName": _string("service_name"),
-    "ServiceTags": _strings("service_tags"),
-    "Type": _string("type"),
-    "Interval": _string("interval"),
-    "Timeout": _string("timeout"),
-    "ExposedPort": _int("exposed_port"),
-}
+HEALTH_CHECK: Schema = _selectors(HealthCheck)
 """The fields of a ``HealthCheck`` that filter expressions can select.
 
 They apply to the ``health/node``, ``health/checks`` and ``health/state`` endpoints.
 """
 
-CHECK_SERVICE_NODE: Schema = {
-    "Node": Field(attrgetter("node"), Kind.OBJECT, NODE),
-    "Service": Field(attrgetter("service"), Kind.OBJECT, NODE_SERVICE),
-    "Checks": Field(attrgetter("checks"), Kind.OBJECTS, HEALTH_CHECK),
-}
+CHECK_SERVICE_NODE: Schema = _selectors(CheckServiceNode)
 """The fields of a ``CheckServiceNode`` that filter expressions can select.
 
 They apply to ``health/service`` and similar endpoints.

@@ -15,6 +15,8 @@ from __future__ import annotations
 from typing import Any, cast
 
 from pyconsul.types.config_entries import Field, Plain, fill_zero_values
+from pyconsul.types.field_table import FieldSpec, Trait, fields_of
+from pyconsul.types.proxy_fields import Connect, Proxy
 
 MAX_DEPTH = 64
 """The maximum nesting depth of free-form values."""
@@ -24,48 +26,20 @@ class BlockError(ValueError):
     """A proxy or connect block is malformed; the message identifies the field."""
 
 
-def _string_fields(*names: str) -> tuple[Field, ...]:
-    return tuple(Field(name, "str") for name in names)
+def _wire_field(field: FieldSpec) -> Field:
+    value = field.type.item or field.type
+    of: Any = value.kind
+    if value.struct is not None:
+        of = tuple(map(_wire_field, fields_of(value.struct)))
+    form = {"list": "list", "map": "map", "any": "pointer"}.get(
+        field.type.kind, "value"
+    )
+    return Field(field.name, of, cast(Any, form), optional=Trait.NEWER in field.traits)
 
 
-_MESH_GATEWAY = Field("MeshGateway", _string_fields("Mode"))
-_UPSTREAM = (
-    *_string_fields("DestinationType", "DestinationNamespace", "DestinationName"),
-    *_string_fields("Datacenter", "LocalBindAddress"),
-    Field("LocalBindPort", "int"),
-    *_string_fields("LocalBindSocketPath", "LocalBindSocketMode"),
-    Field("Config", "any", "map"),
-    _MESH_GATEWAY,
-    Field("IngressHosts", "str", "list"),
-    Field("CentrallyConfigured", "bool"),
-)
-_EXPOSE_PATH = (
-    Field("ListenerPort", "int"),
-    Field("Path", "str"),
-    Field("LocalPathPort", "int"),
-    Field("Protocol", "str"),
-    Field("ParsedFromCheck", "bool"),
-)
-PROXY: tuple[Field, ...] = (
-    *_string_fields(
-        "DestinationServiceName", "DestinationServiceID", "LocalServiceAddress"
-    ),
-    Field("LocalServicePort", "int"),
-    *_string_fields("LocalServiceSocketPath", "Mode"),
-    Field("Config", "any", "map"),
-    Field("Upstreams", _UPSTREAM, "list"),
-    _MESH_GATEWAY,
-    Field("Expose", (Field("Checks", "bool"), Field("Paths", _EXPOSE_PATH, "list"))),
-    Field(
-        "TransparentProxy",
-        (Field("OutboundListenerPort", "int"), Field("DialedDirectly", "bool")),
-    ),
-)
+PROXY = tuple(map(_wire_field, fields_of(Proxy)))
 """The fields of Consul's ``ConnectProxyConfig`` struct."""
-CONNECT: tuple[Field, ...] = (
-    Field("Native", "bool"),
-    Field("SidecarService", "any", "pointer"),
-)
+CONNECT = tuple(map(_wire_field, fields_of(Connect)))
 """The fields of Consul's ``ServiceConnect`` struct."""
 
 _KINDS: dict[Any, type] = {"str": str, "int": int, "bool": bool}

@@ -1,8 +1,8 @@
 """The records in the state store and in replies, with Consul's wire names.
 
-Field order matches Consul's JSON and msgpack structs. Records are immutable and are
-updated with ``msgspec.structs.replace``, so a shallow copy of a table is a
-point-in-time view. Durations are integer nanoseconds, as in Go.
+Records are immutable and are updated with ``msgspec.structs.replace``, so a shallow
+copy of a table is a point-in-time view. Durations are integer nanoseconds, as in Go.
+The annotations of nodes, services and checks form the field table (``field_table.py``).
 
 JSON omits the fields that Go's ``omitempty`` omits. Where an HTTP response differs from
 the record, as ``ServiceNode`` does, the ``http`` package converts it.
@@ -11,11 +11,18 @@ the record, as ``ServiceNode`` does, the ``http`` package converts it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
+from pyconsul.types.field_table import Details, Trait, fields_of
+from pyconsul.types.proxy_fields import Connect, Proxy
+
 EMPTY: Mapping[str, str] = {}
+
+Duration = Annotated[int, Trait.DURATION]
+CheckId = Annotated[str, Details(go_type="types.CheckID")]
+_RaftIndex = Annotated[int, Trait.UNSIGNED, Trait.NO_FILTER]
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal"):
@@ -45,33 +52,50 @@ class Node(Record, frozen=True, kw_only=True):
     datacenter: str = ""
     tagged_addresses: dict[str, str] | None = None
     meta: dict[str, str] | None = None
-    create_index: int = 0
-    modify_index: int = 0
+    create_index: _RaftIndex = 0
+    modify_index: _RaftIndex = 0
 
 
-class NodeService(Record, frozen=True, kw_only=True):
-    """A service instance registered on a node.
+class ServiceFields(Record, frozen=True, kw_only=True):
+    """The fields that a service definition and its catalog record have in common.
 
-    ``proxy`` and ``connect`` are decoded wire maps with PascalCase keys, or ``None`` if
-    unset.
+    ``proxy`` is a dict with wire names as keys, or ``None`` if it is unset.
     """
 
-    kind: str = ""
+    kind: Annotated[str, Details(go_type="structs.ServiceKind")] = ""
     id: str = msgspec.field(name="ID", default="")
-    service: str = ""
     tags: list[str] | None = None
     address: str = ""
-    tagged_addresses: dict[str, ServiceAddress] | None = None
+    tagged_addresses: Annotated[dict[str, ServiceAddress] | None, Trait.SNAKE_CASE] = (
+        None
+    )
     meta: dict[str, str] | None = None
     port: int = 0
     socket_path: str = ""
     weights: Weights | None = None
-    enable_tag_override: bool = False
-    proxy: dict[str, Any] | None = None
-    connect: dict[str, Any] | None = None
-    locally_registered_as_sidecar: bool = False
-    create_index: int = 0
-    modify_index: int = 0
+    enable_tag_override: Annotated[bool, Trait.SNAKE_CASE] = False
+    proxy: Annotated[dict[str, Any] | None, Details(block=Proxy)] = None
+
+
+class NodeService(ServiceFields, frozen=True, kw_only=True):
+    """A service instance registered on a node; ``connect`` is a dict like ``proxy``."""
+
+    service: str = ""
+    connect: Annotated[dict[str, Any] | None, Details(block=Connect)] = None
+    locally_registered_as_sidecar: Annotated[bool, Trait.INTERNAL] = False
+    create_index: _RaftIndex = 0
+    modify_index: _RaftIndex = 0
+
+
+SERVICE_NODE_NAMES: Mapping[str, str] = {
+    field.name: f"Service{field.name}"
+    for field in fields_of(NodeService, Trait.NO_BODY)
+} | {
+    "Service": "ServiceName",
+    "CreateIndex": "CreateIndex",
+    "ModifyIndex": "ModifyIndex",
+}
+"""The name of each service field in Consul's flat ``ServiceNode`` struct."""
 
 
 class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
@@ -86,10 +110,12 @@ class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=Tru
     disable_redirects: bool = False
     tcp: str = msgspec.field(name="TCP", default="")
     h2ping: str = msgspec.field(name="H2PING", default="")
-    interval: int = 0
-    output_max_size: int = 0
-    timeout: int = 0
-    deregister_critical_service_after: int = 0
+    interval: Annotated[Duration, Details(body_aliases=("IntervalDuration",))] = 0
+    output_max_size: Annotated[int, Trait.UNSIGNED] = 0
+    timeout: Annotated[Duration, Details(body_aliases=("TimeoutDuration",))] = 0
+    deregister_critical_service_after: Annotated[
+        Duration, Details(body_aliases=("DeregisterCriticalServiceAfterDuration",))
+    ] = 0
     script_args: list[str] | None = None
     docker_container_id: str = msgspec.field(name="DockerContainerID", default="")
     shell: str = ""
@@ -97,14 +123,14 @@ class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=Tru
     grpc_use_tls: bool = msgspec.field(name="GRPCUseTLS", default=False)
     alias_node: str = ""
     alias_service: str = ""
-    ttl: int = msgspec.field(name="TTL", default=0)
+    ttl: Duration = msgspec.field(name="TTL", default=0)
 
 
 class HealthCheck(Record, frozen=True, kw_only=True):
     """A health check of a node or of a service instance."""
 
     node: str = ""
-    check_id: str = msgspec.field(name="CheckID", default="")
+    check_id: CheckId = msgspec.field(name="CheckID", default="")
     name: str = ""
     status: str = ""
     notes: str = ""
@@ -116,9 +142,11 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     interval: str = ""
     timeout: str = ""
     exposed_port: int = 0
-    definition: HealthCheckDefinition = HealthCheckDefinition()
-    create_index: int = 0
-    modify_index: int = 0
+    definition: Annotated[HealthCheckDefinition, Trait.NO_FILTER] = (
+        HealthCheckDefinition()
+    )
+    create_index: _RaftIndex = 0
+    modify_index: _RaftIndex = 0
 
 
 class DirEntry(Record, frozen=True, kw_only=True):

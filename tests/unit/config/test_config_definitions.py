@@ -7,7 +7,7 @@ import pytest
 from pyconsul.config.definitions import (
     CheckDefinition,
     complete_proxy,
-    to_pascal_case,
+    service_from_config,
     validate_meta,
 )
 from pyconsul.types.durations import SECOND
@@ -104,10 +104,9 @@ def test_proxies_are_completed_in_order() -> None:
     ]
 
 
-def test_file_spelling_becomes_the_api_s_but_for_opaque_settings() -> None:
-    assert to_pascal_case(
-        {"destination_service_id": "a", "config": {"local_port": 1}, "expose": {}}
-    ) == {
+def test_proxy_keys_get_api_names_except_inside_config() -> None:
+    proxy = {"destination_service_id": "a", "config": {"local_port": 1}, "expose": {}}
+    assert service_from_config({"proxy": proxy}, []).proxy == {
         "DestinationServiceID": "a",
         "Config": {"local_port": 1},
         "Expose": {},

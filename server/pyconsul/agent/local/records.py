@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, cast
 
 from msgspec.structs import replace
@@ -22,7 +23,13 @@ from pyconsul.config.definitions import (
 from pyconsul.mesh.envoy.settings import number, text
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError, ConsulError
-from pyconsul.types.records import HealthCheck, NodeService, ServiceAddress, Weights
+from pyconsul.types.records import (
+    HealthCheck,
+    NodeService,
+    ServiceAddress,
+    ServiceFields,
+    Weights,
+)
 from pyconsul.types.service_validation import (
     multi_error,
     port_problem,
@@ -42,6 +49,8 @@ PROXY_KINDS = frozenset(
     }
 )
 _ANYWHERE = frozenset({"0.0.0.0", "::", "[::]"})
+_SHARED_FIELDS = ServiceFields.__struct_fields__
+_shared_values = attrgetter(*_SHARED_FIELDS)
 
 
 @dataclass(slots=True, frozen=True)
@@ -174,23 +183,18 @@ def _problems(definition: ServiceDefinition, *, repeats: bool = False) -> list[s
 def service_record(definition: ServiceDefinition) -> NodeService:
     """Return the catalog record for a service definition, with defaults filled in."""
     native = definition.connect is not None and definition.connect.native
-    return NodeService(
-        kind=definition.kind,
+    fields: dict[str, Any] = dict(
+        zip(_SHARED_FIELDS, _shared_values(definition), strict=True),
         id=definition.id or definition.name,
         service=definition.name,
-        tags=definition.tags,
-        address=definition.address,
         tagged_addresses=_tagged(definition) or None,
-        meta=definition.meta,
-        port=definition.port,
-        socket_path=definition.socket_path,
         weights=definition.weights or Weights(),
-        enable_tag_override=definition.enable_tag_override,
         proxy=complete_proxy(definition.proxy)
         if definition.kind in PROXY_KINDS
         else None,
         connect={"Native": True} if native else None,
     )
+    return NodeService(**fields)
 
 
 def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:

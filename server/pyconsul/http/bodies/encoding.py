@@ -19,8 +19,10 @@ import msgspec
 
 from pyconsul.http.routing import JSON, Request, Response
 from pyconsul.types.durations import format_duration
+from pyconsul.types.field_table import Trait, fields_of
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Row
+from pyconsul.types.proxy_fields import Proxy, Upstream
 from pyconsul.types.records import (
     CheckServiceNode,
     DirEntry,
@@ -41,34 +43,8 @@ V = TypeVar("V")
 TRUE = b"true"
 FALSE = b"false"
 
-_PROXY_ORDER = (
-    "DestinationServiceName",
-    "DestinationServiceID",
-    "LocalServiceAddress",
-    "LocalServicePort",
-    "LocalServiceSocketPath",
-    "Mode",
-    "Config",
-    "Upstreams",
-    "MeshGateway",
-    "Expose",
-    "TransparentProxy",
-)
-_UPSTREAM_ORDER = (
-    "DestinationType",
-    "DestinationNamespace",
-    "DestinationPartition",
-    "DestinationPeer",
-    "DestinationName",
-    "Datacenter",
-    "LocalBindAddress",
-    "LocalBindPort",
-    "LocalBindSocketPath",
-    "LocalBindSocketMode",
-    "Config",
-    "MeshGateway",
-    "CentrallyConfigured",
-)
+_PROXY_ORDER = tuple(field.name for field in fields_of(Proxy, Trait.NO_BODY))
+_UPSTREAM_ORDER = tuple(field.name for field in fields_of(Upstream, Trait.NO_BODY))
 _DEFINITION_DURATIONS = {
     "interval": "Interval",
     "timeout": "Timeout",

@@ -8,25 +8,31 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul.http.bodies.decoding import (
-    ANY,
     BOOL,
     BYTES,
-    DURATION,
-    INT,
     STRING,
     UINT,
+    Kind,
     Named,
     Shape,
     list_of,
     map_of,
 )
+from pyconsul.http.bodies.record_shapes import shape_of
+from pyconsul.types.proxy_fields import Connect, Expose, MeshGateway, Proxy, Upstream
+from pyconsul.types.records import (
+    HealthCheck,
+    HealthCheckDefinition,
+    Node,
+    NodeService,
+    ServiceAddress,
+    Weights,
+)
 
 CHECK_ID = Named(STRING, "types.CheckID")
 STRINGS = map_of(STRING)
-STRING_LISTS = map_of(list_of(STRING), [])
 
-ADDRESS = Shape({"Address": STRING, "Port": INT}, go_type="structs.ServiceAddress")
-_WEIGHTS = Shape({"Passing": INT, "Warning": INT}, go_type="structs.Weights")
+_WEIGHTS = shape_of(Weights, {}, go_type="structs.Weights")
 
 
 def WEIGHTS(value: Any, where: str) -> dict[str, Any]:
@@ -38,171 +44,31 @@ def WEIGHTS(value: Any, where: str) -> dict[str, Any]:
     return {"Passing": 0, "Warning": 0, **_WEIGHTS(value, where)}
 
 
-MESH_GATEWAY = Shape({"Mode": STRING}, go_type="structs.MeshGatewayConfig")
-UPSTREAM = Shape(
-    {
-        "DestinationType": STRING,
-        "DestinationNamespace": STRING,
-        "DestinationPartition": STRING,
-        "DestinationPeer": STRING,
-        "DestinationName": STRING,
-        "Datacenter": STRING,
-        "LocalBindAddress": STRING,
-        "LocalBindPort": INT,
-        "LocalBindSocketPath": STRING,
-        "LocalBindSocketMode": STRING,
-        "Config": map_of(ANY, None),
-        "MeshGateway": MESH_GATEWAY,
-        "CentrallyConfigured": BOOL,
-    },
-    aliases={
-        "destination_type": "DestinationType",
-        "destination_namespace": "DestinationNamespace",
-        "destination_partition": "DestinationPartition",
-        "destination_peer": "DestinationPeer",
-        "destination_name": "DestinationName",
-        "local_bind_address": "LocalBindAddress",
-        "local_bind_port": "LocalBindPort",
-        "local_bind_socket_path": "LocalBindSocketPath",
-        "local_bind_socket_mode": "LocalBindSocketMode",
-        "mesh_gateway": "MeshGateway",
-    },
-    opaque=True,
-)
-EXPOSE_PATH = Shape(
-    {
-        "ListenerPort": INT,
-        "Path": STRING,
-        "LocalPathPort": INT,
-        "Protocol": STRING,
-        "ParsedFromCheck": BOOL,
-    },
-    aliases={"listener_port": "ListenerPort", "local_path_port": "LocalPathPort"},
-)
-PROXY = Shape(
-    {
-        "DestinationServiceName": STRING,
-        "DestinationServiceID": STRING,
-        "LocalServiceAddress": STRING,
-        "LocalServicePort": INT,
-        "LocalServiceSocketPath": STRING,
-        "Mode": STRING,
-        "Config": map_of(ANY, None),
-        "Upstreams": Named(list_of(UPSTREAM), "structs.Upstreams"),
-        "MeshGateway": MESH_GATEWAY,
-        "Expose": Shape(
-            {"Checks": BOOL, "Paths": list_of(EXPOSE_PATH)},
-            go_type="structs.ExposeConfig",
-        ),
-        "TransparentProxy": Shape(
-            {"OutboundListenerPort": INT, "DialedDirectly": BOOL},
-            aliases={
-                "outbound_listener_port": "OutboundListenerPort",
-                "dialed_directly": "DialedDirectly",
-            },
-        ),
-    },
-    aliases={
-        "destination_service_name": "DestinationServiceName",
-        "destination_service_id": "DestinationServiceID",
-        "local_service_address": "LocalServiceAddress",
-        "local_service_port": "LocalServicePort",
-        "local_service_socket_path": "LocalServiceSocketPath",
-        "mesh_gateway": "MeshGateway",
-        "transparent_proxy": "TransparentProxy",
-    },
-    opaque=True,
-)
+def _nested() -> dict[type, Kind]:
+    nested: dict[type, Kind] = {Weights: WEIGHTS}
+    # The options reproduce Consul's error messages. Inner structs must come first.
+    options: dict[Any, dict[str, Any]] = {
+        ServiceAddress: {"go_type": "structs.ServiceAddress"},
+        MeshGateway: {"go_type": "structs.MeshGatewayConfig"},
+        Expose: {"go_type": "structs.ExposeConfig"},
+        Upstream: {"opaque": True},
+        Proxy: {"opaque": True},
+        Connect: {"opaque": True},
+        HealthCheckDefinition: {"opaque": True, "ignore_unknown": True},
+    }
+    for struct, given in options.items():
+        nested[struct] = shape_of(struct, nested, **given)
+    return nested
 
-NODE_SERVICE = Shape(
-    {
-        "Kind": Named(STRING, "structs.ServiceKind"),
-        "ID": STRING,
-        "Service": STRING,
-        "Tags": list_of(STRING),
-        "Address": STRING,
-        "TaggedAddresses": map_of(ADDRESS, {}),
-        "Meta": STRINGS,
-        "Port": INT,
-        "SocketPath": STRING,
-        "Weights": WEIGHTS,
-        "EnableTagOverride": BOOL,
-        "Proxy": PROXY,
-        "Connect": Shape({"Native": BOOL, "SidecarService": ANY}, opaque=True),
-        "CreateIndex": UINT,
-        "ModifyIndex": UINT,
-    },
-    go_type="structs.NodeService",
-)
 
-DEFINITION = Shape(
-    {
-        "HTTP": STRING,
-        "TLSServerName": STRING,
-        "TLSSkipVerify": BOOL,
-        "Header": STRING_LISTS,
-        "Method": STRING,
-        "Body": STRING,
-        "DisableRedirects": BOOL,
-        "TCP": STRING,
-        "H2PING": STRING,
-        "Interval": DURATION,
-        "OutputMaxSize": UINT,
-        "Timeout": DURATION,
-        "DeregisterCriticalServiceAfter": DURATION,
-        "ScriptArgs": list_of(STRING),
-        "DockerContainerID": STRING,
-        "Shell": STRING,
-        "GRPC": STRING,
-        "GRPCUseTLS": BOOL,
-        "AliasNode": STRING,
-        "AliasService": STRING,
-        "TTL": DURATION,
-    },
-    aliases={
-        "IntervalDuration": "Interval",
-        "TimeoutDuration": "Timeout",
-        "DeregisterCriticalServiceAfterDuration": "DeregisterCriticalServiceAfter",
-    },
-    ignore_unknown=True,
-    opaque=True,
-)
+NESTED = _nested()
+"""The validators of the structs inside services and checks."""
 
-HEALTH_CHECK = Shape(
-    {
-        "Node": STRING,
-        "CheckID": CHECK_ID,
-        "Name": STRING,
-        "Status": STRING,
-        "Notes": STRING,
-        "Output": STRING,
-        "ServiceID": STRING,
-        "ServiceName": STRING,
-        "ServiceTags": list_of(STRING),
-        "Type": STRING,
-        "Interval": STRING,
-        "Timeout": STRING,
-        "ExposedPort": INT,
-        "Definition": DEFINITION,
-        "CreateIndex": UINT,
-        "ModifyIndex": UINT,
-    },
-    go_type="structs.HealthCheck",
+NODE_SERVICE = shape_of(
+    NodeService, NESTED, snake_case=False, go_type="structs.NodeService"
 )
-
-NODE = Shape(
-    {
-        "ID": STRING,
-        "Node": STRING,
-        "Address": STRING,
-        "Datacenter": STRING,
-        "TaggedAddresses": STRINGS,
-        "Meta": STRINGS,
-        "CreateIndex": UINT,
-        "ModifyIndex": UINT,
-    },
-    go_type="api.Node",
-)
+HEALTH_CHECK = shape_of(HealthCheck, NESTED, go_type="structs.HealthCheck")
+NODE = shape_of(Node, NESTED, go_type="api.Node")
 
 REGISTER = Shape(
     {

@@ -2,129 +2,36 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from pyconsul.http.bodies.decoding import (
-    ANY,
-    BOOL,
-    DURATION,
-    INT,
-    STRING,
-    Kind,
-    Named,
-    Shape,
-    list_of,
-    map_of,
+from pyconsul.config.definitions import (
+    CheckDefinition,
+    ConnectDefinition,
+    ServiceDefinition,
 )
-from pyconsul.http.bodies.schemas import (
-    ADDRESS,
-    CHECK_ID,
-    PROXY,
-    STRING_LISTS,
-    STRINGS,
-    WEIGHTS,
-)
+from pyconsul.http.bodies.decoding import STRING, Shape
+from pyconsul.http.bodies.record_shapes import shape_of
+from pyconsul.http.bodies.schemas import NESTED
 
-_CHECK_FIELDS: dict[str, Kind] = {
-    "Name": STRING,
-    "Notes": STRING,
-    "ServiceID": STRING,
-    "Token": STRING,
-    "Status": STRING,
-    "ScriptArgs": list_of(STRING),
-    "HTTP": STRING,
-    "Header": STRING_LISTS,
-    "Method": STRING,
-    "Body": STRING,
-    "DisableRedirects": BOOL,
-    "TCP": STRING,
-    "TCPUseTLS": BOOL,
-    "UDP": STRING,
-    "Interval": DURATION,
-    "DockerContainerID": STRING,
-    "Shell": STRING,
-    "GRPC": STRING,
-    "GRPCUseTLS": BOOL,
-    "TLSServerName": STRING,
-    "TLSSkipVerify": BOOL,
-    "AliasNode": STRING,
-    "AliasService": STRING,
-    "Timeout": DURATION,
-    "TTL": DURATION,
-    "H2PING": STRING,
-    "H2PingUseTLS": BOOL,
-    "OSService": STRING,
-    "SuccessBeforePassing": INT,
-    "FailuresBeforeWarning": INT,
-    "FailuresBeforeCritical": INT,
-    "DeregisterCriticalServiceAfter": DURATION,
-    "OutputMaxSize": INT,
-}
-_CHECK_ALIASES = {
-    "Args": "ScriptArgs",
-    "script_args": "ScriptArgs",
-    "deregister_critical_service_after": "DeregisterCriticalServiceAfter",
-    "docker_container_id": "DockerContainerID",
-    "tls_server_name": "TLSServerName",
-    "tls_skip_verify": "TLSSkipVerify",
-    "grpc_use_tls": "GRPCUseTLS",
-    "service_id": "ServiceID",
-    "disable_redirects": "DisableRedirects",
-    "tcp_use_tls": "TCPUseTLS",
-    "h2ping_use_tls": "H2PingUseTLS",
-}
-
-CHECK = Shape({"ID": CHECK_ID, **_CHECK_FIELDS}, aliases=_CHECK_ALIASES)
+CHECK = shape_of(CheckDefinition, NESTED, without=["CheckID"])
 """A standalone check definition, which has ``ID`` instead of ``CheckID``."""
-SERVICE_CHECK = Shape(
-    {"CheckID": CHECK_ID, **_CHECK_FIELDS}, aliases=_CHECK_ALIASES, opaque=True
-)
+SERVICE_CHECK = shape_of(CheckDefinition, NESTED, without=["ID"], opaque=True)
 """A check embedded in a service definition."""
 
-
-def _checks(value: Any, where: str) -> list[Any]:
-    """Validate the list of checks in a service definition."""
-    items = Named(list_of(ANY), "structs.CheckTypes")(value, where)
-    return [SERVICE_CHECK(item, where) for item in items]
+_NESTED = {**NESTED, CheckDefinition: SERVICE_CHECK}
 
 
-_SERVICE_FIELDS: dict[str, Kind] = {
-    "Kind": Named(STRING, "structs.ServiceKind"),
-    "ID": STRING,
-    "Name": STRING,
-    "Tags": list_of(STRING),
-    "Address": STRING,
-    "TaggedAddresses": map_of(ADDRESS, {}),
-    "Meta": STRINGS,
-    "Port": INT,
-    "SocketPath": STRING,
-    "Check": SERVICE_CHECK,
-    "Checks": _checks,
-    "Weights": WEIGHTS,
-    "Token": STRING,
-    "EnableTagOverride": BOOL,
-    "Proxy": PROXY,
-    "Locality": STRINGS,
-}
-_SERVICE_ALIASES = {
-    "enable_tag_override": "EnableTagOverride",
-    "tagged_addresses": "TaggedAddresses",
-}
-_INNERMOST = Shape({**_SERVICE_FIELDS}, aliases=_SERVICE_ALIASES)
-_SIDECAR_ALIASES = {"sidecar_service": "SidecarService"}
+def _service(sidecar: Shape, *, opaque: bool, opaque_connect: bool) -> Shape:
+    """Return the schema of a service whose sidecar has the schema ``sidecar``."""
+    connect = shape_of(
+        ConnectDefinition, {ServiceDefinition: sidecar}, opaque=opaque_connect
+    )
+    nested = {**_NESTED, ConnectDefinition: connect}
+    return shape_of(ServiceDefinition, nested, opaque=opaque)
+
+
 # A nested sidecar is decoded so that it can be rejected with a specific error.
-_NESTED = Shape(
-    {"Native": BOOL, "SidecarService": _INNERMOST}, aliases=_SIDECAR_ALIASES
-)
-_SIDECAR = Shape(
-    {**_SERVICE_FIELDS, "Connect": _NESTED}, aliases=_SERVICE_ALIASES, opaque=True
-)
-_CONNECT = Shape(
-    {"Native": BOOL, "SidecarService": _SIDECAR},
-    aliases=_SIDECAR_ALIASES,
-    opaque=True,
-)
-SERVICE = Shape({**_SERVICE_FIELDS, "Connect": _CONNECT}, aliases=_SERVICE_ALIASES)
+_INNERMOST = shape_of(ServiceDefinition, _NESTED, without=["Connect"])
+_SIDECAR = _service(_INNERMOST, opaque=True, opaque_connect=False)
+SERVICE = _service(_SIDECAR, opaque=False, opaque_connect=True)
 
 CHECK_UPDATE = Shape({"Status": STRING, "Output": STRING}, go_type="agent.checkUpdate")
 TOKEN = Shape({"Token": STRING})

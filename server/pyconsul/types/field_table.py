@@ -1,0 +1,117 @@
+"""The field table: one description of each field of a service, check or node.
+
+A field is declared once, as an attribute of a struct. Its type hint gives the type, its
+wire name is the name in requests and filters, and its attribute name is the
+configuration key. ``Annotated`` adds whatever differs from these defaults::
+
+    interval: Annotated[int, Trait.DURATION, Trait.NO_FILTER] = 0
+
+``fields_of`` reads the declarations. The configuration schema, the request body
+schemas, the filter selectors and the RPC form of a proxy are derived from its result.
+"""
+
+from __future__ import annotations
+
+import types
+from dataclasses import dataclass
+from enum import Flag, auto
+from functools import cache
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+import msgspec
+
+
+class Trait(Flag):
+    """A way in which a field differs from what its name and type imply."""
+
+    NONE = 0
+    DURATION = auto()
+    """The value is in nanoseconds, and users write it as a duration string."""
+    UNSIGNED = auto()
+    SNAKE_CASE = auto()
+    """Request bodies also accept the attribute name, such as ``tls_skip_verify``."""
+    NEWER = auto()
+    """Consul 1.10 lacks the field, so messages and responses omit it if it is unset."""
+    NO_BODY = auto()
+    """Request bodies cannot set the field."""
+    NO_CONFIG = auto()
+    """Configuration files cannot set the field."""
+    NO_FILTER = auto()
+    """Filter expressions cannot select the field."""
+    INTERNAL = NO_BODY | NO_CONFIG | NO_FILTER
+
+
+@dataclass(frozen=True, slots=True)
+class Details:
+    """The properties of a field that need a value."""
+
+    go_type: str = ""
+    """The type name in a request's decoding errors, if it is not the default."""
+    body_aliases: tuple[str, ...] = ()
+    config_aliases: tuple[str, ...] = ()
+    block: type[msgspec.Struct] | None = None
+    """The struct that declares the keys of a field that is stored as a dict."""
+
+
+@dataclass(frozen=True, slots=True)
+class ValueType:
+    """The type of a field's value; ``item`` is the item type of a list or map."""
+
+    kind: Literal["str", "int", "bool", "any", "list", "map", "struct"]
+    item: ValueType | None = None
+    struct: Any = None
+
+
+@dataclass(frozen=True, slots=True)
+class FieldSpec:
+    """One row of the field table."""
+
+    attribute: str
+    name: str
+    """The wire name, such as ``EnableTagOverride``."""
+    type: ValueType
+    traits: Trait
+    details: Details
+
+
+_NO_DETAILS = Details()
+_BASIC = {
+    str: ValueType("str"),
+    int: ValueType("int"),
+    bool: ValueType("bool"),
+    Any: ValueType("any"),
+}
+
+
+@cache
+def fields_of(
+    struct: type[msgspec.Struct], without: Trait = Trait.NONE
+) -> tuple[FieldSpec, ...]:
+    """Return a struct's fields in order, except those with a trait in ``without``."""
+    if without:
+        return tuple(one for one in fields_of(struct) if not one.traits & without)
+    return tuple(_field(info) for info in msgspec.structs.fields(struct))
+
+
+def _field(info: msgspec.structs.FieldInfo) -> FieldSpec:
+    hint, traits, details = info.type, Trait.NONE, _NO_DETAILS
+    if get_origin(hint) is Annotated:
+        hint, *extras = get_args(hint)
+        for extra in extras:
+            if isinstance(extra, Trait):
+                traits |= extra
+            elif isinstance(extra, Details):
+                details = extra
+    value_type = _value_type(details.block or hint)
+    return FieldSpec(info.name, info.encode_name, value_type, traits, details)
+
+
+def _value_type(hint: Any) -> ValueType:
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin in (Union, types.UnionType):
+        return _value_type(next(one for one in arguments if one is not type(None)))
+    if origin is list:
+        return ValueType("list", _value_type(arguments[0]))
+    if origin is dict:
+        return ValueType("map", _value_type(arguments[1]))
+    return _BASIC.get(hint) or ValueType("struct", struct=hint)
