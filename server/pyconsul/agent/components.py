@@ -291,6 +291,7 @@ class Components:
             log_members(event, "lan")
             if event.kind == "join" and any(map(server_info, event.members)):
                 self._pools.servers_changed.set()
+            self._agent.local.older_servers.on_members(event)
             self._delegate.on_members(event)
         elif isinstance(event, UserEvent):
             self._collectors.on_lan(event)

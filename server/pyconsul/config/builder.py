@@ -43,6 +43,7 @@ from pyconsul.types.durations import (
 )
 from pyconsul.types.errors import ConfigError
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.records import Locality
 from pyconsul_client.mesh.intentions import DefaultPolicy
 
 _DOWN_POLICIES = ("allow", "deny", "extend-cache", "async-cache")
@@ -191,6 +192,7 @@ class _Builder:
             "primary_datacenter": str(primary or datacenter).lower(),
             "node_id": str(raw.get("node_id", "")).lower(),
             "version": raw.get("version") or CONSUL_VERSION,
+            "locality": Locality(**raw.get("locality", {})) or None,
             "dev_mode": self._dev,
             "server": server,
             "domain": str(raw.get("domain", "consul")).rstrip(".") + ".",

@@ -28,6 +28,8 @@ META_KEY_LENGTH = 128
 META_VALUE_LENGTH = 512
 CHECK_STATES = ("passing", "warning", "critical")
 MIN_INTERVAL = SECOND
+SCOPE_KEYS = {"namespace": "namespaces", "partition": "admin partitions"}
+"""The Enterprise keys of services and checks, which can only select the default."""
 
 _SnakeText = Annotated[str, Trait.SNAKE_CASE]
 _SnakeFlag = Annotated[bool, Trait.SNAKE_CASE]
@@ -174,7 +176,6 @@ class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=
     ] = None
     token: str = ""
     connect: ConnectDefinition | None = None
-    locality: dict[str, str] | None = None
 
     @property
     def all_checks(self) -> list[CheckDefinition]:
@@ -265,9 +266,16 @@ def _from_config(
     """
     is_record = issubclass(struct, Record)
     values: dict[str, Any] = {}
+    problems += [
+        f'{path}.{key}: {feature} are not supported; remove the key or use "default"'
+        for key, feature in SCOPE_KEYS.items()
+        if raw.get(key, "") not in ("", "default")
+    ]
     for field in fields_of(struct, Trait.NO_CONFIG):
         if field.attribute in raw:
             value, where = raw[field.attribute], f"{path}.{field.attribute}"
+            if value and (feature := field.details.unsupported):
+                problems.append(f"{where}: {feature} are not supported; remove the key")
             values[field.attribute if is_record else field.name] = (
                 _duration(value, where, problems)
                 if Trait.DURATION in field.traits

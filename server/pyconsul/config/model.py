@@ -14,6 +14,7 @@ from pyconsul import CONSUL_VERSION
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.records import Locality
 from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
@@ -168,6 +169,7 @@ class AgentConfig:
     dns_addrs: tuple[str, ...] = ("127.0.0.1",)
     tagged_addresses: Mapping[str, str] = field(default_factory=dict[str, str])
     node_meta: Mapping[str, str] = field(default_factory=dict[str, str])
+    locality: Locality | None = None
     ports: Ports = Ports()
     limits: Limits = Limits()
     dns: DnsConfig = DnsConfig()

@@ -726,9 +726,8 @@ SCHEMA = obj(
         ),
     ),
     locality=obj(
-        support=no_effect("the node's locality is not reported or used"),
-        region=S,
-        zone=S,
+        region=S("The node's region, which the catalog reports as its `Locality`."),
+        zone=S("The node's zone, which the catalog reports as its `Locality`."),
     ),
     log_file=S(
         "File to which the agent writes logs in addition to the console. If the path "

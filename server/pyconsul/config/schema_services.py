@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
+from pyconsul.config.definitions import SCOPE_KEYS, CheckDefinition, ServiceDefinition
 from pyconsul.config.key_types import ANY, B, I, ListOf, MapOf, Obj, S, Spec
 from pyconsul.types.field_table import Trait, ValueType, fields_of
 
@@ -24,6 +24,8 @@ def _object(struct: type[msgspec.Struct], *, in_sidecar: bool = False) -> Obj:
             else _spec(field.type, in_sidecar or is_sidecar)
         )
         aliases |= dict.fromkeys(field.details.config_aliases, field.attribute)
+    if struct in (ServiceDefinition, CheckDefinition):
+        keys |= dict.fromkeys(SCOPE_KEYS, S)
     return Obj(keys, aliases)
 
 

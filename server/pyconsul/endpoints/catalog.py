@@ -13,11 +13,13 @@ from pyconsul.endpoints.catalog_writes import propose_deregister, propose_regist
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.endpoints.newer_fields import check_newer, storable_check
 from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
+from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.memdb.watch import Read
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -29,6 +31,7 @@ from pyconsul.types.messages import (
     ServiceSpecificRequest,
 )
 from pyconsul.types.records import (
+    SESSION_CHECK,
     HealthCheck,
     HealthCheckDefinition,
     NodeService,
@@ -36,6 +39,7 @@ from pyconsul.types.records import (
 )
 from pyconsul.types.service_validation import (
     multi_error,
+    named_ports_problem,
     proxy_problems,
     weights_problem,
 )
@@ -169,7 +173,27 @@ def register(
     server: Context, args: RegisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Catalog.Register``: register a node, optionally with a service and checks."""
-    return then_shielded(propose_register(server, normalise(args), authz), _done)
+    _reject_peer(args)
+    args = _storable(server.older_servers, normalise(args))
+    return then_shielded(propose_register(server, args, authz), _done)
+
+
+def _reject_peer(args: RegisterRequest | DeregisterRequest) -> None:
+    if args.peer_name:
+        raise ConsulError("PeerName must be empty: cluster peerings are not supported")
+
+
+def _storable(older: OlderServers, args: RegisterRequest) -> RegisterRequest:
+    """Return a registration that all servers can store, or reject it."""
+    if older.find() is None:
+        return args
+    check_newer(older, args)
+    check_newer(older, args.service)
+    return replace(
+        args,
+        check=args.check and storable_check(older, args.check),
+        checks=args.checks and [storable_check(older, one) for one in args.checks],
+    )
 
 
 def normalise(args: RegisterRequest) -> RegisterRequest:
@@ -228,7 +252,15 @@ def _normalise_service(service: NodeService) -> NodeService:
         raise ConsulError("Must provide service name")
     if service.address in ANY_ADDRESSES:
         raise ConsulError("Invalid service address")
+    if problem := ports_problem(service):
+        raise BadRequestError(f"Invalid service: {problem}")
     return with_defaults(service)
+
+
+def ports_problem(service: NodeService) -> str:
+    """Return the validation error for a service's ``Ports``, or an empty string."""
+    native = bool((service.connect or {}).get("Native"))
+    return named_ports_problem(service, in_mesh=native)
 
 
 def with_defaults(service: NodeService) -> NodeService:
@@ -241,7 +273,12 @@ def with_defaults(service: NodeService) -> NodeService:
     if weights is None or weights_problem(weights):
         # The catalog replaces invalid weights with the defaults instead of failing.
         weights = Weights()
-    return replace(service, id=service.id or service.service, weights=weights)
+    return replace(
+        service,
+        id=service.id or service.service,
+        port=service.default_port,
+        weights=weights,
+    )
 
 
 def _normalise_check(args: RegisterRequest, check: HealthCheck) -> HealthCheck:
@@ -277,7 +314,13 @@ def check_type(definition: HealthCheckDefinition) -> str:
         return "script"
     if definition.alias_node or definition.alias_service:
         return "alias"
-    return "ttl" if definition.ttl else ""
+    if definition.ttl:
+        return "ttl"
+    if definition.udp:
+        return "udp"
+    if definition.os_service:
+        return "os_service"
+    return SESSION_CHECK if definition.session_name else ""
 
 
 def deregister(
@@ -286,6 +329,7 @@ def deregister(
     """``Catalog.Deregister``: remove a service, a check, or a whole node."""
     if not args.node:
         raise ConsulError("Must provide node")
+    _reject_peer(args)
     return then_shielded(propose_deregister(server, args, authz), _done)
 
 

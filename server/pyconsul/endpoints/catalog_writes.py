@@ -52,6 +52,7 @@ def _repeats_node(server: Context, request: RegisterRequest) -> bool:
         and node.address == request.address
         and (node.tagged_addresses or {}) == (request.tagged_addresses or {})
         and (node.meta or {}) == (request.node_meta or {})
+        and (node.locality or None) == (request.locality or None)
     )
 
 

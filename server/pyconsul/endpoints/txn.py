@@ -15,9 +15,11 @@ from pyconsul.endpoints.catalog import (
     can_read_check,
     check_type,
     node_problem,
+    ports_problem,
     with_defaults,
 )
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.newer_fields import check_newer, storable_check
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
@@ -35,6 +37,7 @@ from pyconsul.types.records import TxnError, TxnResult
 KV_READS = frozenset(
     ("get", "get-tree", "check-index", "check-session", "check-not-exists")
 )
+_SETS = frozenset(("set", "cas"))
 _DELETES = frozenset(("delete", "delete-cas"))
 
 
@@ -45,7 +48,7 @@ def apply(
 
     If any operation fails, nothing is applied and the response lists the errors.
     """
-    ops = [_normalise(op) for op in args.ops]
+    ops = [_normalise(server, op) for op in args.ops]
     writes = RecordWrites(authz, server.pending)
     errors = _precheck(server, ops, authz, writes)
     if errors:
@@ -105,7 +108,7 @@ def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
     return Reply(_readable(server.state.txn_read(args.ops), authz))
 
 
-def _normalise(op: TxnOp) -> TxnOp:
+def _normalise(server: Context, op: TxnOp) -> TxnOp:
     """Return a transaction operation in the form that is written to the Raft log.
 
     Services and checks get the same defaults as in ``Catalog.Register``. A request
@@ -116,18 +119,22 @@ def _normalise(op: TxnOp) -> TxnOp:
     if op.kv is not None:
         return TxnOp(kv=op.kv)
     if op.node is not None:
+        if op.node.verb in _SETS:
+            check_newer(server.older_servers, op.node.node)
         return TxnOp(node=op.node)
     if op.service is not None:
+        if op.service.verb in _SETS:
+            check_newer(server.older_servers, op.service.service)
         service = with_defaults(op.service.service)
         return TxnOp(service=replace(op.service, service=service))
     if op.check is not None:
-        check = op.check.check
+        check = storable_check(server.older_servers, op.check.check)
         check = replace(
             check,
             check_id=check.check_id or check.name,
             type=check.type or check_type(check.definition),
         )
-        if op.check.verb in ("set", "cas") and not check.status:
+        if op.check.verb in _SETS and not check.status:
             check = replace(check, status="critical")
         return TxnOp(check=replace(op.check, check=check))
     return op
@@ -173,7 +180,9 @@ def _problem(server: Context, op: TxnOp) -> str:
             return "Must provide service name with ID"
         if service.address in ANY_ADDRESSES:
             return "Invalid service address"
-    if op.check is not None and op.check.verb in ("set", "cas"):
+        if op.service.verb in _SETS:
+            return ports_problem(service)
+    if op.check is not None and op.check.verb in _SETS:
         return "" if op.check.check.check_id or op.check.check.name else NAMELESS_CHECK
     if op.intention is not None:
         return "Intentions cannot be changed in a transaction"

@@ -169,6 +169,8 @@ def _node_records(
         "TaggedAddresses": node.tagged_addresses,
         "Token": "",
     }
+    if node.locality:
+        plain["Locality"] = to_plain(node.locality)
     yield _record(REGISTER, plain)
     for service in sorted(services, key=lambda service: service.id):
         plain["Service"] = to_plain(service)

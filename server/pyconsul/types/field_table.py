@@ -51,6 +51,8 @@ class Details:
     config_aliases: tuple[str, ...] = ()
     block: type[msgspec.Struct] | None = None
     """The struct that declares the keys of a field that is stored as a dict."""
+    unsupported: str = ""
+    """The missing feature because of which only the zero value is accepted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,12 @@ def fields_of(
     if without:
         return tuple(one for one in fields_of(struct) if not one.traits & without)
     return tuple(_field(info) for info in msgspec.structs.fields(struct))
+
+
+@cache
+def newer_fields(struct: type[msgspec.Struct]) -> tuple[FieldSpec, ...]:
+    """Return the fields of a struct that Consul 1.10 lacks."""
+    return tuple(one for one in fields_of(struct) if Trait.NEWER in one.traits)
 
 
 def _field(info: msgspec.structs.FieldInfo) -> FieldSpec:

@@ -6,7 +6,8 @@ nil represents nil slices, maps and pointers. Strings need not be UTF-8. Invalid
 are preserved with ``surrogateescape``, so any raw value survives a round trip.
 
 A struct's wire names and defaults come from its record class. Fields that Go writes but
-the record class lacks are listed in ``_EXTRA``.
+the record class lacks are listed in ``_EXTRA``. A field with ``Trait.NEWER`` is written
+only if it is set, so other records have the same encoding as in Consul 1.10.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import msgspec
 
 from pyconsul.types.config_entries import Field
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.field_table import newer_fields
 from pyconsul.types.gotime import Time, read_time, write_time
 from pyconsul.types.messages import RegisterRequest
 from pyconsul.types.proxy_config import (
@@ -229,6 +231,7 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
             others.append((wire, convert, never_none))
     template = dict(sorted((_EXTRA.get(kind, {}) | dict.fromkeys(names)).items()))
     get_fields = _getter(attrgetter, tuple(names.values()))
+    newer = [field.name for field in newer_fields(kind)]
 
     def write(value: Any) -> Plain:
         plain = template.copy()
@@ -236,8 +239,11 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
         for wire, fields, zero in blocks:
             found = plain[wire]
             plain[wire] = complete_block(fields, found) if found else zero
+        for wire in newer:
+            if not plain[wire]:
+                del plain[wire]
         for wire, convert, never_none in others:
-            found = plain[wire]
+            found = plain.get(wire)
             if found is not None:
                 plain[wire] = convert(found) if found or not never_none else None
         return plain
@@ -315,7 +321,7 @@ def _make_reader(kind: type) -> _Convert:
             convert = _converter(hint)
         fields.append((wire, field.name, _scalar_type(hint), convert))
     wires = tuple(wire for wire, *_ in fields)
-    take = _getter(itemgetter, wires)
+    take = _getter(_optional_items if newer_fields(kind) else itemgetter, wires)
 
     def read(plain: Any) -> Any:
         if not isinstance(plain, dict):
@@ -347,6 +353,13 @@ def _make_reader(kind: type) -> _Convert:
     if kind is Session:
         return lambda plain: read(_with_node_checks(plain))
     return read
+
+
+def _optional_items(*keys: str) -> Callable[[Plain], Any]:
+    """Return a getter like ``itemgetter`` that gives ``None`` for a missing key."""
+    if len(keys) == 1:
+        return lambda plain: plain.get(keys[0])
+    return lambda plain: tuple(map(plain.get, keys))
 
 
 def _with_node_checks(plain: Any) -> Any:

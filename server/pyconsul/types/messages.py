@@ -10,13 +10,15 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Annotated, Any, Protocol
 
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.records import (
     DirEntry,
     HealthCheck,
+    Locality,
     Node,
     NodeService,
     Record,
@@ -24,6 +26,13 @@ from pyconsul.types.records import (
     TxnError,
     TxnResult,
 )
+
+PeerName = Annotated[str, Trait.NEWER]
+"""The cluster peer whose data a request is about. pyconsul has no peers."""
+_NewerFlag = Annotated[bool, Trait.NEWER]
+
+EXCLUDE_CRITICAL, ONLY_PASSING = 1, 2
+"""The values of ``HealthFilterType``; 0 selects all instances."""
 
 
 class QueryOptions(Record, frozen=True, kw_only=True):
@@ -84,12 +93,15 @@ class DCSpecificRequest(QueryOptions, frozen=True, kw_only=True):
 
     node_meta_filters: dict[str, str] | None = None
     source: QuerySource = NO_SOURCE
+    peer_name: PeerName = ""
 
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for reads about one node, such as ``Health.NodeChecks``."""
 
     node: str = ""
+    peer_name: PeerName = ""
+    merge_central_config: _NewerFlag = False
 
 
 class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
@@ -98,7 +110,9 @@ class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     In ``Catalog.ServiceNodes``, ``service_address`` selects instances by address
     instead of by service name. In ``Health.ServiceNodes``, ``ingress`` selects the
     gateways that expose the service. ``passing_only`` implements the HTTP parameter
-    ``?passing`` and is not sent on the wire.
+    ``?passing`` and is not sent on the wire, because older servers cannot apply it.
+    Consul agents of 1.19 and later send ``health_filter_type`` instead, and rely on
+    the server to apply it.
     """
 
     service_name: str = ""
@@ -111,6 +125,9 @@ class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     ingress: bool = False
     source: QuerySource = NO_SOURCE
     passing_only: bool = False
+    health_filter_type: Annotated[int, Trait.NEWER] = 0
+    peer_name: PeerName = ""
+    merge_central_config: _NewerFlag = False
 
 
 class ChecksInStateRequest(QueryOptions, frozen=True, kw_only=True):
@@ -119,6 +136,7 @@ class ChecksInStateRequest(QueryOptions, frozen=True, kw_only=True):
     state: str = ""
     node_meta_filters: dict[str, str] | None = None
     source: QuerySource = NO_SOURCE
+    peer_name: PeerName = ""
 
 
 class SessionSpecificRequest(QueryOptions, frozen=True, kw_only=True):
@@ -150,6 +168,8 @@ class RegisterRequest(WriteOptions, frozen=True, kw_only=True):
     check: HealthCheck | None = None
     checks: list[HealthCheck] | None = None
     skip_node_update: bool = False
+    locality: Annotated[Locality | None, Trait.NEWER] = None
+    peer_name: PeerName = ""
 
 
 class DeregisterRequest(WriteOptions, frozen=True, kw_only=True):
@@ -158,6 +178,7 @@ class DeregisterRequest(WriteOptions, frozen=True, kw_only=True):
     node: str = ""
     service_id: str = msgspec.field(name="ServiceID", default="")
     check_id: str = msgspec.field(name="CheckID", default="")
+    peer_name: PeerName = ""
 
 
 class SessionRequest(WriteOptions, frozen=True, kw_only=True):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, WriteOptions
 from pyconsul.types.records import CheckServiceNode, Record
 
@@ -16,11 +19,19 @@ class QueryTemplate(Record, frozen=True, kw_only=True):
     remove_empty_tags: bool = False
 
 
+class QueryFailoverTarget(Record, frozen=True, kw_only=True):
+    """One failover destination. Only a restored query can have a ``peer``."""
+
+    peer: str = ""
+    datacenter: str = ""
+
+
 class QueryFailover(Record, frozen=True, kw_only=True):
     """The datacenters to try when the local one has no healthy instance."""
 
     nearest_n: int = 0
     datacenters: list[str] | None = None
+    targets: Annotated[list[QueryFailoverTarget] | None, Trait.NEWER] = None
 
 
 class ServiceQuery(Record, frozen=True, kw_only=True):

@@ -37,8 +37,10 @@ def _wire_field(field: FieldSpec) -> Field:
     return Field(field.name, of, cast(Any, form), optional=Trait.NEWER in field.traits)
 
 
-PROXY = tuple(map(_wire_field, fields_of(Proxy)))
-"""The fields of Consul's ``ConnectProxyConfig`` struct."""
+PROXY = tuple(
+    _wire_field(one) for one in fields_of(Proxy) if not one.details.unsupported
+)
+"""The supported fields of Consul's ``ConnectProxyConfig`` struct."""
 CONNECT = tuple(map(_wire_field, fields_of(Connect)))
 """The fields of Consul's ``ServiceConnect`` struct."""
 

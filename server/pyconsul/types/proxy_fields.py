@@ -70,6 +70,17 @@ class TransparentProxy(_Block, kw_only=True):
     dialed_directly: Annotated[bool, Trait.SNAKE_CASE]
 
 
+class AccessLogs(_Block, kw_only=True):
+    """Where and in which format Envoy logs connections and requests."""
+
+    enabled: bool
+    disable_listener_logs: Annotated[bool, Trait.SNAKE_CASE]
+    type: str
+    path: str
+    json_format: _Text = msgspec.field(name="JSONFormat")
+    text_format: _Text
+
+
 class Proxy(_Block, kw_only=True):
     """The ``Proxy`` block of a sidecar proxy or gateway."""
 
@@ -84,6 +95,13 @@ class Proxy(_Block, kw_only=True):
     mesh_gateway: Annotated[MeshGateway, Trait.SNAKE_CASE]
     expose: Annotated[Expose, Trait.NO_FILTER]
     transparent_proxy: Annotated[TransparentProxy, Trait.SNAKE_CASE]
+    access_logs: Annotated[AccessLogs, Trait.SNAKE_CASE, Trait.NEWER, Trait.NO_FILTER]
+    mutual_tls_mode: Annotated[_Text, Trait.NEWER] = msgspec.field(name="MutualTLSMode")
+    envoy_extensions: Annotated[
+        list[dict[str, Any]],
+        Trait.SNAKE_CASE | Trait.NEWER | Trait.NO_FILTER,
+        Details(unsupported="Envoy extensions"),
+    ]
 
 
 class Connect(_Block, kw_only=True):

@@ -19,9 +19,13 @@ from pyconsul.types.field_table import Details, Trait, fields_of
 from pyconsul.types.proxy_fields import Connect, Proxy
 
 EMPTY: Mapping[str, str] = {}
+SESSION_CHECK = "session"
+"""The type of a check that follows the session named in its definition."""
 
 Duration = Annotated[int, Trait.DURATION]
 CheckId = Annotated[str, Details(go_type="types.CheckID")]
+_NewerText = Annotated[str, Trait.NEWER]
+_NewerFlag = Annotated[bool, Trait.NEWER]
 _RaftIndex = Annotated[int, Trait.UNSIGNED, Trait.NO_FILTER]
 
 
@@ -43,6 +47,24 @@ class Weights(Record, frozen=True, kw_only=True):
     warning: int = 1
 
 
+class Locality(Record, frozen=True, kw_only=True):
+    """The region and zone in which a node or service instance runs."""
+
+    region: str = ""
+    zone: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.region or self.zone)
+
+
+class ServicePort(Record, frozen=True, kw_only=True):
+    """A named port of a service that has several."""
+
+    name: str = ""
+    port: int = 0
+    default: bool = False
+
+
 class Node(Record, frozen=True, kw_only=True):
     """A machine in the catalog."""
 
@@ -52,6 +74,7 @@ class Node(Record, frozen=True, kw_only=True):
     datacenter: str = ""
     tagged_addresses: dict[str, str] | None = None
     meta: dict[str, str] | None = None
+    locality: Annotated[Locality | None, Trait.NEWER] = None
     create_index: _RaftIndex = 0
     modify_index: _RaftIndex = 0
 
@@ -75,10 +98,23 @@ class ServiceFields(Record, frozen=True, kw_only=True):
     weights: Weights | None = None
     enable_tag_override: Annotated[bool, Trait.SNAKE_CASE] = False
     proxy: Annotated[dict[str, Any] | None, Details(block=Proxy)] = None
+    ports: Annotated[list[ServicePort] | None, Trait.NEWER] = None
+    locality: Annotated[Locality | None, Trait.NEWER] = None
+
+    @property
+    def default_port(self) -> int:
+        """The port that clients use if they name none."""
+        if self.port or not self.ports:
+            return self.port
+        return next((one.port for one in self.ports if one.default), 0)
 
 
 class NodeService(ServiceFields, frozen=True, kw_only=True):
-    """A service instance registered on a node; ``connect`` is a dict like ``proxy``."""
+    """A service instance registered on a node; ``connect`` is a dict like ``proxy``.
+
+    If the service has ``ports``, then ``port`` repeats the default port, so that every
+    reader that knows only one port keeps working.
+    """
 
     service: str = ""
     connect: Annotated[dict[str, Any] | None, Details(block=Connect)] = None
@@ -124,6 +160,11 @@ class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=Tru
     alias_node: str = ""
     alias_service: str = ""
     ttl: Duration = msgspec.field(name="TTL", default=0)
+    udp: _NewerText = msgspec.field(name="UDP", default="")
+    os_service: _NewerText = msgspec.field(name="OSService", default="")
+    tcp_use_tls: _NewerFlag = msgspec.field(name="TCPUseTLS", default=False)
+    h2ping_use_tls: _NewerFlag = msgspec.field(name="H2PingUseTLS", default=False)
+    session_name: _NewerText = ""
 
 
 class HealthCheck(Record, frozen=True, kw_only=True):

@@ -5,13 +5,15 @@ Agent registration and catalog registration apply these rules with the same erro
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
-from pyconsul.types.records import ServiceAddress, Weights
+from pyconsul.types.records import ServiceAddress, ServiceFields, Weights
 from pyconsul_client.formats.host_port import join_host_port
 
 GATEWAY_KINDS = frozenset(("mesh-gateway", "terminating-gateway", "ingress-gateway"))
+BOTH_PORT_AND_PORTS = "Port and Ports cannot both be set"
 _UPSTREAM_TYPES = ("", "service", "prepared_query")
 _EXPOSED_PROTOCOLS = ("", "http", "http2")
 _NOT_FOR_GATEWAYS = (
@@ -46,12 +48,36 @@ def proxy_problems(
     """
     given = proxy or {}
     if kind == "connect-proxy":
-        return _connect_proxy_problems(
-            given, bool(port or socket_path), native, repeats
+        listens = bool(port or socket_path)
+        problems = _connect_proxy_problems(given, listens, native, repeats)
+    elif kind in GATEWAY_KINDS:
+        problems = _gateway_problems(kind, given, port, has_sidecar)
+    else:
+        return []
+    if (mode := given.get("MutualTLSMode") or "") not in ("", "strict", "permissive"):
+        problems.append(
+            f'Proxy.MutualTLSMode must be "strict" or "permissive", not "{mode}"'
         )
-    if kind in GATEWAY_KINDS:
-        return _gateway_problems(kind, given, port, has_sidecar)
-    return []
+    if problem := access_logs_problem(given.get("AccessLogs") or {}):
+        problems.append(f"Proxy.AccessLogs: {problem}")
+    return problems
+
+
+def access_logs_problem(logs: Mapping[str, Any]) -> str:
+    """Return the validation error of an ``AccessLogs`` block, or an empty string."""
+    sink = logs.get("Type") or "stdout"
+    if sink not in ("stdout", "stderr", "file"):
+        return f'Type must be "stdout", "stderr" or "file", not "{sink}"'
+    if (sink == "file") != bool(logs.get("Path")):
+        return 'Path must be set if Type is "file", and only then'
+    json_format = logs.get("JSONFormat")
+    if json_format and logs.get("TextFormat"):
+        return "only one of JSONFormat and TextFormat can be set"
+    try:
+        is_object = not json_format or isinstance(json.loads(json_format), dict)
+    except (ValueError, RecursionError):
+        is_object = False
+    return "" if is_object else "JSONFormat must be a JSON object"
 
 
 def _connect_proxy_problems(
@@ -207,6 +233,33 @@ def port_problem(port: int, tagged: Mapping[str, ServiceAddress] | None = None) 
         if not 0 <= value <= _MAX_PORT:
             return f"{field} must be between 0 and {_MAX_PORT}, not {value}"
     return ""
+
+
+def named_ports_problem(service: ServiceFields, *, in_mesh: bool) -> str:
+    """Return the validation error for a service's ``Ports``, or an empty string.
+
+    ``in_mesh`` says whether the service is Connect-native or has a sidecar.
+    """
+    if not service.ports:
+        return ""
+    if in_mesh or service.kind:
+        return "Ports cannot be used in the service mesh; set Port instead"
+    names: set[str] = set()
+    for one in service.ports:
+        if not one.name.strip():
+            return "each item of Ports must have a Name"
+        if one.name.lower() in names:  # DNS names are case-insensitive.
+            return f'Ports has the name "{one.name}" twice'
+        names.add(one.name.lower())
+        if not 0 < one.port <= _MAX_PORT:
+            return (
+                f'Ports: "{one.name}" must be between 1 and {_MAX_PORT}, not {one.port}'
+            )
+    defaults = [one.port for one in service.ports if one.default]
+    if len(defaults) != 1:
+        return f"exactly one item of Ports must have Default set, not {len(defaults)}"
+    # A catalog record repeats the default port, and clients write back what they read.
+    return "" if service.port in (0, defaults[0]) else BOTH_PORT_AND_PORTS
 
 
 def weights_problem(weights: Weights) -> str:

@@ -31,6 +31,7 @@ from pyconsul.types import (
     records,
     topology,
 )
+from pyconsul.types.field_table import newer_fields
 from pyconsul.types.gomsgpack import pack, raw_bytes, unpack
 from pyconsul.types.gotime import write_time
 from pyconsul.types.messages import Reply, Row
@@ -270,6 +271,7 @@ def test_a_structure_has_the_fields_of_the_schema(kind: type[msgspec.Struct]):
     name = kind.__name__
     ours = {field.encode_name for field in msgspec.structs.fields(kind)}
     theirs = set(wire_fields(WIRE_NAMES.get(name, name)))
+    ours -= {field.name for field in newer_fields(kind)} - theirs
     assert ours - theirs == OURS_ALONE.get(name, set())
     missing = theirs - ours - THEIRS_ALONE.get(name, set())
     if issubclass(kind, messages.QueryOptions):

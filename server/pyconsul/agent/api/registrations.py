@@ -51,6 +51,7 @@ from pyconsul.config.definitions import (
     dns_name_error,
 )
 from pyconsul.config.model import AgentConfig
+from pyconsul.endpoints.newer_fields import check_newer
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND
@@ -113,6 +114,7 @@ class Registrations:
                 datacenter=config.datacenter,
                 tagged_addresses=config.tagged_addresses,
                 meta={**config.node_meta, "consul-network-segment": config.segment},
+                locality=config.locality,
                 check_update_interval=config.check_update_interval,
                 discard_check_output=config.discard_check_output,
                 default_token=self.tokens.default,
@@ -287,6 +289,9 @@ class Registrations:
         validate_service(definition)
         self._allow_scripts(definition.all_checks)
         plans = self._plan_services(definition, definition.token or token)
+        for plan in plans:
+            # Earlier releases accepted ``Locality``, so it is synced later instead.
+            check_newer(self.local.older_servers, replace(plan.service, locality=None))
         validate_ids = partial(
             reject_services,
             self.local,
@@ -344,6 +349,12 @@ class Registrations:
         service = plan.service
         if self.local.service(service.id) is None:
             _warn_of_dns(service)
+            if service.kind == "api-gateway":
+                log.warning(
+                    "API gateways are not supported; the service is registered, but "
+                    "its proxy gets no configuration: service=%s",
+                    service.id,
+                )
         if not self.local.add_service(service, plan.token) and not configured:
             self.sync.schedule_full_sync()
         if configured:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from pyconsul.config.definitions import (
     CHECK_STATES,
     CheckDefinition,
+    ConnectDefinition,
     ServiceDefinition,
     complete_proxy,
     validate_meta,
@@ -31,7 +32,9 @@ from pyconsul.types.records import (
     Weights,
 )
 from pyconsul.types.service_validation import (
+    BOTH_PORT_AND_PORTS,
     multi_error,
+    named_ports_problem,
     port_problem,
     proxy_problems,
     weights_problem,
@@ -80,7 +83,7 @@ def validate_service(definition: ServiceDefinition) -> None:
         raise BadRequestError("Missing service name")
     if definition.address in _ANYWHERE:
         raise BadRequestError("Invalid service address")
-    problem = port_problem(definition.port, definition.tagged_addresses)
+    problem = _ports_problem(definition)
     if problem:
         raise BadRequestError(f"Invalid service: {problem}")
     problem = definition.weights and weights_problem(definition.weights)
@@ -104,6 +107,20 @@ def validate_service(definition: ServiceDefinition) -> None:
             raise ConsulError(
                 f'Service tagged address "{name}" must be a valid ipv{version} address'
             )
+
+
+def _ports_problem(definition: ServiceDefinition) -> str:
+    if definition.port and definition.ports:
+        return BOTH_PORT_AND_PORTS
+    connect = definition.connect or ConnectDefinition()
+    sidecar = connect.sidecar_service
+    return (
+        port_problem(definition.port, definition.tagged_addresses)
+        or named_ports_problem(
+            definition, in_mesh=connect.native or sidecar is not None
+        )
+        or (named_ports_problem(sidecar, in_mesh=True) if sidecar else "")
+    )
 
 
 def _family(address: str) -> int:
@@ -187,6 +204,7 @@ def service_record(definition: ServiceDefinition) -> NodeService:
         zip(_SHARED_FIELDS, _shared_values(definition), strict=True),
         id=definition.id or definition.name,
         service=definition.name,
+        port=definition.default_port,
         tagged_addresses=_tagged(definition) or None,
         weights=definition.weights or Weights(),
         proxy=complete_proxy(definition.proxy)
@@ -208,7 +226,7 @@ def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
         version = ipaddress.ip_address(definition.address).version
     except ValueError:
         return found
-    own = ServiceAddress(address=definition.address, port=definition.port)
+    own = ServiceAddress(address=definition.address, port=definition.default_port)
     for tag in (f"lan_ipv{version}", f"wan_ipv{version}"):
         found.setdefault(tag, own)
     return found
@@ -303,6 +321,7 @@ def sidecar_definition(
         tags=given.tags or parent.tags,
         meta=given.meta or parent.meta or None,
         address=given.address or parent.address,
+        locality=given.locality or parent.locality,
         token=given.token or parent.token,
         port=port,
         proxy=proxy,

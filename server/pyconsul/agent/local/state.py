@@ -27,10 +27,12 @@ from pyconsul.agent.local.entries import (
     Spellings,
     Step,
 )
+from pyconsul.endpoints.newer_fields import without_newer
+from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
-from pyconsul.types.records import HealthCheck, Node, NodeService
+from pyconsul.types.records import HealthCheck, Locality, Node, NodeService
 
 CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
@@ -50,6 +52,7 @@ class LocalOptions:
     datacenter: str
     tagged_addresses: Mapping[str, str]
     meta: Mapping[str, str]
+    locality: Locality | None = None
     check_update_interval: int = 300 * NANOSECONDS
     discard_check_output: bool = False
     agent_token: str = ""
@@ -70,6 +73,7 @@ class LocalState:
     on_change: list[Callable[[], None]] = field(
         default_factory=list[Callable[[], None]]
     )
+    older_servers: OlderServers = field(default_factory=lambda: OlderServers(tuple))
     service_ids: Spellings = field(default_factory=Spellings)
     check_ids: Spellings = field(default_factory=Spellings)
     _services: dict[str, ServiceEntry] = field(default_factory=dict[str, ServiceEntry])
@@ -131,7 +135,9 @@ class LocalState:
     def add_service(self, service: NodeService, token: str = "") -> bool:
         """Add or replace a service; return ``False`` if nothing changed."""
         old = self._services.get(service.id)
-        same = old is not None and not old.deleted and _same_service(old, service)
+        same = (
+            old is not None and not old.deleted and _same_service(old.service, service)
+        )
         if old is not None and same and old.token == token:
             return False
         self._services[service.id] = ServiceEntry(service, token)
@@ -338,6 +344,7 @@ class LocalState:
             and node.address == own.address
             and (node.tagged_addresses or {}) == dict(own.tagged_addresses)
             and (node.meta or {}) == dict(own.meta)
+            and (node.locality or None) == self._storable_locality()
         )
         remote_services = {service.id: service for service in services}
         remote_checks = {check.check_id: check for check in checks}
@@ -355,7 +362,7 @@ class LocalState:
             else:
                 if entry.service.enable_tag_override and remote.tags is not None:
                     entry.service = replace(entry.service, tags=remote.tags)
-                entry.in_sync = _same_service(entry, remote)
+                entry.in_sync = _same_service(self._storable(entry.service), remote)
         for key, remote in remote_services.items():
             if key != CONSUL_SERVICE_ID and key not in self._services:
                 self._services[key] = ServiceEntry(remote, deleted=True)
@@ -504,6 +511,17 @@ class LocalState:
             if self._checks.get(key) is check:
                 del self._checks[key]
 
+    def _storable(self, service: NodeService) -> NodeService:
+        """Return a service without the fields that an older server would drop.
+
+        The leader would reject these fields, and with them the service's health checks.
+        The first full sync after the last older server has left adds the fields.
+        """
+        return service if self.older_servers.find() is None else without_newer(service)
+
+    def _storable_locality(self) -> Locality | None:
+        return self.options.locality if self.older_servers.find() is None else None
+
     def _registration(self, token: str) -> RegisterRequest:
         own = self.options
         return RegisterRequest(
@@ -513,6 +531,7 @@ class LocalState:
             datacenter=own.datacenter,
             tagged_addresses=dict(own.tagged_addresses),
             node_meta=dict(own.meta),
+            locality=self._storable_locality(),
             skip_node_update=self.node_in_sync,
             token=token,
         )
@@ -525,7 +544,7 @@ class LocalState:
         )
         args = replace(
             self._registration(entry.token or self.options.default_token),
-            service=entry.service,
+            service=self._storable(entry.service),
             check=checks[0][1] if len(checks) == 1 else None,
             checks=[seen for _, seen in checks] if len(checks) > 1 else None,
         )
@@ -542,7 +561,9 @@ class LocalState:
         owner = self._services.get(entry.check.service_id)
         args = replace(
             self._registration(entry.token or self.options.default_token),
-            service=owner.service if owner and not owner.deleted else None,
+            service=self._storable(owner.service)
+            if owner and not owner.deleted
+            else None,
             check=entry.check,
         )
         return Step(
@@ -589,8 +610,7 @@ def marked_deleted(entry: ServiceEntry) -> ServiceEntry:
     return ServiceEntry(entry.service, entry.token, deleted=True)
 
 
-def _same_service(entry: ServiceEntry, other: NodeService) -> bool:
-    ours = entry.service
+def _same_service(ours: NodeService, other: NodeService) -> bool:
     return (
         _bare_service(ours) == _bare_service(other)
         and same_block(PROXY, ours.proxy, other.proxy)
@@ -611,6 +631,8 @@ def _bare_service(service: NodeService) -> NodeService:
         tags=service.tags or None,
         meta=service.meta or None,
         tagged_addresses=service.tagged_addresses or None,
+        ports=service.ports or None,
+        locality=service.locality or None,
         proxy=None,
         connect=None,
     )

@@ -164,6 +164,7 @@ class MemberReconciler:
                 # The agent manages these fields itself.
                 tagged_addresses=node.tagged_addresses if node else None,
                 node_meta=node.meta if node else None,
+                locality=node.locality if node else None,
                 service=service,
                 check=_check(member.name, "passing", ALIVE_OUTPUT),
                 # The agent may have registered itself since the state was read, so

@@ -287,6 +287,29 @@ def map_of(kind: Kind, zero: Any = "") -> Kind:
     return MapOf(kind, zero)
 
 
+def unsupported(name: str, feature: str) -> Kind:
+    """Return a validator that accepts only zero values for the field ``name``."""
+
+    def validate(value: Any, where: str) -> Any:
+        if value:
+            raise DecodeError(f"{name} must be empty: {feature} are not supported")
+        return value
+
+    return validate
+
+
+_SCOPE_FIELDS: Mapping[str, tuple[tuple[str | None, ...], str]] = {
+    "namespace": ((None, "", "default"), ""),
+    "partition": ((None, "", "default"), " - Admin partitions are not supported"),
+    "peername": ((None, ""), " - Cluster peerings are not supported"),
+    "samenessgroup": ((None, ""), " - Sameness groups are not supported"),
+}
+"""The fields that newer clients put into any object, by lowercase name.
+
+Each has the values that select local data, and the reason why others are rejected.
+"""
+
+
 class Shape:
     """A validator for a JSON object with known fields.
 
@@ -343,15 +366,10 @@ class Shape:
         for given, item in cast("dict[str, Any]", value).items():
             name = self._names.get(given.lower())
             if name is None:
-                if given.lower() in ("namespace", "partition") and item in (
-                    None,
-                    "",
-                    "default",
-                ):
+                accepted, reason = _SCOPE_FIELDS.get(given.lower(), ((), ""))
+                if self.ignore_unknown or item in accepted:
                     continue
-                if self.ignore_unknown:
-                    continue
-                raise DecodeError(f'json: unknown field "{given}"')
+                raise DecodeError(f'json: unknown field "{given}"{reason}')
             if item is None and name in self._nulls:
                 result[name] = self._nulls[name]
             elif item is None:

@@ -19,7 +19,7 @@ import msgspec
 
 from pyconsul.http.routing import JSON, Request, Response
 from pyconsul.types.durations import format_duration
-from pyconsul.types.field_table import Trait, fields_of
+from pyconsul.types.field_table import Trait, fields_of, newer_fields
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Row
 from pyconsul.types.proxy_fields import Proxy, Upstream
@@ -161,6 +161,15 @@ def entry_json(entry: DirEntry) -> bytes:
     )
 
 
+def newer_view(record: Node | NodeService, prefix: str = "") -> dict[str, Any]:
+    """Return those of a record's fields that are newer than Consul 1.10 and are set."""
+    return {
+        prefix + field.name: msgspec.to_builtins(value)
+        for field in newer_fields(type(record))
+        if (value := getattr(record, field.attribute))
+    }
+
+
 def node_view(node: Node) -> dict[str, Any]:
     """Return a node's API representation."""
     return {
@@ -170,6 +179,7 @@ def node_view(node: Node) -> dict[str, Any]:
         "Datacenter": node.datacenter,
         "TaggedAddresses": sorted_map(node.tagged_addresses),
         "Meta": sorted_map(node.meta),
+        **newer_view(node),
         "CreateIndex": node.create_index,
         "ModifyIndex": node.modify_index,
     }
@@ -270,6 +280,7 @@ def service_view(service: NodeService) -> dict[str, Any]:
     view["EnableTagOverride"] = service.enable_tag_override
     view["Proxy"] = catalog_proxy_view(service.proxy)
     view["Connect"] = service.connect or {}
+    view |= newer_view(service)
     view["CreateIndex"] = service.create_index
     view["ModifyIndex"] = service.modify_index
     return view
@@ -371,6 +382,7 @@ def instance_json(instance: ServiceInstance) -> bytes:
     view["ServiceEnableTagOverride"] = service.enable_tag_override
     view["ServiceProxy"] = catalog_proxy_view(service.proxy)
     view["ServiceConnect"] = service.connect or {}
+    view |= newer_view(service, "Service")
     view["CreateIndex"] = service.create_index
     view["ModifyIndex"] = service.modify_index
     return encode(view)

@@ -19,6 +19,7 @@ from pyconsul.http.bodies.decoding import (
     Shape,
     list_of,
     map_of,
+    unsupported,
 )
 from pyconsul.types.field_table import FieldSpec, Trait, ValueType, fields_of
 
@@ -54,6 +55,8 @@ def shape_of(
 
 
 def _field_validator(field: FieldSpec, nested: Nested) -> Kind:
+    if field.details.unsupported:
+        return unsupported(field.name, field.details.unsupported)
     if Trait.DURATION in field.traits:
         return DURATION
     if Trait.UNSIGNED in field.traits:

@@ -23,6 +23,7 @@ from pyconsul.types.proxy_fields import Connect, Expose, MeshGateway, Proxy, Ups
 from pyconsul.types.records import (
     HealthCheck,
     HealthCheckDefinition,
+    Locality,
     Node,
     NodeService,
     ServiceAddress,
@@ -82,6 +83,7 @@ REGISTER = Shape(
         "Check": HEALTH_CHECK,
         "Checks": Named(list_of(HEALTH_CHECK), "structs.HealthChecks"),
         "SkipNodeUpdate": BOOL,
+        "Locality": shape_of(Locality, NESTED),
     },
     go_type="structs.RegisterRequest",
 )

@@ -162,6 +162,7 @@ class Catalog:
                 datacenter=request.datacenter,
                 tagged_addresses=request.tagged_addresses,
                 meta=request.node_meta,
+                locality=request.locality or None,
             )
             try:
                 self.set_node(index, node)
@@ -595,6 +596,8 @@ class Catalog:
         If the node already has an instance with the same ID, the instance with the
         higher modify index is kept.
         """
+        if service.ports:  # Consul stores such a service with port 0.
+            service = msgspec.structs.replace(service, port=service.default_port)
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])
         if old is not None:

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from pyconsul.http.bodies.encoding import proxy_view
+from pyconsul.http.bodies.encoding import newer_view, proxy_view
 from pyconsul.types.records import NodeService
 
 _MASK = (1 << 64) - 1
@@ -67,6 +67,8 @@ def content_hash(service: NodeService) -> str:
             else _hash(_ABSENT)
         ),
     }
+    # Unset newer fields are left out, so that stored hashes stay valid.
+    fields |= {name: _hash(value) for name, value in newer_view(service).items()}
     return f"{_hash_struct('AgentService', fields):016x}"
 
 

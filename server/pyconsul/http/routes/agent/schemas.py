@@ -10,13 +10,19 @@ from pyconsul.config.definitions import (
 from pyconsul.http.bodies.decoding import STRING, Shape
 from pyconsul.http.bodies.record_shapes import shape_of
 from pyconsul.http.bodies.schemas import NESTED
+from pyconsul.types.records import Locality
 
 CHECK = shape_of(CheckDefinition, NESTED, without=["CheckID"])
 """A standalone check definition, which has ``ID`` instead of ``CheckID``."""
 SERVICE_CHECK = shape_of(CheckDefinition, NESTED, without=["ID"], opaque=True)
 """A check embedded in a service definition."""
 
-_NESTED = {**NESTED, CheckDefinition: SERVICE_CHECK}
+_NESTED = {
+    **NESTED,
+    CheckDefinition: SERVICE_CHECK,
+    # Earlier releases accepted any keys here.
+    Locality: shape_of(Locality, NESTED, ignore_unknown=True),
+}
 
 
 def _service(sidecar: Shape, *, opaque: bool, opaque_connect: bool) -> Shape:

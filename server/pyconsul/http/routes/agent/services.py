@@ -18,6 +18,7 @@ from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import (
     addresses_view,
     json_response,
+    newer_view,
     proxy_view,
     sorted_map,
     weights_view,
@@ -86,7 +87,7 @@ def agent_service_view(
     if service.connect and service.connect.get("Native"):
         view["Connect"] = {"Native": True}
     view["Datacenter"] = datacenter
-    return view
+    return view | newer_view(service)
 
 
 def agent_check_view(check: HealthCheck) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from pyconsul.types.gomsgpack import (
 from pyconsul.types.gotime import read_time
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
+    SERVICE_NODE_NAMES,
     CheckServiceNode,
     HealthCheck,
     Node,
@@ -231,54 +232,23 @@ def instance_to_plain(instance: ServiceInstance) -> Plain:
     """
     node, service = instance.node, instance.service
     held = to_plain(service)
-    return {
+    plain = {
+        flat: held[name] for name, flat in SERVICE_NODE_NAMES.items() if name in held
+    }
+    plain |= {
         "Address": node.address,
-        "CreateIndex": service.create_index,
         "Datacenter": node.datacenter,
         "ID": node.id,
-        "ModifyIndex": service.modify_index,
         "Node": node.node,
         "NodeMeta": node.meta,
-        "ServiceAddress": service.address,
-        "ServiceConnect": held["Connect"],
-        "ServiceEnableTagOverride": service.enable_tag_override,
-        "ServiceID": service.id,
-        "ServiceKind": service.kind,
         "ServiceMeta": service.meta or {},
-        "ServiceName": service.service,
-        "ServicePort": service.port,
-        "ServiceProxy": held["Proxy"],
-        "ServiceSocketPath": service.socket_path,
-        "ServiceTaggedAddresses": held["TaggedAddresses"],
-        "ServiceTags": service.tags,
         # The weights are optional here but required on the wire.
         "ServiceWeights": held["Weights"] or to_plain(Weights()),
         "TaggedAddresses": node.tagged_addresses,
     }
+    return dict(sorted(plain.items()))
 
 
-_SERVICE_NAMES = {
-    "Service": "ServiceName",
-    **{
-        name: f"Service{name}"
-        for name in (
-            "Address",
-            "Connect",
-            "EnableTagOverride",
-            "ID",
-            "Kind",
-            "Meta",
-            "Port",
-            "Proxy",
-            "SocketPath",
-            "TaggedAddresses",
-            "Tags",
-            "Weights",
-        )
-    },
-    "CreateIndex": "CreateIndex",
-    "ModifyIndex": "ModifyIndex",
-}
 _NODE_NAMES = {
     **{n: n for n in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")},
     "Meta": "NodeMeta",
@@ -293,7 +263,9 @@ def instance_from_plain(plain: Any) -> ServiceInstance:
     get = as_map(plain, "ServiceNodes").get
     return ServiceInstance(
         node=from_plain({n: get(w) for n, w in _NODE_NAMES.items()}, Node),
-        service=from_plain({n: get(w) for n, w in _SERVICE_NAMES.items()}, NodeService),
+        service=from_plain(
+            {n: get(w) for n, w in SERVICE_NODE_NAMES.items()}, NodeService
+        ),
     )
 
 
