@@ -34,6 +34,7 @@ from production_loads import (
 )
 from secured_cluster import certificates, cpu_s, exit_on_sigterm
 
+WARM_UP_ROUNDS_MAX = 10
 KV = f'"/v1/kv/app/" .. R({KEYS})'
 KV_PATH = "/v1/kv/app/{}"
 HEALTH = f'"/v1/health/service/svc-" .. R({SERVICES}) .. "?passing"'
@@ -64,6 +65,8 @@ class Row(NamedTuple):
     """The pyconsul process whose cache serves a repeated request."""
     optional: bool = False
     """Whether the row runs only with ``--all`` or ``--rows``."""
+    warm_up: int = 0
+    """The number of operations to run before the measurement."""
 
 
 ROWS = [
@@ -96,11 +99,12 @@ ROWS = [
     Row("Session create, acquire, release, destroy", locks, optional=True),
     Row("Catalog register", wrk('"/v1/catalog/register"', "PUT", REGISTER)),
     # These rows are last because the client agent continues to watch the services.
-    Row("DNS, 1,000 services", dns, "client agent"),
+    Row("DNS, 1,000 services", dns, "client agent", warm_up=8 * SERVICES),
     Row(
         "Health ?cached under churn",
         with_churn(wrk(HEALTH + ' .. "&cached"')),
         "client agent",
+        warm_up=8 * SERVICES,
     ),
 ]
 
@@ -125,16 +129,22 @@ def measure(cluster: Cluster, load: Load, seconds: int) -> Result:
 
 
 def compare(
-    clusters: list[Cluster], load: Load, rounds: int, seconds: int
+    clusters: list[Cluster], load: Load, rounds: int, seconds: int, warm_up: int
 ) -> list[Result]:
-    """Return each cluster's median result. An additional first round fills caches."""
+    """Return each cluster's median result. Unmeasured rounds fill caches first."""
+    for cluster in clusters:
+        # On a slow machine, one round does not request every service.
+        operations = 0
+        for _ in range(WARM_UP_ROUNDS_MAX):
+            operations += load(cluster, seconds).operations
+            if operations >= warm_up:
+                break
     runs = [
-        [measure(cluster, load, seconds) for cluster in clusters]
-        for _ in range(rounds + 1)
+        [measure(cluster, load, seconds) for cluster in clusters] for _ in range(rounds)
     ]
     return [
         Result(*map(statistics.median, zip(*results, strict=True)))
-        for results in zip(*runs[1:], strict=True)
+        for results in zip(*runs, strict=True)
     ]
 
 
@@ -194,7 +204,7 @@ def main() -> None:
         print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|", flush=True)
         for row in rows:
             ours, *others = compare(
-                clusters, row.load, arguments.rounds, arguments.seconds
+                clusters, row.load, arguments.rounds, arguments.seconds, row.warm_up
             )
             cells = [row.name, row.cache, *cells_of(ours, others)]
             print(f"| {' | '.join(cells)} |", flush=True)

@@ -110,6 +110,27 @@ def test_its_services_and_checks_reach_the_catalog(pair: Pair) -> None:
     pair.server.eventually("/v1/health/service/web", lambda found: found == [])
 
 
+def test_health_is_watched_without_subscriptions(pair: Pair) -> None:
+    def register(port: int) -> None:
+        service = {"Service": "watched", "Port": port}
+        body = {"Node": "outside", "Address": "127.0.0.9", "Service": service}
+        pair.server.put("/v1/catalog/register", body)
+
+    path = "/v1/health/service/watched"
+    register(1)
+    (first,) = pair.client.get(f"{path}?cached")
+    with ThreadPoolExecutor(1) as pool:
+        index = first["Service"]["ModifyIndex"]
+        waiting = pool.submit(pair.client.get, f"{path}?index={index}&wait=15s")
+        register(2)
+        assert waiting.result()[0]["Service"]["Port"] == 2
+    pair.client.eventually(
+        f"{path}?cached", lambda found: found[0]["Service"]["Port"] == 2
+    )
+    assert "cannot subscribe" not in pair.client.output()
+    pair.server.put("/v1/catalog/deregister", {"Node": "outside"})
+
+
 def test_keys_are_written_and_read_through_the_client(pair: Pair) -> None:
     client = pair.client
     value = bytes(range(256))

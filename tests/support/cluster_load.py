@@ -9,9 +9,10 @@ from collections.abc import Generator
 
 from cluster import Cluster, Node
 from linearizability import check
-from workload import KvClient, LockClient, histories, unknown
+from workload import HealthClient, KvClient, LockClient, histories, unknown
 
 KEYS = [f"chaos/{number}" for number in range(6)]
+SERVICES = ["chaos-a", "chaos-b"]
 # Dead servers come back here, so that they must keep their places.
 STAY = {"autopilot": {"cleanup_dead_servers": False}}
 
@@ -28,13 +29,19 @@ class Load:
                 (node, letter) for node in nodes for letter in "ab"
             )
         ]
+        # Reads through a client agent race with writes through it and through a server.
+        agents = [node for node in nodes if not node.server]
+        self.health = [
+            HealthClient(node, f"health-{node.name}", SERVICES, self.seed + at)
+            for at, node in enumerate([*agents, nodes[0]] if agents else [])
+        ]
         self.locks = [
             LockClient(node, f"lock-{node.name}", "chaos/lock", self.seed + at)
             for at, node in enumerate(nodes)
         ]
 
     def start(self) -> None:
-        for client in (*self.kv, *self.locks):
+        for client in (*self.kv, *self.health, *self.locks):
             client.start()
 
     def writes(self) -> int:
@@ -65,7 +72,7 @@ class Load:
 
     def judge(self, minimum: int) -> None:
         """Stop, read everything once more, and check it all."""
-        history = histories([*self.kv, *self.locks])
+        history = histories([*self.kv, *self.health, *self.locks])
         reader = KvClient(self.cluster.leader(), "final", KEYS, 1)
         reader.read_all()
         history += reader.history
@@ -74,6 +81,7 @@ class Load:
         print(f"seed {self.seed}: {done} done, {unknown(history)} unknown")
         assert done > minimum, f"only {done} operations succeeded"
         assert sum(client.held for client in self.locks) > 0
+        assert all(client.done for client in self.health)
         verdict = check(history)
         assert verdict.ok, f"seed {self.seed}: {verdict}"
 

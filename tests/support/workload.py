@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import http.client
 import itertools
 import json
@@ -98,19 +99,25 @@ class KvClient(threading.Thread):
     def _get(self, key: str, mode: str) -> tuple[str | None, int] | None:
         op = Op(key, "get", None, time.monotonic(), client=self.name + mode)
         try:
-            status, answer = self._ask("GET", f"/v1/kv/{key}?x{mode}", None)
-            found = json.loads(answer)[0] if status == 200 else None
+            found = self._read(key, mode)
         except LOST:
-            self.failed += 1
-            return None
-        if status not in (200, 404):
+            found = None
+        if found is None:
             self.failed += 1
             return None
         op.back = time.monotonic()
         self.done += 1
-        op.result = base64.b64decode(found["Value"]).decode() if found else None
+        op.result = found[0]
         self.history.append(op)
-        return op.result, found["ModifyIndex"] if found else 0
+        return found
+
+    def _read(self, key: str, mode: str) -> tuple[str | None, int] | None:
+        """Return a key's value and index, or ``None`` if the read failed."""
+        status, answer = self._ask("GET", f"/v1/kv/{key}?x{mode}", None)
+        if status != 200:
+            return (None, 0) if status == 404 else None
+        (found,) = json.loads(answer)
+        return base64.b64decode(found["Value"]).decode(), found["ModifyIndex"]
 
     def _ask(self, method: str, path: str, body: str | None) -> tuple[int, bytes]:
         if self._connection is None:
@@ -123,6 +130,39 @@ class KvClient(threading.Thread):
             self._connection.close()
             self._connection = None
             raise
+
+
+class HealthClient(KvClient):
+    """Writes a service's metadata and reads it with health queries, until stopped.
+
+    Stale and cached reads keep a client agent's view of the service open and its
+    response cache filled. The default and consistent reads must still be linearizable.
+    """
+
+    def _one(self, key: str) -> None:
+        kind = self._draw.random()
+        if kind < 0.3:
+            value = f"{self.name}-{next(self._values)}"
+            service = {"Service": key, "Meta": {"value": value}}
+            body = {"Node": key, "Address": "127.0.0.1", "Service": service}
+            op = Op(key, "set", value, time.monotonic(), client=self.name)
+            self._write(op, "/v1/catalog/register", json.dumps(body))
+            self._get(key, "")
+        elif kind < 0.6:
+            self._get(key, self._draw.choice(("", "&consistent")))
+        else:
+            mode = self._draw.choice(("stale", "cached", "index=1&wait=10ms"))
+            with contextlib.suppress(*LOST):
+                self._ask("GET", f"/v1/health/service/{key}?{mode}", None)
+
+    def _read(self, key: str, mode: str) -> tuple[str | None, int] | None:
+        status, answer = self._ask("GET", f"/v1/health/service/{key}?x{mode}", None)
+        if status != 200:
+            return None
+        for instance in json.loads(answer):
+            service = instance["Service"]
+            return service["Meta"]["value"], service["ModifyIndex"]
+        return None, 0
 
 
 class LockClient(threading.Thread):

@@ -61,11 +61,14 @@ class Listeners:
         self.http = HttpServer(caller, routes, options, resolver)
         self.http.app.has_lease = delegate.can_serve_cached
         self.http.app.contact_ms = delegate.cached_contact_ms
+        self.http.app.agent_cache.views = delegate.views
         collectors.add_http(self.http)
         self._tokens = tokens
         self._dns: list[DnsServer] = []
         for _ in config.dns_addrs if config.ports.dns > 0 else ():
-            server = DnsServer(caller, self._dns_options(config), tokens=resolver)
+            server = DnsServer(
+                caller, self._dns_options(config), tokens=resolver, views=delegate.views
+            )
             collectors.add_dns(server, config.node_name)
             self._dns.append(server)
         # Cached responses are valid only while leadership is unchanged.

@@ -5,8 +5,9 @@ authorization. How a cached reply stays up to date depends on its source:
 
 - A reply from this server's own state store is up to date until the store reports that
   the data has changed.
-- A reply from another server is refreshed by a background task (a *feed*), which by
-  default runs a blocking query. The reply lags only by the network delay.
+- A reply from another server is refreshed by a background task (a *feed*), which runs
+  a blocking query. The reply lags only by the network delay.
+- On a client agent, service health comes from a view if possible (``calls/views/``).
 - If another server's RPC method does not support blocking queries, its reply counts as
   up to date for a short time.
 
@@ -22,10 +23,10 @@ import math
 import random
 import time
 from asyncio import Future, Task
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -67,16 +68,6 @@ It limits how long results stay cached after a prepared query's own token is del
 _CANNOT_BLOCK = method_names(flag=Flag.NON_BLOCKING) | method_names(flag=Flag.LOCAL)
 _TOKEN_IGNORED = method_names(flag=Flag.IGNORES_TOKEN)
 
-Feed: TypeAlias = Callable[
-    [str, QueryOptions, int, Callable[[ConsulError], None]], AsyncIterator[Reply]
-]
-"""A function that streams the updates of a query, to refresh its cache entry.
-
-It takes ``(method, args, index, on_error)`` and yields the replies after ``index``. It
-reports failures to ``on_error`` and retries them. It must yield at least once per
-``REFRESH_WAIT`` while the servers are reachable.
-"""
-
 
 class CacheResult(NamedTuple):
     """An RPC reply from the agent cache, together with its age.
@@ -99,6 +90,21 @@ class CacheResult(NamedTuple):
 
 
 Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
+
+
+class CachedViews(Protocol):
+    """Live copies of data, which answer some lookups without a cache entry."""
+
+    def cached(
+        self,
+        method: str,
+        args: Any,
+        max_age_s: float | None,
+        stale_if_error: bool,
+        miss: Callable[[], Lookup],
+    ) -> Lookup:
+        """Answer a lookup from a view, or else return ``miss()``."""
+        ...
 
 
 class CachedQuery(CacheEntry):
@@ -187,7 +193,8 @@ class QueryCache(Cache[CachedQuery]):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__()
-        self.feed: Feed = self._blocking_query
+        self.views: CachedViews | None = None
+        """The views of a client agent, which take the place of entries for health."""
         self._caller = caller
         self._resolver = resolver or AllowAllResolver()
         self._clock = clock
@@ -215,6 +222,18 @@ class QueryCache(Cache[CachedQuery]):
         reply can be returned instead. A blocking query waits until the cached reply's
         index exceeds the requested index.
         """
+        if self.views is None:
+            return self._lookup(method, args, max_age_s, stale_if_error)
+        miss = partial(self._lookup, method, args, max_age_s, stale_if_error)
+        return self.views.cached(method, args, max_age_s, stale_if_error, miss)
+
+    def _lookup(
+        self,
+        method: str,
+        args: QueryOptions,
+        max_age_s: float | None,
+        stale_if_error: bool,
+    ) -> Lookup:
         if args.token and method in _TOKEN_IGNORED:
             args = replace(args, token="")
         if not args.min_query_index and not args.max_query_time:
@@ -420,28 +439,19 @@ class QueryCache(Cache[CachedQuery]):
                 while True:
                     await asyncio.sleep(IDLE_S)
                     drop_if_idle()
-            async for reply in self.feed(method, args, index, on_error):
+            async for reply in Watch(
+                self._caller,
+                method,
+                replace(args, max_query_time=REFRESH_WAIT),
+                index=max(index, 1),
+                on_error=on_error,
+                min_interval_s=1.0 / self._rate,
+            ):
                 entry.store(reply, self._clock(), Version())
                 drop_if_idle()
         finally:
             if entry.task is asyncio.current_task():
                 self.drop(entry)
-
-    def _blocking_query(
-        self,
-        method: str,
-        args: QueryOptions,
-        index: int,
-        on_error: Callable[[ConsulError], None],
-    ) -> AsyncIterator[Reply]:
-        return Watch(
-            self._caller,
-            method,
-            replace(args, max_query_time=REFRESH_WAIT),
-            index=max(index, 1),
-            on_error=on_error,
-            min_interval_s=1.0 / self._rate,
-        )
 
     def _block(
         self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult

@@ -260,6 +260,7 @@ class AgentConfig:
     auto_reload_config: bool = False
     disable_host_node_id: bool = True
     discovery_max_stale: int = 0
+    use_streaming_backend: bool = True
     translate_wan_addrs: bool = False
     acl_tokens: Mapping[str, str] = field(default_factory=dict[str, str])
     """The tokens in ``acl.tokens``, keyed by name (``default``, ``agent``, ...)."""

@@ -846,9 +846,7 @@ SCHEMA = obj(
         "retries indefinitely."
     ),
     rpc=obj(
-        support=no_effect(
-            "identical blocking queries share one request to the servers instead"
-        ),
+        support=no_effect("servers always accept subscriptions"),
         enable_streaming=B,
     ),
     segment=S("Network segment that this client agent joins."),
@@ -924,7 +922,8 @@ SCHEMA = obj(
         user=S("User that owns the HTTP Unix sockets, as a name or UID."),
     ),
     use_streaming_backend=B(
-        "", no_effect("identical blocking queries share one request instead")
+        "Lets a client agent subscribe to services, and answer blocking, cached and "
+        "stale health queries and DNS from its own copy."
     ),
     verify_incoming=_VERIFY_INCOMING,
     verify_incoming_https=_VERIFY_HTTPS,

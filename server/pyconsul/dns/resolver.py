@@ -375,6 +375,7 @@ class Resolver:
             datacenter=datacenter,
             token=o.token,
             allow_stale=o.allow_stale,
+            max_stale_duration=max(int(o.max_stale_s * SECOND), 1),
         )
         rows: list[Row] = await self._call("Health.ServiceNodes", args, to)
         return await to.await_sliced(usable(rows, o.only_passing))

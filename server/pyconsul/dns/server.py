@@ -21,7 +21,7 @@ from typing import Any
 
 from pyconsul.acl.resolver import Resolver as TokenResolver
 from pyconsul.calls.cache import Cache, CacheEntry
-from pyconsul.calls.query_cache import QueryCache
+from pyconsul.calls.query_cache import CachedViews, QueryCache
 from pyconsul.dns import codec
 from pyconsul.dns.codec import FormatError, Packing, Query
 from pyconsul.dns.options import DnsOptions
@@ -141,6 +141,7 @@ class DnsServer:
         options: DnsOptions,
         *,
         tokens: TokenResolver | None = None,
+        views: CachedViews | None = None,
         random: Random | None = None,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
@@ -153,6 +154,7 @@ class DnsServer:
         response, and whether the queries were reverse lookups.
         """
         self._query_cache = QueryCache(caller, tokens)
+        self._query_cache.views = views
         self.cache = DnsResponseCache(Packing(), self._random)
         self.reconfigure(options)
         self._socket: socket.socket | None = None

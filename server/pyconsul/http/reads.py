@@ -252,11 +252,12 @@ def meta_headers(reply: Reply, mode: bytes | None = None) -> bytes:
     lines = (
         b"X-Consul-Index: %d\r\n"
         b"X-Consul-Knownleader: %b\r\nX-Consul-Lastcontact: %d\r\n"
-        b"X-Consul-Query-Backend: blocking-query\r\n"
+        b"X-Consul-Query-Backend: %b\r\n"
     ) % (
         reply.index or 1,
         b"true" if reply.known_leader else b"false",
         reply.last_contact_ms,
+        reply.backend,
     )
     if reply.filtered:
         lines += FILTERED_HEADER

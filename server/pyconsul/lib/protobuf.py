@@ -7,6 +7,7 @@ value are omitted, as in proto3. Embedded messages are always written.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 _VARINT, _BYTES = 0, 2
 _SIZE_OF_FIXED = {1: 8, 5: 4}
@@ -63,23 +64,37 @@ def decode(data: bytes) -> dict[int, int | bytes]:
     If a field occurs more than once, its last value is kept. Raises ``DecodeError`` if
     the message is malformed.
     """
-    found: dict[int, int | bytes] = {}
-    at = 0
-    while at < len(data):
-        key, at = _read_varint(data, at)
-        field, kind = key >> 3, key & 7
-        if kind == _VARINT:
-            found[field], at = _read_varint(data, at)
-            continue
-        if kind == _BYTES:
-            size, at = _read_varint(data, at)
-        elif kind in _SIZE_OF_FIXED:
-            size = _SIZE_OF_FIXED[kind]
+    return dict(fields(data))
+
+
+def fields(data: bytes) -> list[tuple[int, Any]]:
+    """Return the number and the value (``int`` or ``bytes``) of each field, in order.
+
+    Raises ``DecodeError`` if the message is malformed.
+    """
+    found: list[tuple[int, Any]] = []
+    at, end = 0, len(data)
+    while at < end:
+        # Nearly all keys and lengths have one byte.
+        if (key := data[at]) < 0x80:
+            at += 1
         else:
-            raise DecodeError(f"field {field} has an unknown wire type")
-        if at + size > len(data):
-            raise DecodeError(f"field {field} is truncated")
-        found[field] = data[at : at + size]
+            key, at = _read_varint(data, at)
+        kind = key & 7
+        if kind in _SIZE_OF_FIXED:
+            size = _SIZE_OF_FIXED[kind]
+        elif kind != _BYTES and kind != _VARINT:
+            raise DecodeError(f"field {key >> 3} has an unknown wire type")
+        elif at < end and (size := data[at]) < 0x80:
+            at += 1
+        else:
+            size, at = _read_varint(data, at)
+        if kind == _VARINT:
+            found.append((key >> 3, size))
+            continue
+        if at + size > end:
+            raise DecodeError(f"field {key >> 3} is truncated")
+        found.append((key >> 3, data[at : at + size]))
         at += size
     return found
 

@@ -321,6 +321,9 @@ class Reply:
     attribute is true, the reply can be cached until such a notification.
     """
 
+    backend = b"blocking-query"
+    """The value of the ``X-Consul-Query-Backend`` header."""
+
     __slots__ = (
         "authorizer",
         "cacheable",

@@ -212,14 +212,3 @@ async def test_a_method_that_cannot_block_is_cached_briefly(servers, reads, now)
     assert [await fetches_after(s) for s in (0, 0.5, 1)] == [1, 0, 1]
     assert [await fetches_after(s, 3600) for s in (20, 20)] == [0, 1]
     assert not servers.waiting
-
-
-@follows
-async def test_another_feed_replaces_the_blocking_query(servers, reads, now):
-    async def feed(method, args, index, on_error):
-        yield Reply(["streamed"], index + 1)
-        await asyncio.Event().wait()
-
-    reads.feed = feed
-    reply = await reads.read("Health.ServiceNodes", replace(ARGS, min_query_index=5))
-    assert (reply.value, servers.waiting) == (["streamed"], [])

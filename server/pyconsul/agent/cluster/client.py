@@ -15,14 +15,18 @@ from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
 from pyconsul.calls.forwarding import RpcTimeouts
+from pyconsul.calls.views.reads import ViewReads
+from pyconsul.calls.views.registry import ViewRegistry
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.leader.gossip_pools import server_of
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.snapshots import SnapshotClient
+from pyconsul.net.rpc.subscriber import Subscriber
 from pyconsul.net.snapshot_routing import ClientSnapshots
-from pyconsul.serf.member import MemberEvent, Status
+from pyconsul.serf.consul import PYCONSUL_TAG, build_version
+from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.durations import SECOND
 from pyconsul.types.messages import Caller
 
@@ -57,6 +61,12 @@ def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
     )
 
 
+def _serves_subscriptions(member: Member) -> bool:
+    """Return whether a server is pyconsul, or Consul 1.10 or later."""
+    build = build_version(member.tags.get("build", "")) or (0, 0, 0)
+    return PYCONSUL_TAG in member.tags or build >= (1, 10, 0)
+
+
 class ClientDelegate:
     """The client-specific part of an agent, which forwards RPC calls to the servers.
 
@@ -83,6 +93,20 @@ class ClientDelegate:
         settings = acl_cache_settings(config)
         self._resolver = CachingAclResolver(self.caller, config.datacenter, settings)
         self.resolver = self._resolver if config.acl_enabled else AllowAllResolver()
+        self._subscriber = Subscriber(
+            self.caller.servers, self.rpc_pool, tls, config.datacenter
+        )
+        own.on_change.append(self._subscriber.reconnect)
+        self._registry = ViewRegistry(self._subscriber, self.resolver)
+        self.views: ViewReads | None = None
+        if config.use_streaming_backend:
+            self.views = ViewReads(
+                self.caller,
+                self._registry,
+                self._subscriber,
+                config.datacenter,
+                self.caller.times,
+            )
         self.on_server = self.caller.on_server
         self.on_failure: list[Callable[[], None]] = []
         self.on_leader_change: list[Callable[[bool], None]] = []
@@ -108,19 +132,18 @@ class ClientDelegate:
         return False
 
     def can_serve_cached(self) -> bool:
-        """Return ``False``, which disables the HTTP response cache on a client agent.
+        """Return ``False``, so that default reads never come from the response cache.
 
-        Only a server can tell whether a cached response is still current.
+        Only the leader can tell whether such a response is still current.
         """
         return False
 
     def cached_contact_ms(self) -> int:
-        """Return -1 to tell the HTTP API not to serve stale reads from its cache.
+        """Return ``X-Consul-LastContact`` for stale reads that were cached from views.
 
-        On a server, this method returns the milliseconds since the last contact with
-        the leader.
+        Return -1 if those responses must not be served now.
         """
-        return -1
+        return -1 if self.views is None else self.views.contact_ms()
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the client's additions to the ``pyconsul info`` sections."""
@@ -129,14 +152,21 @@ class ClientDelegate:
     def register_metrics(self, collectors: Collectors) -> Caller:
         """Register the metrics that only client agents report.
 
-        Return the agent's RPC caller in a wrapper that counts the calls.
+        Return the agent's RPC caller in a wrapper that counts the calls. Queries that
+        a view answers are not counted.
         """
 
         def collect(metrics: Metrics) -> None:
             metrics.gauge("client.known_servers", len(self.caller.servers))
+            metrics.gauge("client.views", len(self._registry))
+            metrics.gauge("client.view_bytes", self._registry.size_bytes)
 
         collectors.collectors.append(collect)
-        return collectors.metered(self.caller, "client.rpc")
+        metered = collectors.metered(self.caller, "client.rpc")
+        if self.views is None:
+            return metered
+        self.views.servers = metered
+        return self.views
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC rate limits and timeouts."""
@@ -161,6 +191,8 @@ class ClientDelegate:
         self.caller.start()
         closing.push_async_callback(self.rpc_pool.close)
         closing.callback(self.caller.stop)
+        closing.callback(self._registry.close_all)
+        closing.push_async_callback(self._subscriber.stop)
 
     def on_datacenters(self, event: MemberEvent) -> None:
         """Do nothing, because a client agent is not in the WAN pool."""
@@ -177,5 +209,10 @@ class ClientDelegate:
                 continue
             if member.status is Status.ALIVE and event.kind in ("join", "update"):
                 self.caller.add_server(server.name, server.address)
+                if _serves_subscriptions(member):
+                    self._subscriber.add_server(server.address)
+                else:
+                    self._subscriber.remove_server(server.address)
             elif event.kind in ("leave", "failed", "reap"):
+                self._subscriber.remove_server(server.address)
                 self.caller.remove_server(server.name)

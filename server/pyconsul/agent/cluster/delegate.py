@@ -12,6 +12,7 @@ from typing import Protocol
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.metrics.collectors import Collectors
+from pyconsul.calls.query_cache import CachedViews
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import MemberEvent
@@ -39,6 +40,11 @@ class AgentDelegate(Protocol):
         """The object that executes this agent's RPC calls or forwards them to a
         server.
         """
+        ...
+
+    @property
+    def views(self) -> CachedViews | None:
+        """A client agent's service views, or ``None`` if the agent has none."""
         ...
 
     @property

@@ -124,6 +124,7 @@ class ServerDelegate:
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._config = config
         self._tls = own
+        self.views = None
         self.signs_agents = issues_agent_certificates(config.raw)
         self._pools = pools
         self._requests = request_limits(config.limits)

@@ -1,7 +1,7 @@
 """The protobuf messages of the ``subscribe.StateChangeSubscription`` gRPC service.
 
-Proxy upstreams and opaque proxy configuration are omitted, because subscribers need
-only the addresses and health of instances.
+Consul's fields for proxy upstreams and opaque proxy configuration are left empty. They
+reach pyconsul's agents in an extension field (see ``record_fields.py``).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pyconsul.lib.protobuf import (
     text,
     texts,
 )
+from pyconsul.net.rpc.streaming.record_fields import extension
 from pyconsul.types.records import (
     CheckServiceNode,
     HealthCheck,
@@ -108,6 +109,7 @@ def _node(node: Node) -> bytes:
         + mapping(5, node.tagged_addresses)
         + mapping(6, node.meta)
         + _indexes(7, node)
+        + extension(node)
     )
 
 
@@ -138,6 +140,7 @@ def _service(service: NodeService) -> bytes:
         + mapping(15, tagged)
         + message(16, b"")
         + text(17, service.socket_path)
+        + extension(service)
     )
 
 
@@ -172,6 +175,7 @@ def _check(check: HealthCheck) -> bytes:
         + number(14, check.exposed_port)
         + text(15, check.interval)
         + text(16, check.timeout)
+        + extension(check)
     )
 
 
@@ -194,11 +198,12 @@ def _definition(how: HealthCheckDefinition) -> bytes:
         + number(14, how.grpc_use_tls)
         + text(15, how.alias_node)
         + text(16, how.alias_service)
-        + _duration(17, 0)
+        + _duration(17, how.ttl)
         + text(18, how.body)
         + text(19, how.tls_server_name)
         + text(20, how.h2ping)
         + number(22, how.disable_redirects)
+        + extension(how)
     )
 
 

@@ -1,0 +1,1 @@
+"""A client agent's live copies of service health, which subscriptions keep current."""

@@ -1,0 +1,243 @@
+"""Decides which health queries a view may answer, and answers them.
+
+Views answer blocking queries, stale reads and ``?cached`` requests. A non-blocking read
+in the default mode, any consistent read, and every query that a view cannot answer
+correctly at the moment go to a server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from msgspec.structs import replace
+
+from pyconsul.calls.blocking import BlockingQueries
+from pyconsul.calls.forwarding import RpcTimeouts
+from pyconsul.calls.query_cache import CacheResult, Lookup
+from pyconsul.calls.views.registry import EventSource, OpenView, ViewRegistry
+from pyconsul.calls.views.selection import is_selectable, selection_key
+from pyconsul.calls.views.view import ServiceView, StreamedReply, ViewKey
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.messages import Caller, Reply, ServiceSpecificRequest
+
+METHOD = "Health.ServiceNodes"
+_MS = 1_000_000
+_CONTACT_MAX_S = 365 * 86400.0
+"""Reported instead of infinity if a server has never had contact with a leader."""
+_RELEASE_INDEX = 1 << 64
+"""An index that ends every blocking query."""
+
+Query = ServiceSpecificRequest
+
+
+class ViewReads:
+    """A ``Caller`` that answers health queries from views where that is allowed.
+
+    All other calls go to ``servers``.
+    """
+
+    def __init__(
+        self,
+        servers: Caller,
+        registry: ViewRegistry,
+        source: EventSource,
+        datacenter: str,
+        times: RpcTimeouts,
+    ) -> None:
+        self.servers = servers
+        self._registry = registry
+        self._source = source
+        self._datacenters = ("", datacenter)
+        self._clock = asyncio.get_running_loop().time
+        self._blocking = BlockingQueries(
+            Random(),
+            default_query_time_s=times.default_wait_s,
+            max_query_time_s=times.max_wait_s,
+        )
+
+    def call(self, method: str, args: Any) -> Reply | Future[Reply]:
+        """Call an RPC method and return its reply or a future of the reply."""
+        if method != METHOD or not (args.allow_stale or args.min_query_index):
+            return self.servers.call(method, args)
+        found = self._find(args, is_watch=args.min_query_index > 0)
+        if found is None:
+            return self.servers.call(method, args)
+        if not args.min_query_index:
+            return self._answer(found.view, args)
+        return _when_loaded(found, lambda: self._block(found.view, args))
+
+    def contact_ms(self) -> int:
+        """Return ``X-Consul-LastContact`` for the cached responses of live views.
+
+        Return -1 if those responses must not be served now.
+        """
+        source = self._source
+        if source.refresh_contact() is not None or not source.has_leader:
+            return -1
+        return self._age_ms(source.contact_at)
+
+    def _find(self, args: Query, *, is_watch: bool) -> OpenView | None:
+        if args.datacenter not in self._datacenters or not is_selectable(args):
+            return None
+        key = ViewKey(args.service_name.lower(), args.connect, args.token)
+        return self._registry.get(key, is_watch=is_watch)
+
+    def _block(self, view: ServiceView, args: Query) -> Reply | Future[Reply]:
+        reply = view.select(args)
+        if reply is None:
+            return self.servers.call(METHOD, args)
+        if reply.index > args.min_query_index:
+            return self._answer(view, args)
+
+        def finish(_: Reply) -> Reply | Future[Reply]:
+            now = _without_wait(args)
+            # The token or the state was replaced, so wait for a new snapshot.
+            found = self._find(now, is_watch=True) if view.is_closed else None
+            if found is None:
+                return self._answer(view, now, args.min_query_index)
+            return _when_loaded(
+                found, lambda: self._answer(found.view, now, args.min_query_index)
+            )
+
+        return then(self._wait(view, args, reply), finish)
+
+    def _wait(
+        self, view: ServiceView, args: Query, reply: Reply
+    ) -> Reply | Future[Reply]:
+        """Wait until the view's index changes, the view closes, or the wait ends."""
+        return self._blocking.wait(
+            repr((id(view), selection_key(args))).encode(),
+            lambda: view.select(args) or Reply(None, _RELEASE_INDEX),
+            reply,
+            args.min_query_index,
+            args.max_query_time,
+        )
+
+    def _answer(
+        self, view: ServiceView, args: Query, seen_index: int = 0
+    ) -> Reply | Future[Reply]:
+        """Answer from the view if it is current enough, and otherwise call a server.
+
+        ``seen_index`` is an index that the client already has. Only a server can tell
+        whether a lower index means that the view lags or that a snapshot was restored.
+        """
+
+        def answer(_: object = None) -> Reply | Future[Reply]:
+            reply = view.select(args)
+            if reply is not None and reply.index >= seen_index:
+                has_leader = view.is_live and self._source.has_leader
+                if not args.allow_stale:
+                    if has_leader:
+                        return _with_contact(reply, 0, True)
+                else:
+                    owner = self._source if view.is_live else view
+                    age_ms = self._age_ms(owner.contact_at)
+                    bound = args.max_stale_duration
+                    if not bound or age_ms * _MS <= bound:
+                        return _with_contact(reply, age_ms, has_leader)
+            return self.servers.call(METHOD, args)
+
+        needs_contact = args.allow_stale and view.is_live
+        probe = self._source.refresh_contact() if needs_contact else None
+        return answer() if probe is None else then_shielded(probe, answer)
+
+    def _age_ms(self, contact_at: float) -> int:
+        return int(min(self._clock() - contact_at, _CONTACT_MAX_S) * 1000)
+
+    # -- the agent cache
+
+    def cached(
+        self,
+        method: str,
+        args: Any,
+        max_age_s: float | None,
+        stale_if_error: bool,
+        miss: Callable[[], Lookup],
+    ) -> Lookup:
+        """Answer a lookup in the agent cache from a view, or else return ``miss()``.
+
+        The other arguments are those of ``QueryCache.get``.
+        """
+        found = self._find(args, is_watch=True) if method == METHOD else None
+        if found is None:
+            return miss()
+        view = found.view
+        is_hit = view.index > 0
+
+        def result(reply: Reply) -> CacheResult:
+            if not is_hit:
+                return CacheResult(_with_contact(reply, 0, True), None)
+            if view.is_live:
+                return CacheResult(_with_contact(reply, 0, True), 0.0)
+            # The age grows, so the response must not be cached.
+            outdated = StreamedReply(reply.value, reply.index)
+            outdated.encoded = reply.encoded
+            return CacheResult(outdated, self._clock() - view.interrupted_at)
+
+        def after_wait(_: Reply) -> Lookup:
+            reply = view.select(args)
+            if reply is not None:
+                return result(reply)
+            now = _without_wait(args)
+            return self.cached(method, now, None, True, lambda: self._uncached(now))
+
+        def read() -> Lookup:
+            reply = view.select(args)
+            if reply is None:
+                return miss()
+            if reply.index <= args.min_query_index:
+                return then(self._wait(view, args, reply), after_wait)
+            held = result(reply)
+            if held.age_s is None or max_age_s is None:
+                return held
+            if held.age_s <= max_age_s and max_age_s:
+                return held
+            return self._revalidate(view, args, held if stale_if_error else None)
+
+        return _when_loaded(found, read)
+
+    def _uncached(self, args: Query) -> Lookup:
+        return then(self.servers.call(METHOD, args), lambda one: CacheResult(one, None))
+
+    def _revalidate(
+        self, view: ServiceView, args: Query, held: CacheResult | None
+    ) -> Lookup:
+        """Query a server; if that fails, return ``held`` unless it is ``None``."""
+
+        def fall_back(error: BaseException) -> CacheResult | BaseException:
+            is_outage = isinstance(error, ConsulError) and not isinstance(
+                error, PermissionDeniedError
+            )
+            if held is None or view.is_closed or not is_outage:
+                return error
+            copy = StreamedReply(held.reply.value, held.reply.index)
+            return CacheResult(copy, held.age_s)
+
+        try:
+            found = self._uncached(_without_wait(args))
+        except ConsulError as error:
+            if isinstance(found := fall_back(error), CacheResult):
+                return found
+            raise
+        return then(found, lambda result: result, fall_back)
+
+
+def _when_loaded(found: OpenView, read: Callable[[], Any]) -> Any:
+    if found.loaded.done():
+        return read()
+    return then_shielded(found.loaded, lambda _: read())
+
+
+def _without_wait(args: Query) -> Query:
+    return replace(args, min_query_index=0, max_query_time=0)
+
+
+def _with_contact(reply: Reply, contact_ms: int, has_leader: bool) -> Reply:
+    """Set the metadata of a shared reply, which the caller must use immediately."""
+    reply.last_contact_ms, reply.known_leader = contact_ms, has_leader
+    return reply

@@ -1,0 +1,232 @@
+"""Opens a view for each service in use, and closes it when it must no longer be used.
+
+A view is closed when its ACL token changes or expires, when it is idle, or when it
+exceeds the memory limit. An open view therefore needs no permission check on a read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future, TimerHandle
+from dataclasses import dataclass
+from typing import Protocol
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.resolver import Resolver, is_anonymous
+from pyconsul.acl.rules import Level
+from pyconsul.calls.cache import Version
+from pyconsul.calls.views.view import ServiceView, ViewKey
+from pyconsul.lib.futures import succeed
+from pyconsul.types.errors import ConsulError
+from pyconsul_client.limits import Limit
+
+VIEWS_MAX = Limit(4096, "views")
+"""Combinations of service and ACL token that a client agent subscribes to; queries for
+additional services go to a server.
+"""
+VIEW_BYTES_MAX = Limit(128 << 20, "view_bytes")
+"""Estimated memory of a client agent's service views; the view that exceeds the limit
+is closed, and its queries go to a server for ten minutes.
+"""
+IDLE_S = 600.0
+SWEEP_S = 60.0
+LOAD_S = 5.0
+"""Seconds that queries wait for a view's first snapshot before they go to a server."""
+RETRY_S = 10.0
+"""Seconds before a view is opened again after an error."""
+UNSUITABLE_S = 600.0
+"""Seconds before a view is opened again that would probably fail in the same way."""
+_REMEMBERED_KEYS_MAX = 8192
+_NAME_LENGTH_MAX = 256
+"""Longer service names and tokens get no view, because requests choose their size."""
+
+
+class EventSource(Protocol):
+    """Delivers the servers' events to views."""
+
+    @property
+    def contact_at(self) -> float:
+        """The monotonic time when the server last had contact with a leader."""
+        ...
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether the subscribed server knows a leader."""
+        ...
+
+    @property
+    def is_available(self) -> bool:
+        """Whether a new subscription is likely to succeed."""
+        ...
+
+    def subscribe(self, view: ServiceView) -> None:
+        """Keep a view current until ``unsubscribe``, across reconnections."""
+        ...
+
+    def unsubscribe(self, view: ServiceView) -> None:
+        """Stop updating a view."""
+        ...
+
+    def refresh_contact(self) -> Future[None] | None:
+        """Keep ``contact_at`` recent; return a shared future if a reader must wait."""
+        ...
+
+
+@dataclass(slots=True)
+class OpenView:
+    """A view with the state that decides when it is closed."""
+
+    view: ServiceView
+    used_at: float
+    loaded: Future[None]
+    """Completes when the view has data, is closed, or takes too long to load."""
+    load_timer: TimerHandle
+    token: Version | None = None
+
+
+class ViewRegistry:
+    """The open views of a client agent; requires a running event loop."""
+
+    def __init__(self, source: EventSource, resolver: Resolver) -> None:
+        self.size_bytes = 0
+        self._source = source
+        self._resolver = resolver
+        self._loop = asyncio.get_running_loop()
+        self._open: dict[ViewKey, OpenView] = {}
+        self._retry_at: dict[ViewKey, float] = {}
+        self._seen: set[int] = set()
+        self._sweeper: TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def get(self, key: ViewKey, *, is_watch: bool) -> OpenView | None:
+        """Return the view for ``key``, opening it if possible.
+
+        Unless ``is_watch`` is true, only the second request opens a view, so that a
+        name that is looked up once costs no subscription.
+        """
+        now = self._loop.time()
+        found = self._open.get(key)
+        if found is not None:
+            found.used_at = now
+            return found
+        if not self._source.is_available or now < self._retry_at.get(key, now):
+            return None
+        if not key.service or max(len(key.service), len(key.token)) > _NAME_LENGTH_MAX:
+            return None
+        if not is_watch and hash(key) not in self._seen:
+            if len(self._seen) >= _REMEMBERED_KEYS_MAX:
+                self._seen.clear()
+            self._seen.add(hash(key))
+            return None
+        return None if VIEWS_MAX.is_full(len(self._open)) else self._add(key, now)
+
+    def _add(self, key: ViewKey, now: float) -> OpenView | None:
+        try:
+            lookup = self._resolver.prepare(key.token)
+        except ConsulError:
+            return None  # The token can be too new for the cache; a server decides.
+        loaded: Future[None] = self._loop.create_future()
+        timer = self._loop.call_later(LOAD_S, succeed, loaded, None)
+        found = self._open[key] = OpenView(ServiceView(key, self), now, loaded, timer)
+        if self._sweeper is None:
+            self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+        if lookup is None:
+            self._subscribe(found)
+        else:
+            lookup.add_done_callback(lambda done: self._on_token(found, done))
+        return None if found.view.is_closed else found
+
+    def _on_token(self, found: OpenView, lookup: Future[Authorizer]) -> None:
+        if lookup.cancelled() or lookup.exception() is not None:
+            self.close(found.view, RETRY_S)
+        elif not found.view.is_closed:
+            self._subscribe(found)
+
+    def _subscribe(self, found: OpenView) -> None:
+        view = found.view
+        try:
+            authorizer = self._resolver.resolve(view.key.token)
+            cells = self._resolver.cells(view.key.token)
+        except ConsulError:
+            self.close(view, RETRY_S)
+            return
+        if _might_be_filtered(view.key, authorizer):
+            self.close(view, RETRY_S)
+            return
+        found.token = Version(cells, on_fire=view.close)
+        if not view.is_closed:
+            self._source.subscribe(view)
+
+    def on_loaded(self, view: ServiceView) -> None:
+        """Let the queries continue that wait for the view's first snapshot."""
+        found = self._open.get(view.key)
+        if found is not None and found.view is view:
+            found.load_timer.cancel()
+            succeed(found.loaded, None)
+
+    def on_resized(self, view: ServiceView, added_bytes: int) -> None:
+        """Account for a view's new size, and close the view if it exceeds the limit."""
+        self.size_bytes += added_bytes
+        if added_bytes > 0 and VIEW_BYTES_MAX.is_below(self.size_bytes):
+            self.close(view, UNSUITABLE_S)
+
+    def close(self, view: ServiceView, retry_after_s: float = 0.0) -> None:
+        """Close a view, and do not open it again for ``retry_after_s`` seconds."""
+        if view.is_closed:
+            return
+        self.on_loaded(view)
+        found = self._open.pop(view.key)
+        if found.token is not None:
+            found.token.release()
+        if retry_after_s:
+            if len(self._retry_at) >= _REMEMBERED_KEYS_MAX:
+                self._retry_at.clear()
+            self._retry_at[view.key] = self._loop.time() + retry_after_s
+        self._source.unsubscribe(view)
+        self.size_bytes -= view.size_bytes
+        view.discard()
+
+    def close_all(self) -> None:
+        """Close every view and stop the timer that finds idle views."""
+        for found in list(self._open.values()):
+            self.close(found.view)
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            self._sweeper = None
+
+    def _sweep(self) -> None:
+        now = self._loop.time()
+        idle_s = SWEEP_S if len(self._open) >= VIEWS_MAX else IDLE_S
+        for found in list(self._open.values()):
+            if now - found.used_at < idle_s:
+                continue
+            if found.view.version.waiters:
+                # Hits in the response caches do not reach the view. This drops those
+                # responses, so that the next hit does. Blocking queries subscribe
+                # again, and the view stays open for another sweep interval.
+                found.view.notify()
+            else:
+                self.close(found.view)
+        self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
+        self._sweeper = None
+        if self._open:
+            self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+
+
+def _might_be_filtered(key: ViewKey, authorizer: Authorizer) -> bool:
+    """Return whether a response might need ``X-Consul-Results-Filtered-By-ACLs``.
+
+    A subscription does not report that the server has omitted instances.
+    """
+    if is_anonymous(key.token):
+        return False
+    needed = [
+        authorizer.decide_prefix("node", ""),
+        # Proxies have service names that differ from the name in the query.
+        authorizer.decide_prefix("service", "")
+        if key.connect
+        else authorizer.decide("service", key.service),
+    ]
+    return any(decision.level < Level.READ for decision in needed)

@@ -1,0 +1,115 @@
+"""The part of a service's instances that one health query selects."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Mapping
+
+from msgspec.structs import replace
+
+from pyconsul.filter import CHECK_SERVICE_NODE, compile_filter
+from pyconsul.types.messages import Reply, Row, ServiceSpecificRequest
+from pyconsul.types.records import CheckServiceNode
+
+InstanceKey = tuple[str, str, str]
+Predicate = Callable[[CheckServiceNode], bool]
+
+_NO_ARGUMENTS = ServiceSpecificRequest()
+
+
+def instance_key(instance: CheckServiceNode) -> InstanceKey:
+    """Return the key that identifies an instance and sorts it as the servers do."""
+    service_id = instance.service.id
+    return instance.node.node.lower(), service_id.lower(), service_id
+
+
+def is_selectable(args: ServiceSpecificRequest) -> bool:
+    """Return whether the service's instances are enough to evaluate a query.
+
+    Any argument that is not listed here needs the servers, such as ``source`` for
+    sorting by RTT. A new argument therefore bypasses views until they support it.
+    """
+    return (
+        replace(
+            args,
+            datacenter="",
+            token="",
+            min_query_index=0,
+            max_query_time=0,
+            allow_stale=False,
+            max_stale_duration=0,
+            service_name="",
+            connect=False,
+            filter="",
+            service_tags=None,
+            tag_filter=False,
+            node_meta_filters=None,
+            passing_only=False,
+        )
+        == _NO_ARGUMENTS
+    )
+
+
+def selection_key(args: ServiceSpecificRequest) -> Hashable:
+    """Return a value that is equal for queries that select the same instances."""
+    return (
+        args.passing_only,
+        args.filter,
+        tuple(args.service_tags or ()) if args.tag_filter else (),
+        tuple(args.node_meta_filters.items()) if args.node_meta_filters else (),
+    )
+
+
+def _predicate(args: ServiceSpecificRequest) -> Predicate:
+    tags = {tag.lower() for tag in args.service_tags or () if args.tag_filter}
+    meta = (args.node_meta_filters or {}).items()
+    passing_only = args.passing_only
+    matches = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
+
+    def selects(instance: CheckServiceNode) -> bool:
+        if tags and not tags <= {tag.lower() for tag in instance.service.tags or ()}:
+            return False
+        if meta and not meta <= (instance.node.meta or {}).items():
+            return False
+        if passing_only and any(one.status != "passing" for one in instance.checks):
+            return False
+        return matches is None or matches(instance)
+
+    return selects
+
+
+class Selection:
+    """The sorted instances that match a query, updated one instance at a time.
+
+    The constructor and ``update`` raise ``ConsulError`` for an invalid filter.
+    """
+
+    __slots__ = ("_keys", "_rows", "_selects", "is_changed", "reply")
+
+    def __init__(
+        self, args: ServiceSpecificRequest, rows: Mapping[InstanceKey, Row]
+    ) -> None:
+        selects = self._selects = _predicate(args)
+        self._keys = sorted(key for key, row in rows.items() if selects(row.record))
+        self._rows = [rows[key] for key in self._keys]
+        self.reply: Reply | None = None
+        """The latest reply, which also holds the encoded response."""
+        self.is_changed = True
+        """Whether the instances differ from those in ``reply``."""
+
+    def update(self, key: InstanceKey, row: Row | None) -> None:
+        """Add or replace an instance, or remove it if ``row`` is ``None``."""
+        at = bisect_left(self._keys, key)
+        was_selected = at < len(self._keys) and self._keys[at] == key
+        if row is not None and self._selects(row.record):
+            self._keys[at : at + was_selected] = (key,)
+            self._rows[at : at + was_selected] = (row,)
+        elif was_selected:
+            del self._keys[at], self._rows[at]
+        else:
+            return
+        self.is_changed = True
+
+    def rows(self) -> list[Row]:
+        """Return a copy of the instances, which later updates do not affect."""
+        return self._rows.copy()

@@ -1,0 +1,231 @@
+"""The live copy of one service's instances, as one ACL token sees them (sans-IO)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Iterable
+from typing import NamedTuple, Protocol
+
+from pyconsul.calls.cache import Version
+from pyconsul.calls.views.selection import (
+    InstanceKey,
+    Selection,
+    instance_key,
+    selection_key,
+)
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Reply, Row, ServiceSpecificRequest
+from pyconsul.types.records import CheckServiceNode
+from pyconsul_client.limits import Limit
+
+SELECTIONS_MAX = Limit(32, "view_selections")
+"""Combinations of tags and filters whose results a client agent keeps for one service;
+the oldest result is dropped and computed again on its next use.
+"""
+_INSTANCE_BYTES = 1024
+_BYTES_PER_WIRE_BYTE = 12
+"""Estimated memory per encoded byte of an instance: the records, the instance's JSON,
+and its share of an encoded response.
+"""
+
+
+class ViewKey(NamedTuple):
+    """What a view subscribes to. ``service`` is in lower case."""
+
+    service: str
+    connect: bool
+    token: str
+
+    def __repr__(self) -> str:
+        return f"ViewKey({self.service!r}, connect={self.connect})"
+
+
+class Change(NamedTuple):
+    """A registered, changed or deregistered instance, and its size on the wire."""
+
+    instance: CheckServiceNode
+    is_removed: bool
+    wire_bytes: int
+
+
+class StreamedReply(Reply):
+    """A reply that a view produced."""
+
+    __slots__ = ()
+    backend = b"streaming"
+
+
+class ViewOwner(Protocol):
+    """Receives the changes in a view's life cycle."""
+
+    def on_loaded(self, view: ServiceView) -> None:
+        """Handle the end of a snapshot."""
+        ...
+
+    def on_resized(self, view: ServiceView, added_bytes: int) -> None:
+        """Account for a change in the view's size; this can close the view."""
+        ...
+
+    def close(self, view: ServiceView, retry_after_s: float = 0.0) -> None:
+        """Close a view, and do not open it again for ``retry_after_s`` seconds."""
+        ...
+
+
+class _Instances:
+    """A set of instances, with an estimate of the memory that they use."""
+
+    __slots__ = ("rows", "size_bytes", "sizes")
+
+    def __init__(self) -> None:
+        self.rows: dict[InstanceKey, Row] = {}
+        self.sizes: dict[InstanceKey, int] = {}
+        self.size_bytes = 0
+
+    def apply(self, change: Change) -> InstanceKey:
+        key = instance_key(change.instance)
+        if not change.is_removed:
+            size = _INSTANCE_BYTES + _BYTES_PER_WIRE_BYTE * change.wire_bytes
+            self.size_bytes += size - self.sizes.get(key, 0)
+            self.rows[key], self.sizes[key] = Row(change.instance), size
+            return key
+        row = self.rows.get(key)
+        # If a node's name changes case, the new spelling can arrive first.
+        if row is not None and row.record.node.node == change.instance.node.node:
+            del self.rows[key]
+            self.size_bytes -= self.sizes.pop(key)
+        return key
+
+
+class ServiceView:
+    """The instances of one service, updated by the events of a subscription.
+
+    A change costs time in proportion to the changed instances. A snapshot replaces the
+    instances only when it is complete, so readers never see a partial list.
+    """
+
+    def __init__(self, key: ViewKey, owner: ViewOwner) -> None:
+        self.key = key
+        self.index = 0
+        """The Raft index of the instances, or 0 before the first snapshot."""
+        self.is_live = False
+        """Whether a subscription is delivering the changes after ``index``."""
+        self.is_closed = False
+        self.contact_at = -math.inf
+        """If the view is not live, the monotonic time when it was last known to be
+        current.
+        """
+        self.interrupted_at = 0.0
+        """The monotonic time when the view stopped being live."""
+        self.version = Version()
+        """Notifies cached responses and blocking queries of the next change."""
+        self._owner = owner
+        self._instances = _Instances()
+        self._snapshot: _Instances | None = None
+        self._selections: dict[Hashable, Selection] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory that the view uses."""
+        snapshot = self._snapshot
+        return self._instances.size_bytes + (snapshot.size_bytes if snapshot else 0)
+
+    def select(self, args: ServiceSpecificRequest) -> Reply | None:
+        """Evaluate a query. Equal queries share the reply until the next change.
+
+        Return ``None`` if the view has no data, or if the query's filter is invalid.
+        """
+        if not self.index:
+            return None
+        key = selection_key(args)
+        selection = self._selections.get(key)
+        if selection is None:
+            try:
+                selection = Selection(args, self._instances.rows)
+            except ConsulError:
+                return None
+            if SELECTIONS_MAX.is_full(len(self._selections)):
+                del self._selections[next(iter(self._selections))]
+            self._selections[key] = selection
+        old = selection.reply
+        if old is not None and old.cells[0] is self.version:
+            return old
+        reply = selection.reply = StreamedReply(None, self.index, (self.version,))
+        if old is None or selection.is_changed:
+            reply.value, selection.is_changed = selection.rows(), False
+        else:
+            reply.value, reply.encoded = old.value, old.encoded
+        return reply
+
+    def notify(self) -> None:
+        """Invalidate the cached responses and wake the blocking queries."""
+        old, self.version = self.version, Version()
+        old.fire()
+
+    def discard(self) -> None:
+        """Drop the data of a view that its owner has closed."""
+        self.is_closed, self.is_live, self.index = True, False, 0
+        self._instances, self._snapshot = _Instances(), None
+        self._selections.clear()
+        self.notify()
+
+    # -- events of the subscription
+
+    def begin_snapshot(self) -> None:
+        """Collect the following changes as a new list of all instances."""
+        self._drop_snapshot()
+        self._snapshot = _Instances()
+
+    def apply(self, index: int, changes: Iterable[Change]) -> None:
+        """Apply the changes of one event atomically."""
+        target = self._snapshot or self._instances
+        before = target.size_bytes
+        for change in changes:
+            key = target.apply(change)
+            if target is self._instances:
+                self._update_selections(key, target.rows.get(key))
+        if target is self._instances:
+            self.index, self.is_live = max(index, 1), True
+            self.notify()
+        self._owner.on_resized(self, target.size_bytes - before)
+
+    def end_snapshot(self, index: int) -> None:
+        """Replace the instances with the collected snapshot."""
+        freed = 0
+        if self._snapshot is not None:
+            freed = self._instances.size_bytes
+            self._instances, self._snapshot = self._snapshot, None
+            self._selections.clear()
+        self.index, self.is_live = max(index, 1), True
+        self.notify()
+        self._owner.on_resized(self, -freed)
+        self._owner.on_loaded(self)
+
+    def resume(self) -> None:
+        """Mark the view as live, unless the server is sending a new snapshot."""
+        if self.index and not self.is_live and self._snapshot is None:
+            self.is_live = True
+            self.notify()
+
+    def interrupt(self, now: float, contact_at: float) -> None:
+        """Keep the instances, but record that changes are no longer arriving."""
+        self._drop_snapshot()
+        if self.is_live:
+            self.is_live = False
+            self.interrupted_at, self.contact_at = now, contact_at
+            self.notify()
+
+    def close(self, retry_after_s: float = 0.0) -> None:
+        """Close the view. Queries go to the servers for ``retry_after_s`` seconds."""
+        self._owner.close(self, retry_after_s)
+
+    def _drop_snapshot(self) -> None:
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None:
+            self._owner.on_resized(self, -snapshot.size_bytes)
+
+    def _update_selections(self, key: InstanceKey, row: Row | None) -> None:
+        for name, selection in list(self._selections.items()):
+            try:
+                selection.update(key, row)
+            except ConsulError:
+                del self._selections[name]

@@ -1,0 +1,84 @@
+"""Tracks when the subscribed server last had contact with the leader.
+
+A quiet subscription looks the same whether nothing changes or the server is cut off
+from the leader. A *probe* is a stale read with an empty result, whose metadata tells
+the two apart. One probe covers all views, and a change event replaces a probe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from asyncio import Future
+from collections.abc import Callable
+
+from pyconsul.lib.futures import succeed
+from pyconsul.types.messages import Reply
+
+PROBE_AFTER_S = 1.0
+"""The age of the last probe at which a stale read starts another one."""
+WAIT_AFTER_S = 1.5
+"""The age of the last probe at which a stale read waits for another one.
+
+This keeps ``X-Consul-LastContact`` below 2 s, the default ``max_stale`` of templates.
+"""
+WAIT_MAX_S = 0.25
+"""Seconds that reads wait for a probe. They then report the older contact time."""
+
+
+class LeaderContact:
+    """The leader contact of one server, measured with the function ``send_probe``."""
+
+    def __init__(self, send_probe: Callable[[], Future[Reply]]) -> None:
+        self.contact_at = -math.inf
+        self.has_leader = False
+        self._send_probe = send_probe
+        self._loop = asyncio.get_running_loop()
+        self._checked_at = -math.inf
+        self._probe: Future[None] | None = None
+        self._waiting: Future[None] | None = None
+        self.error: BaseException | None = None
+        """The error of the last probe, if it failed."""
+
+    def on_event(self) -> None:
+        """Record that the server has just applied a change from the leader."""
+        self.contact_at = self._checked_at = self._loop.time()
+        self.has_leader = True
+
+    def refresh(self) -> Future[None] | None:
+        """Start a probe if one is due; return a shared future if a reader must wait."""
+        age_s = self._loop.time() - self._checked_at
+        if age_s < PROBE_AFTER_S:
+            return None
+        self.probe()
+        waiting = self._waiting
+        return (
+            None if age_s < WAIT_AFTER_S or not waiting or waiting.done() else waiting
+        )
+
+    def probe(self) -> Future[None]:
+        """Start a probe unless one is in flight, and return its shared future."""
+        if self._probe is not None:
+            return self._probe
+        sent_at = self._loop.time()
+        probe = self._probe = self._loop.create_future()
+        waiting = self._waiting = self._loop.create_future()
+        timer = self._loop.call_later(WAIT_MAX_S, succeed, waiting, None)
+
+        def finish(done: Future[Reply]) -> None:
+            self._probe = None
+            self._checked_at = max(self._checked_at, sent_at)
+            self.error = TimeoutError() if done.cancelled() else done.exception()
+            self.has_leader = False
+            if self.error is None:
+                reply = done.result()
+                self.has_leader = reply.known_leader
+                if reply.known_leader or reply.last_contact_ms:
+                    contact_at = sent_at - reply.last_contact_ms / 1000
+                    self.contact_at = max(self.contact_at, contact_at)
+            timer.cancel()
+            succeed(waiting, None)
+            succeed(probe, None)
+
+        self._send_probe().add_done_callback(finish)
+        return probe

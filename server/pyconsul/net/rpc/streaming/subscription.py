@@ -1,0 +1,115 @@
+"""One view's subscription on one connection: its events, errors and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+
+from pyconsul.calls.views.registry import RETRY_S, UNSUITABLE_S
+from pyconsul.calls.views.view import ServiceView
+from pyconsul.lib.grpc import Status
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.net.rpc.streaming.events import read_event, subscribe_request
+from pyconsul.net.rpc.streaming.grpc_client import GrpcClient
+from pyconsul.net.rpc.streaming.leader_contact import LeaderContact
+from pyconsul_client.backoff import Backoff
+
+_log = logging.getLogger("agent.views")
+
+PATH = "/subscribe.StateChangeSubscription/Subscribe"
+RESUME_S = 2.0
+"""Seconds without a new snapshot after which a resumed view counts as live.
+
+A server does not confirm that it resumes a subscription at the requested index.
+"""
+_TRANSIENT = (Status.OK, Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
+
+
+class Subscription:
+    """Applies the events of one ``Subscribe`` call to a view."""
+
+    def __init__(
+        self,
+        view: ServiceView,
+        client: GrpcClient,
+        contact: LeaderContact,
+        datacenter: str,
+    ) -> None:
+        self._view = view
+        self._client = client
+        self._contact = contact
+        self._datacenter = datacenter
+        self._loop = asyncio.get_running_loop()
+        self._backoff = Backoff(0.5, 5.0, random.random, retries=3)
+        self._timer: asyncio.TimerHandle | None = None
+        self._cancel: Callable[[], None] | None = None
+        self._started_at = 0.0
+
+    def start(self) -> None:
+        """Subscribe, and resume at the view's index if the view has data."""
+        view = self._view
+        if self._client.is_full:
+            view.close(RETRY_S)
+            return
+        request = subscribe_request(view.key, view.index, self._datacenter)
+        self._cancel = self._client.start(PATH, request, self)
+        self._started_at = self._loop.time()
+        if view.index:
+            self._timer = self._loop.call_later(RESUME_S, view.resume)
+        else:
+            view.begin_snapshot()
+
+    def stop(self) -> None:
+        """Cancel the call. The view keeps its data."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._cancel is not None:
+            self._cancel()
+        self._timer = self._cancel = None
+        self._view.interrupt(self._loop.time(), self._contact.contact_at)
+
+    def receive(self, message: bytes) -> SlicedWork[None]:
+        """Apply an event; raises ``DecodeError``."""
+        event = yield from read_event(message)
+        view = self._view
+        if self._cancel is None:
+            return  # The call was cancelled while the event was being decoded.
+        if event.starts_snapshot:
+            view.interrupt(self._loop.time(), self._contact.contact_at)
+            view.begin_snapshot()
+        elif event.ends_snapshot:
+            view.end_snapshot(event.raft_index)
+        else:
+            if view.is_live:
+                self._contact.on_event()
+            view.apply(event.raft_index, event.changes)
+
+    def end(self, status: Status, text: str) -> None:
+        """Retry after a transient error, and otherwise close the view."""
+        view = self._view
+        self.stop()
+        _log.debug(
+            "subscription ended: service=%r status=%s error=%r",
+            view.key.service,
+            status.name,
+            text,
+        )
+        if self._loop.time() - self._started_at > RETRY_S:
+            self._backoff.reset()
+        delay_s = self._backoff.next_delay()
+        if status in _TRANSIENT and view.index and not self._backoff.exhausted:
+            self._timer = self._loop.call_later(delay_s, self.start)
+        elif status is Status.ABORTED and view.index:
+            # The token has changed or a snapshot was restored, so the data is invalid.
+            view.close()
+        elif status in (Status.DATA_LOSS, Status.UNIMPLEMENTED):
+            _log.info(
+                "falling back to blocking queries: service=%r reason=%r",
+                view.key.service,
+                text,
+            )
+            view.close(UNSUITABLE_S)
+        else:
+            view.close(RETRY_S)

@@ -1,0 +1,266 @@
+"""Keeps a client agent's views subscribed over one connection to one server.
+
+The connection exists only while there are views. It moves to another server if the
+server fails or loses contact with the leader, and the subscriptions resume there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from asyncio import Future, Task
+
+from pyconsul.calls.views.view import ServiceView
+from pyconsul.net.rpc.errors import RpcConnectionError
+from pyconsul.net.rpc.forwarder import CallPool
+from pyconsul.net.rpc.server_list import ServerList
+from pyconsul.net.rpc.streaming.grpc_client import GrpcClient
+from pyconsul.net.rpc.streaming.leader_contact import LeaderContact
+from pyconsul.net.rpc.streaming.subscription import Subscription
+from pyconsul.net.tls import OutgoingTls, connect_streams
+from pyconsul.types.messages import NodeSpecificRequest, Reply
+from pyconsul_client.backoff import Backoff
+from pyconsul_client.formats.host_port import split_host_port
+
+_log = logging.getLogger("agent.views")
+
+CHECK_S = 15.0
+"""Average seconds between checks that the server still has a leader."""
+PROBE_TIMEOUT_S = 10.0
+CONNECT_TIMEOUT_S = 30.0
+REFUSED_S = 60.0
+"""Seconds before a server is tried again that serves RPC but not subscriptions."""
+REBALANCE_S = 1800.0
+"""Average seconds after which the connection moves to the agent's preferred server."""
+_PROBE = NodeSpecificRequest(node="-", allow_stale=True)
+
+
+class Subscriber:
+    """The ``EventSource`` of a client agent; requires a running event loop."""
+
+    def __init__(
+        self,
+        servers: ServerList,
+        pool: CallPool,
+        tls: OutgoingTls | None,
+        datacenter: str,
+    ) -> None:
+        self._servers = servers
+        self._pool = pool
+        self._tls = tls
+        self._datacenter = datacenter
+        self._loop = asyncio.get_running_loop()
+        self._usable_at: dict[str, float] = {}
+        """The time from which each server that supports subscriptions can be used."""
+        self._views: dict[ServiceView, Subscription | None] = {}
+        self._address = ""
+        self._client: GrpcClient | None = None
+        self._contact: LeaderContact | None = None
+        self._task: Task[None] | None = None
+        self._wake = asyncio.Event()
+        self._must_reconnect = False
+        self._unreachable_until = 0.0
+
+    # -- the interface of views
+
+    @property
+    def contact_at(self) -> float:
+        """The monotonic time when the server last had contact with a leader."""
+        return self._contact.contact_at if self._contact else -math.inf
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether the subscribed server knows a leader."""
+        return self._contact is not None and self._contact.has_leader
+
+    @property
+    def is_available(self) -> bool:
+        """Whether a new subscription is likely to succeed."""
+        if self._client is not None:
+            return True
+        now = self._loop.time()
+        return now >= self._unreachable_until and any(
+            at <= now for at in self._usable_at.values()
+        )
+
+    def refresh_contact(self) -> Future[None] | None:
+        """Keep ``contact_at`` recent; return a shared future if a reader must wait."""
+        return self._contact.refresh() if self._contact else None
+
+    def subscribe(self, view: ServiceView) -> None:
+        """Keep a view current until ``unsubscribe``, across reconnections."""
+        self._views[view] = None
+        if self._client is not None:
+            self._start(view)
+        elif self._task is None or self._task.done():
+            self._task = self._loop.create_task(self._run())
+
+    def unsubscribe(self, view: ServiceView) -> None:
+        """Stop updating a view."""
+        if (subscription := self._views.pop(view, None)) is not None:
+            subscription.stop()
+
+    # -- the interface of the agent
+
+    def add_server(self, address: str) -> None:
+        """Add a live server that supports subscriptions."""
+        self._usable_at[address] = self._unreachable_until = 0.0
+        self._wake.set()
+
+    def remove_server(self, address: str) -> None:
+        """Stop using a server that has failed or left."""
+        self._usable_at.pop(address, None)
+        if address == self._address:
+            self.reconnect()
+
+    def reconnect(self) -> None:
+        """Replace the connection, as needed after the TLS settings have changed."""
+        self._must_reconnect = True
+        self._wake.set()
+
+    async def stop(self) -> None:
+        """Close the connection and accept no more subscriptions."""
+        self._usable_at.clear()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    # -- the connection
+
+    async def _run(self) -> None:
+        backoff = Backoff(0.25, 10.0, random.random)
+        while self._views:
+            began = self._loop.time()
+            try:
+                await self._use_a_server()
+            except Exception:
+                _log.exception("subscriptions failed")
+                self._close_views(all_views=True)
+            if self._loop.time() - began > CHECK_S:
+                backoff.reset()
+            delay_s = backoff.next_delay()
+            self._unreachable_until = self._loop.time() + delay_s
+            await self._sleep(delay_s)
+
+    async def _use_a_server(self) -> None:
+        """Serve the subscriptions from one server until that has to end."""
+        self._must_reconnect = False
+        now = self._loop.time()
+        addresses = self._servers.addresses
+        usable = [one for one in addresses if self._usable_at.get(one, math.inf) <= now]
+        chosen = await self._choose(usable)
+        if chosen is None:
+            # Views outlast an outage, but not while RPC could give current data.
+            others = [one for one in addresses if one not in usable]
+            self._close_views(all_views=await self._choose(others) is not None)
+            return
+        address, contact = chosen
+        try:
+            client = await self._connect(address)
+        except OSError as error:
+            _log.warning("cannot subscribe: server=%s error=%r", address, str(error))
+            await asyncio.shield(contact.probe())
+            if address in self._usable_at and contact.error is None:
+                self._usable_at[address] = self._loop.time() + REFUSED_S
+            self._close_views(all_views=False)
+            return
+        self._address, self._client, self._contact = address, client, contact
+        receiving = self._loop.create_task(client.run())
+        receiving.add_done_callback(lambda _: self._wake.set())
+        try:
+            for view in list(self._views):
+                self._start(view)
+            await self._supervise(receiving, contact)
+        finally:
+            self._address, self._client, self._contact = "", None, None
+            client.close()
+            for view, subscription in list(self._views.items()):
+                self._views[view] = None
+                if subscription is not None:
+                    subscription.stop()
+            receiving.cancel()
+            (outcome,) = await asyncio.gather(receiving, return_exceptions=True)
+        if isinstance(outcome, OSError):
+            _log.warning(
+                "subscriptions interrupted: server=%s error=%r",
+                address,
+                str(outcome) or "timeout",
+            )
+        elif isinstance(outcome, Exception):
+            raise outcome
+
+    async def _choose(self, addresses: list[str]) -> tuple[str, LeaderContact] | None:
+        """Return the first server that has a leader, or else one that responds."""
+        fallback = None
+        for address in addresses:
+            contact = LeaderContact(lambda address=address: self._probe(address))
+            await asyncio.shield(contact.probe())
+            if contact.has_leader:
+                return address, contact
+            if fallback is None and not isinstance(contact.error, RpcConnectionError):
+                fallback = address, contact
+        return fallback
+
+    def _probe(self, address: str) -> Future[Reply]:
+        return self._pool.call(
+            address, "Health.NodeChecks", _PROBE, timeout_s=PROBE_TIMEOUT_S
+        )
+
+    async def _connect(self, address: str) -> GrpcClient:
+        host, port = split_host_port(address)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            client = GrpcClient(*await connect_streams(host, port, self._tls))
+            try:
+                await client.handshake()
+            except BaseException:
+                client.close()
+                raise
+        return client
+
+    async def _supervise(self, receiving: Task[None], contact: LeaderContact) -> None:
+        """Return when the connection is lost or unused, or another server is better."""
+        rebalance_at = self._loop.time() + REBALANCE_S * random.uniform(0.5, 1.5)
+        while True:
+            check_s = CHECK_S if contact.has_leader else CHECK_S / 5
+            is_due = await self._sleep(check_s * random.uniform(0.75, 1.25))
+            if receiving.done() or self._must_reconnect or not self._views:
+                return
+            if not is_due:
+                continue
+            is_preferred = self._servers.first == self._address
+            if not is_preferred and self._loop.time() > rebalance_at:
+                return
+            probe = asyncio.shield(contact.probe())
+            await asyncio.wait((probe, receiving), return_when=asyncio.FIRST_COMPLETED)
+            if isinstance(contact.error, RpcConnectionError) or receiving.done():
+                return
+            if not contact.has_leader:
+                others = [one for one in self._usable_at if one != self._address]
+                better = await self._choose(others)
+                if better is not None and better[1].has_leader:
+                    return
+
+    async def _sleep(self, seconds: float) -> bool:
+        """Wait for a change of the servers; return whether the time ran out first."""
+        try:
+            async with asyncio.timeout(seconds):
+                await self._wake.wait()
+        except TimeoutError:
+            return True
+        self._wake.clear()
+        return False
+
+    def _start(self, view: ServiceView) -> None:
+        assert self._client is not None
+        assert self._contact is not None
+        subscription = Subscription(view, self._client, self._contact, self._datacenter)
+        self._views[view] = subscription
+        subscription.start()
+
+    def _close_views(self, *, all_views: bool) -> None:
+        """Close all views or those without data, so that their queries use RPC."""
+        for view in list(self._views):
+            if all_views or not view.index:
+                view.close()
