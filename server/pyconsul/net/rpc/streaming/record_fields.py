@@ -138,7 +138,13 @@ def extension(record: msgspec.Struct) -> bytes:
     if not lost:
         return b""
     plain = to_plain(record)
-    return message(EXTENSION, pack({wire: plain[wire] for wire in lost}))
+    # The RPC encoding omits some empty fields, which the record still distinguishes.
+    values = {
+        wire: plain.get(wire, getattr(record, name))
+        for name, wire in _names(type(record))
+        if wire in lost
+    }
+    return message(EXTENSION, pack(values))
 
 
 def read_extension(data: bytes, kind: type[S]) -> dict[str, Any]:
