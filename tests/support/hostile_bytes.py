@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import io
 import json
 import logging
 import time
@@ -19,6 +20,7 @@ from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
+from unittest import mock
 
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -284,24 +286,16 @@ def _http2_requests() -> bytes:
 
 def _grpc(data: bytes) -> None:
     async def main() -> None:
-        async def echo(request: bytes) -> Any:
-            yield request
+        def echo(call: Any, request: bytes) -> Any:
+            call.send(request)
+            return io.BytesIO()  # A handler only needs a close method.
 
-        class Writer:
-            def write(self, data: bytes) -> None:
-                """Nobody reads."""
-
-            def is_closing(self) -> bool:
-                return False
-
-            async def drain(self) -> None:
-                """Nothing waits."""
-
-        reader = asyncio.StreamReader()
-        reader.feed_data(data)
-        reader.feed_eof()
-        serving = GrpcConnection({"/a/b": echo}, reader, Writer())  # type: ignore[arg-type]
-        await serving.serve()
+        transport = mock.Mock(spec=asyncio.Transport)
+        transport.is_closing.return_value = False
+        connection = GrpcConnection(streaming_methods={"/a/b": echo})
+        connection.connection_made(transport)
+        connection.data_received(data)
+        connection.connection_lost(None)
 
     asyncio.run(main())
 

@@ -12,6 +12,7 @@ from typing import Any
 _VARINT, _BYTES = 0, 2
 _SIZE_OF_FIXED = {1: 8, 5: 4}
 _BITS_64 = (1 << 64) - 1
+_ONE_BYTE = [bytes([value]) for value in range(0x80)]
 
 
 class DecodeError(ValueError):
@@ -20,6 +21,8 @@ class DecodeError(ValueError):
 
 def varint(value: int) -> bytes:
     """Encode an integer as a varint; negative values use 64-bit two's complement."""
+    if 0 <= value < 0x80:
+        return _ONE_BYTE[value]
     value &= _BITS_64
     found = bytearray()
     while value > 0x7F:
@@ -36,6 +39,8 @@ def number(field: int, value: int) -> bytes:
 
 def message(field: int, body: bytes) -> bytes:
     """Encode an embedded message field."""
+    if field < 16 and len(body) < 0x80:  # The key and the length have one byte each.
+        return _ONE_BYTE[field << 3 | _BYTES] + _ONE_BYTE[len(body)] + body
     return varint(field << 3 | _BYTES) + varint(len(body)) + body
 
 
@@ -46,13 +51,15 @@ def text(field: int, value: str) -> bytes:
 
 def texts(field: int, values: Iterable[str] | None) -> bytes:
     """Encode a repeated string field."""
-    return b"".join(message(field, value.encode()) for value in values or ())
+    return b"".join([message(field, one.encode()) for one in values]) if values else b""
 
 
 def mapping(field: int, pairs: Mapping[str, str | bytes] | None) -> bytes:
     """Encode a map field with string keys and string or message values."""
+    if not pairs:
+        return b""
     found: list[bytes] = []
-    for key, value in (pairs or {}).items():
+    for key, value in pairs.items():
         body = value.encode() if isinstance(value, str) else value
         found.append(message(field, message(1, key.encode()) + message(2, body)))
     return b"".join(found)

@@ -458,6 +458,14 @@ class StateStore:
             )
         return read
 
+    def instance_groups(self, name: str, connect: bool) -> Read:
+        """Read the ``WatchedGroup`` list from which ``check_service_nodes`` reads."""
+        reads = self._reads.instance_groups
+        read = reads(name, connect)
+        if connect:
+            self._add_gateways(read, name, lambda one: reads(one, False))
+        return read
+
     def ingress_nodes(
         self, service: str, meta_filters: Meta = None, passing_only: bool = False
     ) -> Read:

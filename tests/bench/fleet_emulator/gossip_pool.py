@@ -156,7 +156,7 @@ class GossipPool(asyncio.DatagramProtocol):
         with contextlib.closing(writer), contextlib.suppress(*ended):
             size = int.from_bytes((await reader.readexactly(5))[1:])
             await reader.readexactly(size)
-            # A short message is the TCP fallback of a ping that is answered over UDP.
+            # A short message is the TCP fallback of a ping, whose ack is sent over UDP.
             if size > 300:
                 writer.write(self.full_state)
                 await writer.drain()

@@ -31,11 +31,10 @@ async def open_call(path, window=65535, idle_s=None):
     """Yield the client's connection and a function that waits for an event type."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=ours)
-    server_reader, server_writer = await asyncio.open_connection(sock=theirs)
-    server = GrpcConnection(
-        {}, server_reader, server_writer, {"/a/Greet": Greeter}, idle_s
+    _, server = await asyncio.get_running_loop().connect_accepted_socket(
+        lambda: GrpcConnection(bidi_methods={"/a/Greet": Greeter}, idle_s=idle_s),
+        theirs,
     )
-    serving = asyncio.create_task(server.serve())
     client = H2Connection()
     client.initiate_connection()
     client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
@@ -54,10 +53,9 @@ async def open_call(path, window=65535, idle_s=None):
     try:
         yield client, next_event
     finally:
-        serving.cancel()
+        server.abort()
         writer.close()
-        server_writer.close()
-        await asyncio.gather(serving, return_exceptions=True)
+        await asyncio.sleep(0)
 
 
 def test_a_window_that_settings_opens_is_used():

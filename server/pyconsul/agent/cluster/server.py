@@ -54,6 +54,7 @@ from pyconsul.net.rpc.forwarder import LeaderForwarder
 from pyconsul.net.rpc.pool import RpcPool, RpcPoolLimits
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
 from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
+from pyconsul.net.rpc.streaming import subscribe
 from pyconsul.net.rpc.wan_caller import WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
 from pyconsul.raft.messages import Settings
@@ -235,6 +236,8 @@ class ServerDelegate:
                 handshake_timeout_s=config.limits.rpc_handshake_timeout / SECOND,
             ),
         )
+        self.subscriptions = subscribe.Subscriptions(self.server)
+        self.rpc_server.grpc_methods[subscribe.PATH] = self.subscriptions.subscribe
         own.on_change.append(self._renew_tls)
         self._bootstrap = Bootstrap(
             self.driver,
@@ -393,6 +396,8 @@ class ServerDelegate:
                 server.blocking.waiters + collectors.subscribers(),
             )
             gauge("rpc.query_groups", len(server.blocking))
+            gauge("rpc.subscriptions", self.subscriptions.count)
+            gauge("rpc.subscription_feeds", self.subscriptions.feed_count)
             gauge("rpc.calls_waiting", service.running)
             gauge("rpc.connections", self.rpc_server.connections)
             gauge("area.connections.outgoing", self.areas.connections)

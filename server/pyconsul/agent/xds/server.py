@@ -235,21 +235,16 @@ class _Thread:
         proxies = self._proxies = make()
         handlers = {_PATH: partial(Stream, proxies)}
 
-        async def serve(
-            reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-        ) -> None:
-            try:
-                await GrpcConnection({}, reader, writer, handlers, IDLE_S).serve()
-            except OSError:
-                pass
-            except asyncio.CancelledError:
-                # The agent is stopping. Re-raising would make asyncio log an error.
-                writer.transport.abort()
-                return
-            writer.close()
+        connections: set[GrpcConnection] = set()
 
         def connection() -> asyncio.Protocol:
-            return asyncio.StreamReaderProtocol(asyncio.StreamReader(), serve)
+            made = GrpcConnection(
+                bidi_methods=handlers,
+                idle_s=IDLE_S,
+                on_close=lambda: connections.discard(made),
+            )
+            connections.add(made)
+            return made
 
         def detect_tls(tls_mode: TlsMode) -> asyncio.Protocol:
             return TlsDetector(tls_mode, connection)
@@ -266,3 +261,7 @@ class _Thread:
         await self._end.wait()
         for server in servers:
             server.close()
+        await asyncio.sleep(0)  # Connections that were just accepted get a transport.
+        for one in list(connections):
+            one.abort()
+        await asyncio.sleep(0)

@@ -35,6 +35,7 @@ from pyconsul.net.rpc.framing import (
     Methods,
     known_methods,
 )
+from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection, StreamingMethod
 from pyconsul.net.tls import (
     TAG_TLS,
     TAG_TLS_INSECURE,
@@ -119,7 +120,6 @@ class RpcServer:
         A Raft peer that connects over TLS must present a certificate for one of the
         names in ``raft_names``.
         """
-        self._caller = caller
         self.limits = limits or RpcServerLimits()
         methods = known_methods() if methods is None else methods
         self.service = Service(caller, methods, self.limits.max_message)
@@ -128,6 +128,7 @@ class RpcServer:
         self.raft = raft
         self.gossip = gossip
         self.snapshot = snapshot
+        self.grpc_methods: dict[str, StreamingMethod] = {}
         self._tls = tls
         self.raft_names = raft_names
         self._servers: list[asyncio.Server] = []
@@ -273,8 +274,12 @@ class RpcServer:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         elif tag == TAG_GRPC:
-            reader, writer = self.open_streams(transport, rest)
-            self.run("gRPC", writer, self._serve_grpc(reader, writer))
+            grpc = GrpcConnection(
+                streaming_methods=self.grpc_methods,
+                on_close=partial(self.forget, transport),
+            )
+            grpc.connection_made(transport)
+            _switch(transport, grpc, rest)
         else:
             reason = _REFUSED.get(tag, "unrecognized RPC byte")
             peer = transport.get_extra_info("peername")
@@ -325,16 +330,6 @@ class RpcServer:
         self.forget(plain)
         if secured is not None:
             inside.connection_made(secured)
-
-    async def _serve_grpc(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        # Only Consul's client agents use gRPC here, so HTTP/2 is imported on demand.
-        from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
-        from pyconsul.net.rpc.streaming.subscribe import PATH, subscribe
-
-        methods = {PATH: partial(subscribe, self._caller)}
-        await GrpcConnection(methods, reader, writer).serve()
 
     def open_streams(
         self, transport: asyncio.Transport, rest: bytes

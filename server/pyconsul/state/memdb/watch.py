@@ -131,6 +131,45 @@ class PrefixCellIndex(CellIndex):
         return super().pop_waiters(name)
 
 
+InstanceKey = tuple[str, str]
+"""The lookup keys of a service instance's node and of its ID."""
+
+
+class InstanceTracker(Protocol):
+    """A subscriber that is notified of each write to an instance of a service."""
+
+    def on_instance_written(self, key: InstanceKey) -> None:
+        """Record a write to an instance, which might still be rolled back."""
+        ...
+
+
+class ServiceCellIndex(CellIndex):
+    """Maps service names to their subscribers and to their instance trackers."""
+
+    __slots__ = ("trackers",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.trackers: dict[str, set[InstanceTracker]] = {}
+
+    def add_tracker(self, name: str, tracker: InstanceTracker) -> None:
+        """Report all writes to the instances of the service ``name`` to ``tracker``."""
+        self.trackers.setdefault(name, set()).add(tracker)
+
+    def remove_tracker(self, name: str, tracker: InstanceTracker) -> None:
+        """Stop reporting writes to ``tracker``."""
+        trackers = self.trackers.get(name)
+        if trackers is not None:
+            trackers.discard(tracker)
+            if not trackers:
+                del self.trackers[name]
+
+    def record_write(self, name: str, key: InstanceKey) -> None:
+        """Report a write to an instance of the service ``name`` to its trackers."""
+        for tracker in self.trackers.get(name, ()):
+            tracker.on_instance_written(key)
+
+
 class Cell:
     """A change notification for one piece of state, such as a KV key or a table.
 
@@ -170,16 +209,27 @@ class WatchSet:
     ``commit``.
     """
 
-    __slots__ = ("connect", "keys", "prefixes", "rows", "services", "tables", "touched")
+    __slots__ = (
+        "connect",
+        "generation",
+        "keys",
+        "prefixes",
+        "rows",
+        "services",
+        "tables",
+        "touched",
+    )
 
     def __init__(self) -> None:
         self.keys = CellIndex()
         self.prefixes = PrefixCellIndex()
-        self.services = CellIndex()
-        self.connect = CellIndex()
+        self.services = ServiceCellIndex()
+        self.connect = ServiceCellIndex()
         self.tables = CellIndex()
         self.rows = CellIndex()
         self.touched: list[tuple[CellIndex, str]] = []
+        self.generation = 0
+        """The number of times that all data was replaced, as by a restore."""
 
     def touch_key(self, key: str) -> None:
         """Mark a KV key as changed.
@@ -244,6 +294,7 @@ class WatchSet:
 
     def fire_all(self) -> None:
         """Wake all blocking queries and invalidate cached reads, as after a restore."""
+        self.generation += 1
         spaces = (
             self.keys,
             self.prefixes,

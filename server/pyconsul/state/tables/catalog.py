@@ -300,6 +300,7 @@ class Catalog:
             journal.undo.append(lambda: [self._add_to_groups(one) for one in instances])
         for instance in instances:
             self._remove_from_groups(instance)
+            self._notify_trackers(instance)
         names = {one.svc.service.lower() for one in instances}
         for lost in names:
             self._on_instance_removed(index, lost)
@@ -390,6 +391,7 @@ class Catalog:
         ``index`` is the Raft index of the write.
         """
         self._with_undo(self._remove_from_groups, self._add_to_groups, old)
+        self._notify_trackers(old)
         name = old.svc.service.lower()
         if new is None or new.service.lower() != name:
             self._on_instance_removed(index, name)
@@ -556,13 +558,28 @@ class Catalog:
     def _bump_instances(self, index: int, instances: Iterable[Instance]) -> None:
         journal = self.journal
         watch = journal.watch
+        # A node can have thousands of instances of a service, which is bumped once.
+        names: dict[str, None] = {}
+        destinations: dict[str, None] = {}
         for instance in instances:
             name = instance.svc.service.lower()
+            names[name] = None
+            watch.services.record_write(name, instance.key)
+            for dest in connect_names(instance.svc):
+                destinations[dest] = None
+                watch.connect.record_write(dest, instance.key)
+        for name in names:
             journal.set_index(f"service.{name}", index)
             watch.touch(watch.services, name)
-            for dest in connect_names(instance.svc):
-                self._bump_connect(index, dest)
-                watch.touch(watch.connect, dest)
+        for dest in destinations:
+            self._bump_connect(index, dest)
+            watch.touch(watch.connect, dest)
+
+    def _notify_trackers(self, removed: Instance) -> None:
+        watch = self.journal.watch
+        watch.services.record_write(removed.svc.service.lower(), removed.key)
+        for dest in connect_names(removed.svc):
+            watch.connect.record_write(dest, removed.key)
 
     def _bump_connect(self, index: int, dest: str) -> None:
         if dest in self.connect:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
+from typing import NamedTuple
 
-from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.state.memdb.watch import Cell, InstanceKey, Read, ServiceCellIndex
 from pyconsul.state.tables.catalog import (
     CONNECT,
     DOWNSTREAMS_CELL_PREFIX,
@@ -29,6 +30,14 @@ from pyconsul.types.records import Node, NodeService, NodeServices
 
 Meta = Mapping[str, str] | None
 _HEX = frozenset("0123456789abcdefABCDEF")
+
+
+class WatchedGroup(NamedTuple):
+    """The instances of a service, and the place where writes to them are reported."""
+
+    space: ServiceCellIndex
+    name: str
+    members: Mapping[InstanceKey, Instance]
 
 
 class CatalogReads:
@@ -105,6 +114,15 @@ class CatalogReads:
         rows = [instance.check_row() for instance in chosen]
         return self._service_read(rows, name, connect)
 
+    def instance_groups(self, name: str, connect: bool) -> Read:
+        """Return a list with the service's ``WatchedGroup``, in constant time."""
+        catalog, name = self._catalog, name.lower()
+        watch = catalog.journal.watch
+        group = (catalog.connect if connect else catalog.groups).get(name)
+        space = watch.connect if connect else watch.services
+        found = WatchedGroup(space, name, group.members if group else {})
+        return self._service_read([found], name, connect)
+
     def downstream_proxies(self, service: str) -> Read:
         """Return the proxies with this service as an upstream, sorted by node and ID.
 
@@ -156,7 +174,7 @@ class CatalogReads:
             chosen = [i for i in chosen if wanted <= _lower_tags(i)]
         return chosen
 
-    def _service_read(self, rows: list[Row], name: str, connect: bool) -> Read:
+    def _service_read(self, rows: object, name: str, connect: bool) -> Read:
         name = name.lower()
         journal = self._catalog.journal
         if connect:

@@ -1,36 +1,23 @@
 """A gRPC server for one connection: server-streaming and bidirectional methods.
 
-The h2 library implements HTTP/2. This module adds gRPC's framing: a five-byte prefix on
-each message, and the status in the trailers. Messages that a client has not read are
-buffered here, up to a limit.
+``pyconsul_client.http2`` implements HTTP/2. This module adds gRPC's framing: a
+five-byte prefix on each message, and the status in the trailers. A call has no task;
+its handler sends through a ``Call`` object whenever it has data.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
+from typing import Protocol, cast
 from urllib.parse import quote
 
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.errors import ErrorCodes
-from h2.events import (
-    ConnectionTerminated,
-    DataReceived,
-    Event,
-    RemoteSettingsChanged,
-    RequestReceived,
-    StreamEnded,
-    StreamReset,
-    WindowUpdated,
-)
-from h2.exceptions import ProtocolError
-from h2.settings import SettingCodes
-
 from pyconsul.lib.grpc import Status, framed, messages, only_message
+from pyconsul_client.http2 import hpack
+from pyconsul_client.http2.core import Connection
+from pyconsul_client.http2.errors import ErrorCode, RemoteProtocolError
+from pyconsul_client.http2.messages import Headers
 from pyconsul_client.limits import Limit
 
 _log = logging.getLogger(__name__)
@@ -43,13 +30,15 @@ closed.
 """
 REQUEST_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 << 20
-"""Maximum message size on a bidirectional stream, as in other gRPC servers."""
+"""The largest message that gRPC implementations accept by default."""
 UNREAD_BYTES_MAX = Limit(16 << 20, "subscription_bytes")
-"""Unread bytes buffered for a client agent's subscription; the subscription is closed
-and the client resubscribes.
+"""Unread bytes of a client agent's subscription or an Envoy's xDS stream; the stream is
+closed and the client resubscribes.
 """
-_READ_BYTES = 64 * 1024
-_RESPONSE_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
+_FRAMES_PER_ITERATION = 128
+_RESPONSE_HEADERS = hpack.encode(
+    [(b":status", b"200"), (b"content-type", b"application/grpc")]
+)
 
 
 class StatusError(Exception):
@@ -60,288 +49,303 @@ class StatusError(Exception):
         self.status = status
 
 
-Method = Callable[[bytes], AsyncGenerator[bytes, None]]
-
-
-class BidiHandler(Protocol):
-    """Handles a bidirectional stream and responds through the ``Call`` it was given."""
-
-    def receive(self, message: bytes) -> None:
-        """Handle a client message; raise ``StatusError`` to end the call."""
-        ...
+class Handler(Protocol):
+    """Handles a call and responds through the ``Call`` that it was given."""
 
     def close(self) -> None:
         """Release resources after either side has ended the call."""
         ...
 
 
-class Call:
-    """The server's handle on an open bidirectional stream."""
+class BidiHandler(Handler, Protocol):
+    """Handles a bidirectional stream."""
 
-    __slots__ = ("_connection", "_stream_id", "metadata")
+    def receive(self, message: bytes) -> None:
+        """Handle a client message; raise ``StatusError`` to end the call."""
+        ...
+
+
+StreamingMethod = Callable[["Call", bytes], Handler]
+"""Starts a server-streaming call from its request, or raises ``StatusError``."""
+BidiMethod = Callable[["Call"], BidiHandler]
+
+
+class Call:
+    """The server's handle on an open call. Sending after its end does nothing."""
+
+    __slots__ = (
+        "_connection",
+        "handler",
+        "is_active",
+        "metadata",
+        "path",
+        "receive",
+        "request",
+        "stream_id",
+    )
 
     def __init__(
-        self,
-        connection: GrpcConnection,
-        stream_id: int,
-        metadata: Mapping[bytes, bytes],
+        self, connection: GrpcConnection, stream_id: int, headers: Headers
     ) -> None:
         self._connection = connection
-        self._stream_id = stream_id
-        self.metadata = metadata
+        self.stream_id = stream_id
+        self.path = headers.get(b":path", b"").decode("latin-1")
+        self.metadata: Mapping[bytes, bytes] = headers
+        self.request = bytearray()
+        self.is_active = False
+        self.handler: Handler | None = None
+        self.receive: Callable[[bytes], None] | None = None
 
     def send(self, message: bytes) -> None:
         """Send a message, buffering it if the client is not ready to read."""
-        self._connection.send_message(self._stream_id, message)
+        self._connection.send(self, framed(message))
+
+    def send_framed(self, data: bytes) -> None:
+        """Send any number of messages that are already framed, in one write."""
+        self._connection.send(self, data)
+
+    def can_send(self, on_writable: Callable[[], None]) -> bool:
+        """Return whether the client has accepted all data that was sent so far.
+
+        If not, ``on_writable`` is called once it has.
+        """
+        return self._connection.can_send(self, on_writable)
 
     def end(self, status: Status, text: str = "") -> None:
         """End the call with a gRPC status and an optional message."""
-        self._connection.end(self._stream_id, status, text)
+        self._connection.end(self, status, text)
 
 
-class _Stream:
-    __slots__ = (
-        "handler",
-        "is_active",
-        "path",
-        "request",
-        "task",
-        "trailers",
-        "unsent",
-    )
+class GrpcConnection(asyncio.Protocol):
+    """Serves gRPC on one connection. The method tables are keyed by request path.
 
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self.is_active = False
-        self.request = bytearray()
-        self.unsent = bytearray()
-        self.trailers: list[tuple[str, str]] | None = None
-        self.task: asyncio.Task[None] | None = None
-        self.handler: BidiHandler | None = None
-
-
-class GrpcConnection:
-    """Serves gRPC on one connection until the client disconnects.
-
-    ``methods`` maps request paths to the handlers of server-streaming methods.
-    ``talks`` maps request paths to the handlers of bidirectional methods.
+    If ``idle_s`` is set, the connection is closed after that many seconds without an
+    active call. A call becomes active with its first complete message.
     """
 
     def __init__(
         self,
-        methods: Mapping[str, Method],
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        talks: Mapping[str, Callable[[Call], BidiHandler]] | None = None,
+        *,
+        streaming_methods: Mapping[str, StreamingMethod] | None = None,
+        bidi_methods: Mapping[str, BidiMethod] | None = None,
         idle_s: float | None = None,
+        on_close: Callable[[], object] | None = None,
     ) -> None:
-        """Create the gRPC server for one connection.
-
-        If ``idle_s`` is set, the connection is closed after that many seconds without
-        an active call. A call becomes active with its first complete message.
-        """
+        self._streaming_methods = streaming_methods or {}
+        self._bidi_methods = bidi_methods or {}
         self._idle_s = idle_s
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._methods = methods
-        self._bidi_methods = talks or {}
-        self._reader = reader
-        self._writer = writer
-        self._streams: dict[int, _Stream] = {}
-        self._http = H2Connection(H2Configuration(client_side=False))
+        self._on_close = on_close
+        self._loop = asyncio.get_running_loop()
+        self._transport = cast("asyncio.Transport", None)
+        self._calls: dict[int, Call] = {}
+        self._blocked: dict[Call, Callable[[], None]] = {}
+        self._http = Connection(self, is_client=False, max_streams=STREAMS_MAX)
+        self._is_processing = self._has_backlog = False
+        self._is_writing_paused = self._is_reading_paused = False
 
-    async def serve(self) -> None:
-        """Serve requests until the connection closes; can raise ``OSError``."""
-        self._http.initiate_connection()
-        self._http.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX})
+    # -- transport events
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the server's settings and start the idle timer."""
+        self._transport = cast("asyncio.Transport", transport)
         self._flush()
         self._close_if_idle(was_active=True)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Close the handlers of all open calls."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._http.close()
+        for call in list(self._calls.values()):
+            self._forget(call)
+        if self._on_close is not None:
+            self._on_close()
+
+    def data_received(self, data: bytes) -> None:
+        """Process received frames, a limited number per event loop iteration."""
+        self._http.feed(data)
+        if not self._has_backlog:
+            self._process()
+
+    def pause_writing(self) -> None:
+        """Stop sending, and stop accepting requests, until the client reads again."""
+        self._is_writing_paused = True
+        self._update_reading()
+
+    def resume_writing(self) -> None:
+        """Continue to send after the socket's buffer has drained."""
+        self._is_writing_paused = False
+        # The transport can call this from within a write.
+        self._loop.call_soon(self._continue_sending)
+
+    def abort(self) -> None:
+        """Close the connection immediately."""
+        self._transport.abort()
+
+    def _process(self) -> None:
+        self._is_processing = True
         try:
-            while data := await self._reader.read(_READ_BYTES):
-                for event in self._http.receive_data(data):
-                    if isinstance(event, ConnectionTerminated):
-                        return
-                    self._handle_event(event)
-                self._flush()
-                await self._writer.drain()
-        except ProtocolError as error:
+            now = self._loop.time()
+            self._has_backlog = self._http.process(now, _FRAMES_PER_ITERATION)
+        except RemoteProtocolError as error:
             _log.warning("rpc: gRPC: %s", error)
-            self._flush()
+            self._has_backlog = False
+            for call in list(self._calls.values()):
+                self._forget(call)
         finally:
-            if self._idle_timer is not None:
-                self._idle_timer.cancel()
-            for stream_id, stream in list(self._streams.items()):
-                if stream.handler is not None:
-                    self._forget(stream_id)
-            tasks = [one.task for one in self._streams.values() if one.task is not None]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            self._is_processing = False
+        self._continue_sending()
+        if self._http.is_closing and not self._calls:
+            self._transport.close()
+        elif self._has_backlog:
+            self._loop.call_soon(self._process)
+
+    def _continue_sending(self) -> None:
+        self._flush()
+        self._update_reading()
+        for call in [one for one in self._blocked if self._is_writable(one)]:
+            if (on_writable := self._blocked.pop(call, None)) is not None:
+                on_writable()
+
+    def _update_reading(self) -> None:
+        pause = self._is_writing_paused or self._has_backlog
+        if pause != self._is_reading_paused and not self._transport.is_closing():
+            self._is_reading_paused = pause
+            if pause:
+                self._transport.pause_reading()
+            else:
+                self._transport.resume_reading()
 
     def _close_if_idle(self, was_active: bool) -> None:
-        """Close the connection if two consecutive idle checks found no active call.
-
-        ``was_active`` says whether the previous check found an active call. If the
-        connection stays open, the next check is scheduled.
-        """
+        """Close the connection if two consecutive idle checks found no active call."""
         if self._idle_s is None:
             return
-        is_active = any(stream.is_active for stream in self._streams.values())
+        is_active = any(call.is_active for call in self._calls.values())
         if not is_active and not was_active:
             IDLE_S.reached()
-            self._writer.transport.abort()
+            self.abort()
             return
-        self._idle_timer = asyncio.get_running_loop().call_later(
+        self._idle_timer = self._loop.call_later(
             self._idle_s / 2, self._close_if_idle, is_active
         )
 
-    def _handle_event(self, event: Event) -> None:
-        if isinstance(event, RequestReceived):
-            headers = dict(event.headers or ())
-            path = headers.get(b":path", b"").decode("latin-1")
-            stream = self._streams[event.stream_id] = _Stream(path)
-            if path in self._bidi_methods:
-                self._http.send_headers(event.stream_id, _RESPONSE_HEADERS)
-                call = Call(self, event.stream_id, headers)
-                stream.handler = self._bidi_methods[path](call)
-            elif path not in self._methods:
-                # A streaming client never ends its request, so do not wait for that.
-                self._http.send_headers(event.stream_id, _RESPONSE_HEADERS)
-                text = f"unknown method {path}"
-                self.end(event.stream_id, Status.UNIMPLEMENTED, text)
-        elif isinstance(event, DataReceived):
-            size = event.flow_controlled_length
-            self._http.acknowledge_received_data(size, event.stream_id)
-            stream = self._streams.get(event.stream_id)
-            if stream is None:
-                return
-            stream.request += event.data
-            if stream.handler is not None:
-                self._deliver(event.stream_id, stream, stream.handler)
-            limit = REQUEST_BYTES_MAX if stream.handler is None else MESSAGE_BYTES_MAX
-            if len(stream.request) > limit:
-                self._reset(event.stream_id)
-        elif isinstance(event, StreamEnded):
-            stream = self._streams.get(event.stream_id)
-            if stream is not None and stream.handler is not None:
-                self.end(event.stream_id, Status.OK)
-            elif stream is not None and stream.trailers is None:
-                work = self._run_method(event.stream_id, stream)
-                stream.task = asyncio.get_running_loop().create_task(work)
-        elif isinstance(event, StreamReset):
-            self._forget(event.stream_id)
-        elif isinstance(event, WindowUpdated) and event.stream_id:
-            self._send(event.stream_id)
-        elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
-            # SETTINGS can enlarge the windows of all open streams (RFC 9113, 6.9.2).
-            for stream_id in [*self._streams]:
-                self._send(stream_id)
+    # -- HTTP/2 events
 
-    def _deliver(self, stream_id: int, stream: _Stream, handler: BidiHandler) -> None:
-        """Pass each complete buffered message to the stream's handler."""
+    def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
+        """Start a call."""
+        call = self._calls[stream_id] = Call(self, stream_id, headers)
+        self._http.send_headers(stream_id, _RESPONSE_HEADERS, is_last=False)
+        if (method := self._bidi_methods.get(call.path)) is not None:
+            handler = call.handler = method(call)
+            call.receive = handler.receive
+        elif call.path not in self._streaming_methods:
+            # A streaming client never ends its request, so do not wait for that.
+            call.end(Status.UNIMPLEMENTED, f"unknown method {call.path}")
+        if is_last:
+            self.on_data(stream_id, b"", True)
+
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        """Pass each complete request message to the call's handler."""
+        call = self._calls.get(stream_id)
+        if call is None:
+            return
+        call.request += data
         try:
-            for message in messages(stream.request):
-                stream.is_active = True
-                handler.receive(message)
+            self._deliver(call, is_last)
         except StatusError as error:
-            self.end(stream_id, error.status, str(error))
+            call.end(error.status, str(error))
         except ValueError as error:
-            self.end(stream_id, Status.INVALID_ARGUMENT, str(error))
+            call.end(Status.INVALID_ARGUMENT, str(error))
         except Exception:
-            _log.exception("rpc: gRPC: call failed: path=%s", stream.path)
-            self.end(stream_id, Status.UNKNOWN, "internal error")
+            _log.exception("rpc: gRPC: call failed: path=%s", call.path)
+            call.end(Status.UNKNOWN, "internal error")
 
-    def send_message(self, stream_id: int, message: bytes) -> None:
-        """Send a message on a bidirectional stream; drop it if the call has ended."""
-        stream = self._streams.get(stream_id)
-        if stream is None or stream.trailers is not None:
-            return
-        stream.unsent += framed(message)
-        if UNREAD_BYTES_MAX.is_below(len(stream.unsent)):
-            stream.unsent.clear()
-            text = "the client reads too slowly"
-            self.end(stream_id, Status.RESOURCE_EXHAUSTED, text)
-            return
-        self._send(stream_id)
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:
+        """Treat trailers as the end of the request."""
+        self.on_data(stream_id, b"", True)
+
+    def on_reset(self, stream_id: int, code: int) -> None:
+        """Close the handler of a call that the client has cancelled."""
+        if (call := self._calls.get(stream_id)) is not None:
+            self._forget(call)
+
+    def on_drained(self, stream_id: int) -> None:
+        """Do nothing, because blocked calls are checked after each flush."""
+
+    def _deliver(self, call: Call, is_last: bool) -> None:
+        if call.receive is not None:
+            for message in messages(call.request):
+                call.is_active = True
+                call.receive(message)
+            if len(call.request) > MESSAGE_BYTES_MAX:
+                self._reset(call)
+            elif is_last:
+                call.end(Status.OK)
+        elif len(call.request) > REQUEST_BYTES_MAX:
+            self._reset(call)
+        elif is_last:
+            request = only_message(call.request)
+            call.request.clear()
+            call.is_active = True
+            call.handler = self._streaming_methods[call.path](call, request)
+
+    # -- sending
+
+    def send(self, call: Call, data: bytes) -> None:
+        """Send framed messages, or reset a call whose client reads too slowly."""
+        http, stream_id = self._http, call.stream_id
+        queued = http.queued_bytes_of(stream_id)
+        if queued and UNREAD_BYTES_MAX.is_below(queued + len(data)):
+            self._reset(call)
+        else:
+            http.send_data(stream_id, data, is_last=False)
         self._flush()
 
-    def end(self, stream_id: int, status: Status, text: str = "") -> None:
+    def can_send(self, call: Call, on_writable: Callable[[], None]) -> bool:
+        """Return whether a call is writable, or arrange to call ``on_writable``."""
+        if self._is_writable(call):
+            return True
+        self._blocked[call] = on_writable
+        return False
+
+    def end(self, call: Call, status: Status, text: str) -> None:
         """End a call by sending its gRPC status in the trailers."""
-        stream = self._streams.get(stream_id)
-        if stream is None or stream.trailers is not None:
-            return
-        trailers = [("grpc-status", str(int(status)))]
+        trailers = [(b"grpc-status", b"%d" % status)]
         if text:
-            trailers.append(("grpc-message", quote(text, safe=" :,;'()[]/")))
-        stream.trailers = trailers
-        if stream.handler is not None:
-            stream.handler.close()
-        self._send(stream_id)
+            trailers.append((b"grpc-message", quote(text, " :,;'()[]/").encode()))
+        self._http.send_headers(call.stream_id, hpack.encode(trailers), is_last=True)
+        self._forget(call)
         self._flush()
 
-    async def _run_method(self, stream_id: int, stream: _Stream) -> None:
-        status, text = Status.OK, ""
-        self._http.send_headers(stream_id, _RESPONSE_HEADERS)
-        self._flush()
-        try:
-            try:
-                request = only_message(stream.request)
-            except ValueError as error:
-                raise StatusError(Status.INVALID_ARGUMENT, str(error)) from None
-            responses = self._methods[stream.path](request)
-            async with contextlib.aclosing(responses):
-                async for message in responses:
-                    stream.unsent += framed(message)
-                    if UNREAD_BYTES_MAX.is_below(len(stream.unsent)):
-                        text = "the client reads too slowly"
-                        raise StatusError(Status.RESOURCE_EXHAUSTED, text)
-                    self._send(stream_id)
-                    self._flush()
-        except StatusError as error:
-            status, text = error.status, str(error)
-            if status is Status.RESOURCE_EXHAUSTED:
-                stream.unsent.clear()
-        except Exception:
-            _log.exception("rpc: gRPC: call failed: path=%s", stream.path)
-            status, text = Status.UNKNOWN, "internal error"
-        self.end(stream_id, status, text)
+    def _is_writable(self, call: Call) -> bool:
+        http = self._http
+        # The limit for the whole connection bounds a client with many stalled calls.
+        return (
+            not self._is_writing_paused
+            and http.queued_bytes < UNREAD_BYTES_MAX
+            and not http.queued_bytes_of(call.stream_id)
+        )
 
-    def _send(self, stream_id: int) -> None:
-        """Send as much buffered data as the flow control window allows."""
-        stream = self._streams.get(stream_id)
-        if stream is None:
-            return
-        http, unsent = self._http, stream.unsent
-        try:
-            while unsent:
-                size = min(
-                    http.local_flow_control_window(stream_id),
-                    http.max_outbound_frame_size,
-                    len(unsent),
-                )
-                if size <= 0:
-                    return
-                http.send_data(stream_id, bytes(unsent[:size]))
-                del unsent[:size]
-            if stream.trailers is not None:
-                http.send_headers(stream_id, stream.trailers, end_stream=True)
-                del self._streams[stream_id]
-        except ProtocolError:  # The client has just reset the stream.
-            self._forget(stream_id)
+    def _reset(self, call: Call) -> None:
+        # gRPC clients report this code as RESOURCE_EXHAUSTED.
+        self._http.reset(call.stream_id, ErrorCode.ENHANCE_YOUR_CALM)
+        self._forget(call)
 
-    def _reset(self, stream_id: int) -> None:
-        self._http.reset_stream(stream_id, ErrorCodes.ENHANCE_YOUR_CALM)
-        self._forget(stream_id)
-
-    def _forget(self, stream_id: int) -> None:
-        stream = self._streams.pop(stream_id, None)
-        if stream is None:
-            return
-        if stream.task is not None:
-            stream.task.cancel()
-        if stream.handler is not None and stream.trailers is None:
-            stream.handler.close()
+    def _forget(self, call: Call) -> None:
+        self._calls.pop(call.stream_id, None)
+        self._blocked.pop(call, None)
+        handler, call.handler, call.receive = call.handler, None, None
+        call.request.clear()
+        if handler is not None:
+            handler.close()
 
     def _flush(self) -> None:
-        data = self._http.data_to_send()
-        if data and not self._writer.is_closing():
-            self._writer.write(data)
+        if self._is_processing:
+            return
+        http, transport = self._http, self._transport
+        while http.has_output and not transport.is_closing():
+            data = http.data_to_send(is_paused=self._is_writing_paused)
+            if not data:
+                return
+            transport.write(data)

@@ -1,106 +1,371 @@
-"""The ``Subscribe`` gRPC method: service health events built on blocking queries.
+"""The ``Subscribe`` gRPC method, which sends a service's instances and their changes.
 
-A client first receives the current instances, then the differences between successive
-``Health.ServiceNodes`` results. A subscription therefore waits like any other blocking
-query, and identical subscriptions share one evaluation.
+A subscription is a position in its service's feed. It has no task and no buffer: it is
+put in a work queue when it has something to do, and the queues run in time slices. A
+busy server therefore sends more events per write instead of falling behind.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
-from pyconsul.calls.watch import Watch
-from pyconsul.lib.grpc import Status
-from pyconsul.lib.protobuf import DecodeError
-from pyconsul.net.rpc.streaming.grpc_server import StatusError
-from pyconsul.net.rpc.streaming.messages import (
-    SERVICE_HEALTH,
-    SERVICE_HEALTH_CONNECT,
-    batch,
-    deregister_event,
-    end_of_snapshot,
-    instance_event,
-    new_snapshot,
-    read_subscription,
+from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.rules import Level
+from pyconsul.endpoints.catalog import can_read_instance
+from pyconsul.endpoints.server import Server
+from pyconsul.lib.grpc import Status, framed
+from pyconsul.lib.protobuf import number
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
+from pyconsul.net.rpc.streaming import messages
+from pyconsul.net.rpc.streaming.feed import (
+    Event,
+    Feed,
+    Source,
+    Update,
+    UpdateList,
+    encode_change,
 )
+from pyconsul.net.rpc.streaming.grpc_server import UNREAD_BYTES_MAX, Call, StatusError
+from pyconsul.net.rpc.streaming.remote_source import RemoteSource, status_of
+from pyconsul.state.service_tracker import ServiceTracker
 from pyconsul.types.durations import MINUTE
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.messages import Caller, Row, ServiceSpecificRequest
+from pyconsul.types.errors import ConsulError, NoLeaderError
+from pyconsul.types.messages import Cell, ServiceSpecificRequest
+
+_log = logging.getLogger(__name__)
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
-WAIT = 10 * MINUTE
+WRITE_BYTES = 64 * 1024
+"""The size at which a subscription stops adding messages to one write."""
+_SNAPSHOT_STEP = 32
+"""The number of instances that are filtered and encoded without yielding."""
+_LEADER_POLL_S = 0.05
 
-Rows = dict[tuple[str, str], Row]
+_FeedKey = tuple[str, bool, str, str]
+"""A service name, whether the topic is Connect, and a remote datacenter and token."""
 
 
-async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, None]:
-    """Serve a ``Subscribe`` call by yielding encoded service health events.
+class _WorkQueue:
+    """Runs a job for each queued subscription, in time slices."""
 
-    The events continue until the client disconnects. Raises ``StatusError``.
-    """
-    try:
-        subscription = read_subscription(request)
-    except DecodeError as error:
-        raise StatusError(Status.INVALID_ARGUMENT, str(error)) from error
-    if subscription.topic not in (SERVICE_HEALTH, SERVICE_HEALTH_CONNECT):
-        text = f"topic {subscription.topic} is not served"
-        raise StatusError(Status.UNKNOWN, text)
-    query = ServiceSpecificRequest(
-        service_name=subscription.key,
-        connect=subscription.topic == SERVICE_HEALTH_CONNECT,
-        token=subscription.token,
-        datacenter=subscription.datacenter,
-        allow_stale=True,
-        max_query_time=WAIT,
+    def __init__(self, job: Callable[[_Subscription], SlicedWork[None] | None]) -> None:
+        self._job = job
+        self._queued: dict[_Subscription, None] = {}
+        self._is_running = False
+
+    def add(self, subscription: _Subscription) -> None:
+        self.add_all({subscription: None})
+
+    def add_all(self, subscriptions: dict[_Subscription, None]) -> None:
+        self._queued.update(subscriptions)
+        if not self._is_running:
+            self._is_running = True
+            # The caller can be in the middle of a Raft command or a socket write.
+            asyncio.get_running_loop().call_soon(run_sliced, self._run())
+
+    def _run(self) -> SlicedWork[None]:
+        while self._queued:
+            subscriptions, self._queued = self._queued, {}
+            for subscription in subscriptions:
+                try:
+                    if (steps := self._job(subscription)) is not None:
+                        yield from steps
+                except Exception as error:
+                    subscription.fail(error)
+                yield
+        self._is_running = False
+
+
+class Subscriptions:
+    """All subscriptions of a server, and the feeds that they follow."""
+
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.count = 0
+        # With separate queues, changes do not wait for thousands of snapshots.
+        self.admissions = _WorkQueue(_Subscription.admit)
+        self.snapshots = _WorkQueue(_Subscription.send_snapshot)
+        self.events = _WorkQueue(_Subscription.send_events)
+        self._feeds: dict[_FeedKey, tuple[Feed, dict[_Subscription, None]]] = {}
+        self._leader_contact: asyncio.Task[None] | None = None
+
+    @property
+    def feed_count(self) -> int:
+        """The number of feeds that have subscribers."""
+        return len(self._feeds)
+
+    def subscribe(self, call: Call, data: bytes) -> _Subscription:
+        """Start a ``Subscribe`` call; raises ``StatusError`` or ``DecodeError``."""
+        request = messages.read_subscription(data)
+        topics = (messages.SERVICE_HEALTH, messages.SERVICE_HEALTH_CONNECT)
+        if request.topic not in topics:
+            raise StatusError(Status.UNKNOWN, f"topic {request.topic} is not served")
+        subscription = _Subscription(self, call, request)
+        self.count += 1
+        self.admissions.add(subscription)
+        return subscription
+
+    def is_local(self, request: messages.Subscription) -> bool:
+        """Return whether a request is for this server's datacenter."""
+        return request.datacenter in ("", self.server.options.datacenter)
+
+    def feed_for(
+        self, request: messages.Subscription
+    ) -> tuple[Feed, dict[_Subscription, None]]:
+        """Return a request's feed, and the subscriptions to wake for its events."""
+        name = request.key.lower()
+        connect = request.topic == messages.SERVICE_HEALTH_CONNECT
+        open_source: Callable[[Callable[[], None]], Source]
+        if self.is_local(request):
+            key = (name, connect, "", "")
+            open_source = partial(ServiceTracker, self.server.state, name, connect)
+        else:
+            key = (request.key, connect, request.datacenter, request.token)
+            query = ServiceSpecificRequest(
+                service_name=request.key,
+                connect=connect,
+                token=request.token,
+                datacenter=request.datacenter,
+                allow_stale=True,
+                max_query_time=10 * MINUTE,
+            )
+            open_source = partial(RemoteSource, self.server, query)
+        if key not in self._feeds:
+            followers: dict[_Subscription, None] = {}
+            on_event = partial(self.events.add_all, followers)
+            feed = Feed(open_source, on_event, partial(self._feeds.__delitem__, key))
+            self._feeds[key] = feed, followers
+        return self._feeds[key]
+
+    def leader_contact(self) -> asyncio.Future[None]:
+        """Return a future that completes when a restarted server has applied its log.
+
+        It fails with ``NoLeaderError`` after the RPC hold timeout.
+        """
+        if self._leader_contact is None or self._leader_contact.done():
+            self._leader_contact = asyncio.create_task(self._wait_for_leader())
+        return self._leader_contact
+
+    async def _wait_for_leader(self) -> None:
+        server = self.server
+        deadline = server.now() + server.options.rpc_hold_timeout_s
+        while not server.log.has_leader_contact:
+            if server.now() >= deadline:
+                raise NoLeaderError
+            await asyncio.sleep(_LEADER_POLL_S)
+
+
+class _Subscription:
+    """One ``Subscribe`` call: its permissions and its position in a feed."""
+
+    __slots__ = (
+        "_authorizer",
+        "_call",
+        "_feed",
+        "_followers",
+        "_is_authorized",
+        "_is_closed",
+        "_owner",
+        "_position",
+        "_reads_all_nodes",
+        "_request",
+        "_snapshot",
+        "_snapshot_at",
+        "_token_cells",
     )
-    watch = Watch(caller, "Health.ServiceNodes", query)
-    rows, index = await _next_rows(watch)
-    if subscription.index != index:
-        if subscription.index:
-            yield new_snapshot()
-        for row in rows.values():
-            yield instance_event(index, row.record)
-        yield end_of_snapshot(index)
-    while True:
-        newer, at = await _next_rows(watch)
-        if at < index:
-            raise StatusError(Status.ABORTED, "the state was replaced")
-        events = _differences(rows, newer, at)
-        rows, index = newer, at
-        if len(events) > 1:
-            yield batch(index, events)
-        elif events:
-            yield events[0]
 
+    def __init__(
+        self, owner: Subscriptions, call: Call, request: messages.Subscription
+    ) -> None:
+        self._owner = owner
+        self._call = call
+        self._request = request
+        self._authorizer: Authorizer = ALLOW_ALL
+        self._token_cells: Sequence[Cell] = ()
+        self._is_authorized = self._is_closed = False
+        self._reads_all_nodes = True
+        self._feed: Feed | None = None
+        self._followers: dict[_Subscription, None] | None = None
+        self._position: Event | None = None
+        self._snapshot: UpdateList | None = None
+        self._snapshot_at = 0
 
-async def _next_rows(watch: Watch) -> tuple[Rows, int]:
-    try:
-        reply = await anext(watch)
-    except PermissionDeniedError as error:
-        raise StatusError(Status.PERMISSION_DENIED, str(error)) from error
-    except ConsulError as error:
-        raise StatusError(Status.UNAVAILABLE, str(error)) from error
-    return {_key(row.record): row for row in reply.value}, reply.index
+    # -- start and end
 
+    def admit(self) -> None:
+        """Check the token, at the start and after each write that can affect it."""
+        owner, server = self._owner, self._owner.server
+        if self._is_closed:
+            return
+        if not owner.is_local(self._request):
+            self._join()
+        elif self._feed is None and not server.log.has_leader_contact:
+            self._after(owner.leader_contact(), partial(owner.admissions.add, self))
+        elif (lookup := server.resolver.prepare(self._request.token)) is not None:
+            self._after(lookup, self._authorize)
+        else:
+            self._authorize()
 
-def _key(instance: Any) -> tuple[str, str]:
-    return instance.node.node, instance.service.id
+    def _after(self, future: asyncio.Future[Any], then: Callable[[], None]) -> None:
+        def on_done(_: object) -> None:
+            try:
+                if future.cancelled():
+                    raise ConsulError("the server is shutting down")
+                future.result()
+                if not self._is_closed:
+                    then()
+            except Exception as error:
+                self.fail(error)
 
+        future.add_done_callback(on_done)
 
-def _differences(old: Rows, new: Rows, index: int) -> list[bytes]:
-    """Return the register and deregister events between two sets of service instances.
+    def _authorize(self) -> None:
+        server, token = self._owner.server, self._request.token
+        authorizer = server.resolver.resolve(token)
+        if self._feed is None:
+            if server.limiter.active:
+                method, leads = "Health.ServiceNodes", server.log.is_leader
+                server.limiter.check(method, server.now(), writes=False, leads=leads)
+            self._authorizer = authorizer
+            lowest = authorizer.decide_prefix("node", "").level
+            self._reads_all_nodes = lowest >= Level.READ
+            self._join()
+        elif authorizer is self._authorizer:
+            self._is_authorized = True
+            self._wake()
+        else:
+            # The client then discards the data that it received with old permissions.
+            raise StatusError(Status.ABORTED, "the token's permissions have changed")
+        self._watch_token(server.resolver.cells(token))
 
-    The time is linear in the number of instances. An unchanged instance is usually the
-    same object in ``old`` and ``new``, so its fields need not be compared.
-    """
-    events = [
-        deregister_event(index, row.record)
-        for key, row in old.items()
-        if key not in new
-    ]
-    for key, row in new.items():
-        before = old.get(key)
-        if before is not row and (before is None or before.record != row.record):
-            events.append(instance_event(index, row.record))
-    return events
+    def _join(self) -> None:
+        self._is_authorized = True
+        self._feed, self._followers = self._owner.feed_for(self._request)
+        self._feed.add(self)
+
+    def _watch_token(self, cells: Sequence[Cell]) -> None:
+        for cell in self._token_cells:
+            cell.unsubscribe(self)
+        self._token_cells = cells
+        for cell in cells:
+            cell.subscribe(self)
+
+    def fire(self) -> None:
+        """Stop sending until the token, which might have changed, is checked again."""
+        self._is_authorized = False
+        self._owner.admissions.add(self)
+
+    def start(self, feed: Feed) -> None:
+        """Resume at the client's index if possible, and otherwise send a snapshot."""
+        assert self._followers is not None
+        self._followers[self] = None
+        self._position = feed.find(self._request.index)
+        if self._position is None:
+            self._position, self._snapshot = feed.latest, feed.snapshot()
+        self._wake()
+
+    def fail(self, error: Exception) -> None:
+        """End the call with the status that corresponds to an error."""
+        if isinstance(error, StatusError):
+            self.end(error.status, str(error))
+        elif isinstance(error, ConsulError):
+            self.end(status_of(error), str(error))
+        else:
+            _log.error("rpc: gRPC: subscription failed", exc_info=error)
+            self.end(Status.UNKNOWN, "internal error")
+
+    def end(self, status: Status, text: str) -> None:
+        """End the call, which in turn closes this subscription."""
+        self._call.end(status, text)
+
+    def close(self) -> None:
+        """Leave the feed and stop watching the token."""
+        self._is_closed, self._is_authorized = True, False
+        self._position = self._snapshot = None
+        self._owner.count -= 1
+        self._watch_token(())
+        if self._feed is not None and self._followers is not None:
+            self._followers.pop(self, None)
+            self._feed.remove(self)
+
+    # -- sending
+
+    def _wake(self) -> None:
+        if self._snapshot is not None:
+            self._owner.snapshots.add(self)
+        elif self._position is not None and self._position.next is not None:
+            self._owner.events.add(self)
+
+    def _can_send(self) -> bool:
+        return self._is_authorized and self._call.can_send(self._wake)
+
+    def send_snapshot(self) -> SlicedWork[None]:
+        """Send the rest of the snapshot, as far as the client accepts it."""
+        while (snapshot := self._snapshot) is not None and self._can_send():
+            parts: list[bytes] = []
+            if not self._snapshot_at and self._request.index:
+                parts.append(framed(messages.new_snapshot()))
+            prefix, size = number(1, snapshot.index), 0
+            at, sees_all = self._snapshot_at, self._sees_all(snapshot)
+            while at < len(snapshot.updates) and size < WRITE_BYTES:
+                updates = snapshot.updates[at : at + _SNAPSHOT_STEP]
+                at += _SNAPSHOT_STEP
+                visible = updates if sees_all else self._visible(updates)
+                parts.append(b"".join([framed(prefix + u.encoded()) for u in visible]))
+                size += len(parts[-1])
+                yield
+            if not self._is_authorized:
+                return
+            self._snapshot_at = at
+            if at >= len(snapshot.updates):
+                parts.append(framed(messages.end_of_snapshot(snapshot.index)))
+                self._snapshot = None
+                self._wake()
+            self._call.send_framed(b"".join(parts))
+
+    def send_events(self) -> None:
+        """Send the pending events in one write, or end a subscription that lags."""
+        event = self._position
+        if event is None or event.next is None:
+            return
+        if self._snapshot is not None or not self._can_send():
+            assert self._feed is not None
+            if UNREAD_BYTES_MAX.is_below(self._feed.latest.offset - event.offset):
+                self.end(Status.RESOURCE_EXHAUSTED, "the client reads too slowly")
+            return
+        parts: list[bytes] = []
+        last_offset = event.offset + WRITE_BYTES
+        while event.next is not None and event.offset < last_offset:
+            event = event.next
+            if self._sees_all(event):
+                parts.append(event.message)
+            else:
+                parts.append(encode_change(event.index, self._visible(event.updates)))
+        self._position = event
+        self._wake()
+        if data := b"".join(parts):
+            self._call.send_framed(data)
+
+    def _sees_all(self, found: UpdateList) -> bool:
+        authorizer = self._authorizer
+        return authorizer.allows_all or (
+            self._reads_all_nodes
+            and self._sees_topic()
+            and all(map(authorizer.service_read, found.services))
+        )
+
+    def _sees_topic(self) -> bool:
+        """Return false if the call is for the proxies of an unreadable service."""
+        request = self._request
+        is_connect = request.topic == messages.SERVICE_HEALTH_CONNECT
+        return not is_connect or self._authorizer.service_read(request.key)
+
+    def _visible(self, updates: Iterable[Update]) -> list[Update]:
+        if not self._sees_topic():
+            return []
+        authorizer = self._authorizer
+        return [one for one in updates if can_read_instance(authorizer, one.record)]

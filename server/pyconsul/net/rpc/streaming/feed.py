@@ -1,0 +1,277 @@
+"""The event feed of one service, which all of the service's subscribers share.
+
+Each change is computed and encoded once. Events form a linked list, and a subscriber's
+position is the last event that it was sent. An event is freed when it has left the
+feed's short history and no subscriber is behind it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+import msgspec
+
+from pyconsul.lib.grpc import Status, framed
+from pyconsul.lib.protobuf import number
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
+from pyconsul.net.rpc.streaming import messages
+from pyconsul.net.rpc.streaming.grpc_server import MESSAGE_BYTES_MAX, StatusError
+from pyconsul.state.memdb.watch import InstanceKey
+from pyconsul.state.service_tracker import InstanceChanges
+from pyconsul.types.records import CheckServiceNode
+
+_log = logging.getLogger(__name__)
+
+HISTORY_BYTES = 256 * 1024
+HISTORY_BYTES_PER_INSTANCE = 512
+"""Together, these bound the events that a feed stores for clients that resume.
+
+A history that is larger than the service's snapshot would save nothing.
+"""
+_EVENT_OVERHEAD_BYTES = 512
+"""The approximate memory of an event without its message."""
+
+
+class Update(msgspec.Struct, gc=False):
+    """The registration or removal of one instance, with its cached encoding."""
+
+    record: CheckServiceNode
+    is_removal: bool = False
+    _encoded: bytes | None = None
+
+    def encoded(self) -> bytes:
+        """Return the protobuf event without its index, which can be prepended."""
+        if self._encoded is None:
+            encode = (
+                messages.deregister_event
+                if self.is_removal
+                else messages.instance_event
+            )
+            self._encoded = encode(0, self.record)
+        return self._encoded
+
+
+class UpdateList:
+    """Updates as of one Raft index: either a change or a snapshot of the service."""
+
+    __slots__ = ("index", "services", "updates")
+
+    def __init__(self, index: int, updates: Sequence[Update]) -> None:
+        self.index = index
+        self.updates = updates
+        self.services = {update.record.service.service for update in updates}
+        """The service names that a token must be able to read to see all updates."""
+
+
+class Event(UpdateList):
+    """One change to a service."""
+
+    __slots__ = ("message", "next", "offset")
+
+    def __init__(self, index: int, updates: Sequence[Update], offset: int) -> None:
+        super().__init__(index, updates)
+        self.message = encode_change(index, updates)
+        self.offset: int = offset + len(self.message) + _EVENT_OVERHEAD_BYTES
+        """The total size of the feed's events, up to and including this event."""
+        self.next: Event | None = None
+
+
+def encode_change(index: int, updates: Iterable[Update]) -> bytes:
+    """Return one framed message with all updates, or ``b""`` if there are none."""
+    prefix = number(1, index)
+    events = [prefix + update.encoded() for update in updates]
+    if len(events) > 1:
+        return framed(messages.batch(index, events))
+    return framed(events[0]) if events else b""
+
+
+class Source(Protocol):
+    """Provides the instances of a feed's service."""
+
+    def changes(self) -> InstanceChanges | None:
+        """Return the changes since the last call, or ``None`` if no data has arrived.
+
+        Raises ``StatusError`` to end all subscriptions.
+        """
+        ...
+
+    def close(self) -> None:
+        """Stop watching the service."""
+        ...
+
+
+class Subscriber(Protocol):
+    """A feed's interface to a subscription."""
+
+    def start(self, feed: Feed) -> None:
+        """Take a position in the feed, which is up to date during this call."""
+        ...
+
+    def end(self, status: Status, text: str) -> None:
+        """End the subscription, and leave the feed."""
+        ...
+
+
+class Feed:
+    """The current instances and the recent changes of one service.
+
+    - ``open_source`` receives the function that the source calls after a change.
+    - ``on_event`` is called after an event was appended.
+    - ``on_close`` is called when the feed has failed or lost its last subscriber.
+    """
+
+    def __init__(
+        self,
+        open_source: Callable[[Callable[[], None]], Source],
+        on_event: Callable[[], None],
+        on_close: Callable[[], None],
+    ) -> None:
+        self._on_event = on_event
+        self._on_close = on_close
+        self._subscribers: set[Subscriber] = set()
+        self._joining: dict[Subscriber, None] = {}
+        self._instances: dict[InstanceKey, Update] = {}
+        self._history: deque[Event] = deque()
+        self._snapshot: UpdateList | None = None
+        self._is_outdated = self._is_refreshing = self._is_closed = False
+        self._source = open_source(self._schedule_refresh)
+
+    @property
+    def latest(self) -> Event:
+        """The last event. It exists once a subscriber has been started."""
+        return self._history[-1]
+
+    def add(self, subscriber: Subscriber) -> None:
+        """Start a subscriber as soon as the feed has all changes made until now."""
+        self._subscribers.add(subscriber)
+        self._joining[subscriber] = None
+        self._schedule_refresh()
+
+    def remove(self, subscriber: Subscriber) -> None:
+        """Remove a subscriber, and close the feed if it was the last one."""
+        self._subscribers.discard(subscriber)
+        self._joining.pop(subscriber, None)
+        if not self._subscribers:
+            self._close()
+
+    def find(self, index: int) -> Event | None:
+        """Return the event after which a client with this index can resume.
+
+        The index must match exactly. An event can merge several writes, and it omits an
+        instance that they added and deleted again. A client that saw only the first of
+        these writes on another server would never learn of the deletion.
+        """
+        for event in reversed(self._history):
+            if event.index <= index:
+                return event if event.index == index else None
+        return None
+
+    def snapshot(self) -> UpdateList:
+        """Return all instances as of the latest event."""
+        if self._snapshot is None:
+            self._snapshot = UpdateList(self.latest.index, [*self._instances.values()])
+        return self._snapshot
+
+    def _close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._source.close()
+            self._on_close()
+
+    def _schedule_refresh(self) -> None:
+        self._is_outdated = True
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            asyncio.get_running_loop().call_soon(run_sliced, self._refresh())
+
+    def _refresh(self) -> SlicedWork[None]:
+        try:
+            while self._is_outdated and not self._is_closed:
+                self._is_outdated = False
+                changes = self._source.changes()
+                if changes is None:
+                    break
+                joining, self._joining = self._joining, {}
+                yield from self._apply(changes)
+                for subscriber in joining:
+                    if subscriber in self._subscribers:
+                        subscriber.start(self)
+                        yield
+        except StatusError as error:
+            yield from self._fail(error.status, str(error))
+        except Exception:
+            _log.exception("rpc: gRPC: the event feed of a service failed")
+            yield from self._fail(Status.UNKNOWN, "internal error")
+        self._is_refreshing = False
+
+    def _fail(self, status: Status, text: str) -> SlicedWork[None]:
+        self._close()
+        for subscriber in list(self._subscribers):
+            subscriber.end(status, text)
+            yield
+
+    def _apply(self, changes: InstanceChanges) -> SlicedWork[None]:
+        """Append the event for ``changes``, or raise ``StatusError``.
+
+        After the status ``ABORTED``, clients resubscribe and get a snapshot.
+        """
+        index = max(changes.raft_index, 1)
+        updates = yield from self._merge(changes)
+        if not self._history:
+            self._history.append(Event(index, (), 0))
+            return
+        latest = self.latest
+        if index == latest.index and not updates:
+            return
+        if index <= latest.index:
+            raise StatusError(Status.ABORTED, "the state was replaced")
+        size = 0
+        for update in updates:
+            size += len(update.encoded()) + 16  # The index and lengths add to this.
+            if size > MESSAGE_BYTES_MAX:
+                raise StatusError(Status.ABORTED, "the change exceeds the message size")
+            yield
+        self._append(Event(index, updates, latest.offset))
+
+    def _merge(self, changes: InstanceChanges) -> SlicedWork[list[Update]]:
+        """Store the changed instances, and return the updates with removals first."""
+        instances, changed = self._instances, changes.instances
+        if changes.is_complete:
+            changed = {**dict.fromkeys(instances), **changed}
+        removals: list[Update] = []
+        registrations: list[Update] = []
+        for key, record in changed.items():
+            yield
+            old = instances[key].record if key in instances else None
+            if old is record or old == record:
+                continue
+            if old is not None and (record is None or _names(old) != _names(record)):
+                removals.append(Update(old, is_removal=True))
+            if record is None:
+                del instances[key]
+            else:
+                instances[key] = Update(record)
+                registrations.append(instances[key])
+        return removals + registrations
+
+    def _append(self, event: Event) -> None:
+        history = self._history
+        self.latest.next = event
+        history.append(event)
+        limit = HISTORY_BYTES + HISTORY_BYTES_PER_INSTANCE * len(self._instances)
+        while event.offset - history[0].offset > limit:
+            history.popleft()
+        self._snapshot = None
+        self._on_event()
+
+
+def _names(record: CheckServiceNode) -> tuple[str, str, str]:
+    """Return the names by which clients and ACL rules identify an instance.
+
+    Unlike the catalog's keys, these names are case-sensitive.
+    """
+    return record.node.node, record.service.id, record.service.service
