@@ -24,6 +24,7 @@ from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.request_queue import request_queue
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_client.system.atomic_files import replace_file
 from pyconsul_client.tool.notify import Notifier, for_this_process
@@ -103,6 +104,7 @@ class Lifecycle:
 
         Raises ``StartError`` if the agent cannot start.
         """
+        request_queue(asyncio.get_running_loop()).limit()
         async with contextlib.AsyncExitStack() as closing:
             try:
                 parts = await self._started(closing)

@@ -28,12 +28,14 @@ async def start_tls(
     server_side: bool = False,
     server_hostname: str | None = None,
     timeout_s: float = HANDSHAKE_TIMEOUT_S,
+    received: bytes = b"",
 ) -> TlsConnection:
     """Upgrade the connection ``plain`` to TLS and return the new transport.
 
     ``protocol`` receives no data before the caller's next ``await``, so the caller can
     verify the peer and must then call ``protocol.connection_made``. On failure, the
-    connection is closed and ``OSError`` is raised.
+    connection is closed and ``OSError`` is raised. ``received`` holds the handshake
+    bytes that were already read from ``plain``.
     """
     tls = TlsConnection(
         context, _Paused, server_side=server_side, server_hostname=server_hostname
@@ -41,6 +43,8 @@ async def start_tls(
     plain.set_protocol(tls)
     tls.connection_made(plain)
     plain.resume_reading()
+    if received:
+        tls.data_received(received)
     try:
         async with asyncio.timeout(timeout_s or None):
             await tls.ready

@@ -54,6 +54,8 @@ class Leadership:
         self.voters: frozenset[str] = frozenset()
         self.round = 0
         self.lease_start = now
+        self.grace_until = now
+        """The leader does not step down before this time, even without a lease."""
         self.heartbeat_due = now
         self.commit_due = now
         """When to send the commit index to followers if no append has carried it."""

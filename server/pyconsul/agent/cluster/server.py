@@ -238,6 +238,7 @@ class ServerDelegate:
         )
         self.subscriptions = subscribe.Subscriptions(self.server)
         self.rpc_server.grpc_methods[subscribe.PATH] = self.subscriptions.subscribe
+        self.rpc_server.is_server = self._is_server
         own.on_change.append(self._renew_tls)
         self._bootstrap = Bootstrap(
             self.driver,
@@ -246,6 +247,19 @@ class ServerDelegate:
             datacenter=config.datacenter,
             node_id=config.node_id,
             expect=config.bootstrap_expect,
+        )
+
+    def _is_server(self, ip: str) -> bool:
+        """Return whether a server of any datacenter has the IP address ``ip``."""
+        peers = (peer.address for peer in self.driver.configuration.servers)
+        prefix = join_host_port(ip, 0).removesuffix("0")
+        return any(
+            address.startswith(prefix)
+            for address in (*self.driver.addresses.values(), *peers)
+        ) or any(
+            member.host == ip
+            for pool in self.server.cluster.wan_pools().values()
+            for member in pool.members()
         )
 
     def _raft_names(self) -> Sequence[str]:
@@ -400,6 +414,7 @@ class ServerDelegate:
             gauge("rpc.subscription_feeds", self.subscriptions.feed_count)
             gauge("rpc.calls_waiting", service.running)
             gauge("rpc.connections", self.rpc_server.connections)
+            gauge("rpc.handshakes_waiting", self.rpc_server.waiting_handshakes)
             gauge("area.connections.outgoing", self.areas.connections)
             most = self.rpc_server.limits.max_conns_per_client
             used = self.rpc_server.max_client_connections

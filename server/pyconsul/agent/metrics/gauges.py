@@ -12,6 +12,7 @@ from typing import Protocol
 
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.telemetry import Collector, limit
+from pyconsul.lib.request_queue import DELAYED_MAX, request_queue
 from pyconsul.serf.member import MemberEvent, UserEvent
 
 
@@ -29,13 +30,10 @@ class PoolView(Protocol):
 
 
 class Process:
-    """Collects this process's memory, CPU, garbage collection and event loop
-    metrics.
-    """
+    """Collects this process's memory, CPU and garbage collection metrics."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._pauses = metrics.samples("runtime.gc_pause_ns")
-        self._lag = metrics.samples("runtime.loop_lag")
         self._started = 0
         self._callback = self._collected
         gc.callbacks.append(self._callback)
@@ -52,7 +50,7 @@ class Process:
             self._pauses.add(time.perf_counter_ns() - self._started)
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the process gauges and sample the event loop lag."""
+        """Set the process gauges."""
         usage = resource.getrusage(resource.RUSAGE_SELF)
         gauge = metrics.gauge
         gauge("runtime.alloc_bytes", resident_bytes())
@@ -65,8 +63,7 @@ class Process:
         except RuntimeError:
             return
         gauge("runtime.num_goroutines", len(asyncio.all_tasks(loop)))
-        asked = time.perf_counter()
-        loop.call_soon(lambda: self._lag.add((time.perf_counter() - asked) * 1000))
+        limit(metrics, "delayed_requests", len(request_queue(loop)), DELAYED_MAX)
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit(metrics, "open_files", _open_files(), max(most, 0))
 

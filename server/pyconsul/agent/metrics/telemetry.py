@@ -17,6 +17,7 @@ from typing import Any
 
 from pyconsul.agent.logs.output import Sink as Stream
 from pyconsul.agent.metrics.exposition import json_view, prometheus_text
+from pyconsul.agent.metrics.loop_monitor import LoopMonitor
 from pyconsul.agent.metrics.registry import (
     INTERVAL_S,
     NAMES_MAX,
@@ -67,6 +68,7 @@ class Telemetry:
         self._sinks = _sinks(settings)
         self._sending: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._loop_monitor: LoopMonitor | None = None
         self._streams: list[Stream] = []
         self._logged: set[tuple[str, str]] = set()
         self._reached = {name: one.times for name, one in Limit.known.items()}
@@ -74,9 +76,11 @@ class Telemetry:
     # -- lifecycle
 
     def start(self) -> None:
-        """Schedule the end of the current metrics interval; requires a running event
-        loop.
-        """
+        """Start collecting metrics; requires a running event loop."""
+        self._loop_monitor = LoopMonitor(self.metrics)
+        self._schedule()
+
+    def _schedule(self) -> None:
         delay = INTERVAL_S - self._clock() % INTERVAL_S
         self._timer = asyncio.get_running_loop().call_later(delay, self._due)
 
@@ -84,6 +88,8 @@ class Telemetry:
         """Stop collecting metrics and close all sinks and streams."""
         if self._timer is not None:
             self._timer.cancel()
+        if self._loop_monitor is not None:
+            self._loop_monitor.stop()
         if self._sending is not None:
             self._sending.cancel()
         for sink in self._sinks:
@@ -98,7 +104,7 @@ class Telemetry:
         self.metrics.set_filter(name_filter)
 
     def _due(self) -> None:
-        self.start()
+        self._schedule()
         self.tick()
 
     def tick(self) -> Interval:

@@ -33,6 +33,7 @@ from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.futures import when_done
+from pyconsul.lib.request_queue import request_queue
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
 
@@ -163,6 +164,7 @@ class Connection(asyncio.Protocol):
         "_body",
         "_cached_responses",
         "_close_after",
+        "_delayed",
         "_expects_continue",
         "_final",
         "_flight",
@@ -181,6 +183,7 @@ class Connection(asyncio.Protocol):
         "_remote",
         "_replaying_head",
         "_request",
+        "_requests",
         "_server",
         "_started",
         "_stream",
@@ -222,6 +225,8 @@ class Connection(asyncio.Protocol):
         )
         self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
         self._left_s = 0.0  # the next request's remaining wait; 0 means all of it
+        self._requests = request_queue(server.loop)
+        self._delayed = False  # the first queued request waits in ``_requests``
         self._stream: Stream | None = None
         self._paused = False
         self._written = b""  # the body that is currently being written
@@ -270,6 +275,11 @@ class Connection(asyncio.Protocol):
             self._stream.lost()
             self._stream = None
         self.parser = None
+
+    def eof_received(self) -> bool:
+        """Keep a half-closed connection open if its requests are only delayed."""
+        self._final |= self._delayed
+        return self._delayed
 
     def data_received(self, data: bytes) -> None:
         """Handle bytes received from the client.
@@ -359,7 +369,12 @@ class Connection(asyncio.Protocol):
                 return False
             request.body = body
             request.body_length = len(body)
-        self._dispatch(request, True, False, data if method == "GET" else None)
+        key = data if method == "GET" else None
+        if self._requests.has_time() or _is_probe(request):
+            self._dispatch(request, True, False, key)
+        else:
+            self._backlog.append((request, True, False, key))
+            self._delay()
         return True
 
     def _feed(self, data: bytes, idle: bool) -> None:
@@ -681,17 +696,23 @@ class Connection(asyncio.Protocol):
 
     # --- responses
 
-    def _pump(self) -> None:
+    def _pump(self, is_admitted: bool = False) -> None:
         """Run the connection's queued requests in order, stopping at one that has to
         wait.
 
         This method also pauses reading from the socket while too many requests are
         queued or an ACL check is pending, and resumes reading afterwards.
+        ``is_admitted`` is true if the first request has waited in the request queue.
         """
         backlog = self._backlog
         while backlog and self._pending_response is None and self._stream is None:
-            if self._paused or self._close_after:
+            if self._paused or self._close_after or self._delayed:
                 break
+            is_admitted |= len(backlog) == 1 and _is_probe(backlog[0][0])
+            if not (is_admitted or self._requests.has_time()):
+                self._delay()
+                break
+            is_admitted = False
             self._dispatch(*backlog.pop(0))
         if self._expects_continue and not backlog and self._pending_response is None:
             self._expects_continue = False
@@ -704,6 +725,14 @@ class Connection(asyncio.Protocol):
         elif not self._reading and not self._transport.is_closing():
             self._reading = True
             self._transport.resume_reading()
+
+    def _delay(self) -> None:
+        self._delayed = True
+        self._requests.delay(self._run_delayed)
+
+    def _run_delayed(self) -> None:
+        self._delayed = False
+        self._pump(is_admitted=True)
 
     def _dispatch(
         self, request: Request, keep_alive: bool, is_http10: bool, key: bytes | None
@@ -832,6 +861,11 @@ class Connection(asyncio.Protocol):
 
         self._stream = Stream(self._transport, not is_http10, ended)
         response.stream(self._stream)
+
+
+def _is_probe(request: Request) -> bool:
+    """Return whether a request is a liveness probe, which overload does not delay."""
+    return request.path == "/v1/status/leader"
 
 
 def render_response(

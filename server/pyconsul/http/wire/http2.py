@@ -30,6 +30,7 @@ from pyconsul.http.wire.http2_format import request_key
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.futures import when_done
+from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul_client.http2 import core, hpack
 from pyconsul_client.http2.errors import ErrorCode, RemoteProtocolError
@@ -67,6 +68,7 @@ class Http2Connection(asyncio.Protocol):
         self._stalled_since = 0.0
         self._body_bytes = 0
         self._admissions = 0  # large bodies that wait for a token check
+        self._requests = request_queue(server.loop)
         self._exchanges: dict[int, Exchange] = {}
         self.core = core.Connection(
             self, is_client=False, max_header_bytes=self._app.options.max_head_bytes
@@ -110,8 +112,9 @@ class Http2Connection(asyncio.Protocol):
         # Responses are written together, when the frames have been handled.
         self._will_flush = True
         ends = time.perf_counter() + _INLINE_S
-        while self._process():
-            if time.perf_counter() > ends:
+        is_overloaded = not self._requests.has_time()
+        while is_overloaded or self._process():
+            if is_overloaded or time.perf_counter() > ends:
                 self._has_input = True
                 self._update_reading()
                 run_sliced(self._process_rest())

@@ -13,6 +13,8 @@ from collections import deque
 from functools import partial
 from typing import Any, Protocol
 
+from pyconsul.calls.rate_limit import RETRY_ELSEWHERE_ERROR
+from pyconsul.lib.request_queue import DELAYED_MAX, RequestQueue
 from pyconsul.lib.timeslice import run_sliced
 from pyconsul.net.rpc.errors import (
     ILL_FORMED,
@@ -28,10 +30,12 @@ from pyconsul.net.rpc.framing import (
     encode_pair,
 )
 from pyconsul.net.rpc.large_replies import encode_large, is_large
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, TooManyRequestsError
 from pyconsul.types.messages import Caller, Reply
 
 _log = logging.getLogger(__name__)
+_NEVER_DELAYED = "Status."
+"""The prefix of the cheap methods that autopilot and health probes use."""
 
 
 class Channel(Protocol):
@@ -64,6 +68,8 @@ class Service:
         self.caller = caller
         self.methods = methods
         self.max_message = max_message
+        self.requests: RequestQueue | None = None
+        """The queue in which calls and replies wait while the server is overloaded."""
         self.running = 0
         """The number of calls in progress."""
         self.services = {name.partition(".")[0] for name in methods}
@@ -85,6 +91,7 @@ class RpcDispatcher:
         "_blocked",
         "_channel",
         "_counted",
+        "_delayed",
         "_encoding",
         "_ended",
         "_held",
@@ -104,12 +111,18 @@ class RpcDispatcher:
         self._encoding: asyncio.Future[list[bytes]] | None = None  # A large reply.
         self._blocked = False  # A reply is waiting for the peer's window.
         self._counted = 0  # This stream's share of channel.buffered.
+        self._delayed = False  # A request is in the request queue.
         self._ended = False
 
     @property
     def busy(self) -> bool:
         """Whether a call is running or its response is still being sent."""
-        return self._waiting is not None or self._encoding is not None or self._blocked
+        return (
+            self._waiting is not None
+            or self._encoding is not None
+            or self._blocked
+            or self._delayed
+        )
 
     def receive(self, data: bytes) -> None:
         """Process bytes received on the stream; can raise ``FramingError``."""
@@ -158,13 +171,38 @@ class RpcDispatcher:
 
     def _serve_all(self, pair: tuple[dict[str, Any], Any] | None) -> None:
         reader = self._reader
-        while pair is not None and self._serve(*pair):
+        while pair is not None and self._admit(*pair):
             pair = reader.next()
         self._count(0 if self._ended else reader.buffered)
 
     def _count(self, size: int) -> None:
         self._channel.buffered += size - self._counted
         self._counted = size
+
+    def _admit(self, header: dict[str, Any], body: Any) -> bool:
+        """Serve a request, or delay it if the server is overloaded.
+
+        Return whether the next request can be served now.
+        """
+        requests = self._service.requests
+        if requests is None or requests.has_time():
+            return self._serve(header, body)
+        name = str(header.get("ServiceMethod"))
+        if name.startswith(_NEVER_DELAYED):
+            return self._serve(header, body)
+        if DELAYED_MAX.is_full(len(requests)):
+            error = TooManyRequestsError(RETRY_ELSEWHERE_ERROR)
+            return self._write_error(name, header.get("Seq", 0), error)
+        self._delayed = True
+        self._service.running += 1
+        requests.delay(self._serve_delayed, header, body)
+        return False
+
+    def _serve_delayed(self, header: dict[str, Any], body: Any) -> None:
+        self._delayed = False
+        self._service.running -= 1
+        if not self._ended:
+            self._continue((header, body))
 
     def _serve(self, header: dict[str, Any], body: Any) -> bool:
         """Start one RPC request, and return whether the next can be served now.
@@ -197,7 +235,11 @@ class RpcDispatcher:
             return self._write_reply(name, seq, method, args, outcome)
         self._waiting = outcome
         service.running += 1
-        outcome.add_done_callback(partial(self._on_call_done, name, seq, method, args))
+        on_done = partial(self._on_call_done, name, seq, method, args)
+        if service.requests is not None:
+            # One write can complete thousands of blocking queries.
+            on_done = partial(service.requests.run, on_done)
+        outcome.add_done_callback(on_done)
         return False
 
     def _on_call_done(
@@ -223,9 +265,10 @@ class RpcDispatcher:
         if done:
             self._continue()
 
-    def _continue(self) -> None:
+    def _continue(self, first: tuple[dict[str, Any], Any] | None = None) -> None:
         try:
-            self._serve_buffered()
+            if first is None or self._serve(*first):
+                self._serve_buffered()
         except ConsulError as error:
             _log.warning("rpc: stream dropped: %s", error)
             self._channel.finish(self._stream)

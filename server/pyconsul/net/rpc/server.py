@@ -11,7 +11,7 @@ import asyncio
 import logging
 import os
 from collections import Counter
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Protocol, cast
 
@@ -19,8 +19,11 @@ import msgspec
 
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import method_names
+from pyconsul.lib.request_queue import request_queue
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul.lib.tls_errors import describe_handshake_error
+from pyconsul.net.rpc.admission import HandshakeQueue, Listener, PendingHandshake
 from pyconsul.net.rpc.connections import (
     READER_LIMIT,
     CountedStreams,
@@ -47,7 +50,7 @@ from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
 from pyconsul.yamux import YamuxSettings
 from pyconsul_client.limits import Limit
-from pyconsul_client.system.listen import listen_arguments, peer_address
+from pyconsul_client.system.listen import peer_address
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +61,7 @@ TAG_MULTIPLEX = 4
 TAG_SNAPSHOT = 5
 TAG_GOSSIP = 6
 TAG_GRPC = 8
+_LINKS_PER_STEP = 32
 _POLL_S = 0.01  # Polling interval during shutdown.
 INSECURE_METHODS = method_names(flag=Flag.NO_CLIENT_CERT)
 """The RPC methods that an agent can call before it has a certificate."""
@@ -131,7 +135,12 @@ class RpcServer:
         self.grpc_methods: dict[str, StreamingMethod] = {}
         self._tls = tls
         self.raft_names = raft_names
-        self._servers: list[asyncio.Server] = []
+        self._servers: list[Listener] = []
+        self.is_server: Callable[[str], bool] = lambda _: False
+        """Returns whether an IP address belongs to another server."""
+        # Servers have their own queue, so that Raft never waits behind client agents.
+        self._server_handshakes = HandshakeQueue(self._spawn)
+        self._client_handshakes = HandshakeQueue(self._spawn)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._by_ip: Counter[str] = Counter()
         self._transports: dict[asyncio.BaseTransport, str] = {}
@@ -153,19 +162,21 @@ class RpcServer:
     def address(self) -> tuple[str, int]:
         """The bound (IP, port) of a started server."""
         assert self._servers, "the server is not started"
-        name = self._servers[0].sockets[0].getsockname()
-        return cast(str, name[0]), cast(int, name[1])
+        return self._servers[0].address
+
+    @property
+    def waiting_handshakes(self) -> int:
+        """The number of connections that wait to start their TLS handshake."""
+        return len(self._server_handshakes) + len(self._client_handshakes)
 
     async def start(self, host: str, port: int, *more_hosts: str) -> None:
         """Listen on ``port`` at each host; raise ``StartError`` if binding fails."""
         self._loop = asyncio.get_running_loop()
+        requests = request_queue(self._loop)
+        self.service.requests = self.insecure_service.requests = requests
         for one in (host, *more_hosts):
             try:
-                server = await self._loop.create_server(
-                    lambda: _FirstByte(self),
-                    **listen_arguments(one, port),
-                    backlog=1024,
-                )
+                server = Listener(one, port, lambda: _FirstByte(self), self._spawn)
             except OSError as error:
                 for server in self._servers:
                     server.close()
@@ -191,6 +202,8 @@ class RpcServer:
             await asyncio.sleep(_POLL_S)
         if self._timer is not None:
             self._timer.cancel()
+        self._server_handshakes.clear()
+        self._client_handshakes.clear()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -268,11 +281,7 @@ class RpcServer:
             and self._tls.answers
             and not _is_tls(transport)
         ):
-            transport.pause_reading()  # The TLS handshake follows.
-            new = tag == TAG_TLS_INSECURE
-            task = self.loop.create_task(self._start_tls(transport, self._tls, new=new))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._queue_handshake(transport, self._tls, new=tag == TAG_TLS_INSECURE)
         elif tag == TAG_GRPC:
             grpc = GrpcConnection(
                 streaming_methods=self.grpc_methods,
@@ -301,8 +310,21 @@ class RpcServer:
             return check_not_mesh_leaf(ssl_object)
         return ""
 
-    async def _start_tls(
+    def _queue_handshake(
         self, plain: asyncio.Transport, tls: IncomingTls, *, new: bool
+    ) -> None:
+        is_server = self.is_server(self._transports[plain])
+        pending = PendingHandshake(
+            plain,
+            self._server_handshakes if is_server else self._client_handshakes,
+            self.limits.handshake_timeout_s,
+            partial(self._start_tls, plain, tls, new=new),
+            self.forget,
+        )
+        plain.set_protocol(pending)
+
+    async def _start_tls(
+        self, plain: asyncio.Transport, tls: IncomingTls, hello: bytes, *, new: bool
     ) -> None:
         """Upgrade the unencrypted RPC connection ``plain`` to TLS.
 
@@ -320,6 +342,7 @@ class RpcServer:
                 tls.server_context(newcomers=new),
                 server_side=True,
                 timeout_s=timeout_s,
+                received=hello,
             )
         except OSError as error:
             peer = plain.get_extra_info("peername")
@@ -368,21 +391,31 @@ class RpcServer:
             finally:
                 writer.close()
 
-        task = self.loop.create_task(whole())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._spawn(whole())
         # The coroutine never starts if the task is cancelled immediately.
         task.add_done_callback(lambda _: serving.close())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def forget_link(self, link: ServerLink) -> None:
         """Unregister a closed yamux connection from the periodic timeout checks."""
         self._links.discard(link)
 
     def _tick(self) -> None:
-        now = self.loop.time()
-        for link in list(self._links):
-            link.tick(now)
         self._timer = self.loop.call_later(self.limits.tick_s, self._tick)
+        run_sliced(self._tick_links())
+
+    def _tick_links(self) -> SlicedWork[None]:
+        links = list(self._links)
+        for at in range(0, len(links), _LINKS_PER_STEP):
+            now = self.loop.time()
+            for link in links[at : at + _LINKS_PER_STEP]:
+                link.tick(now)
+            yield
 
 
 def _switch(

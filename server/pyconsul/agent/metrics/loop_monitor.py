@@ -1,0 +1,39 @@
+"""The metrics that show whether an agent's event loop is overloaded."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.lib.request_queue import request_queue
+
+SAMPLE_INTERVAL_S = 0.1
+
+
+class LoopMonitor:
+    """Samples how late timers run, and how long delayed requests wait.
+
+    Raft heartbeats and gossip probes are timers, so they have the same lag.
+    """
+
+    def __init__(self, metrics: Metrics) -> None:
+        """Start sampling; requires a running event loop."""
+        self._loop = asyncio.get_running_loop()
+        self._lag = metrics.samples("runtime.loop_lag")
+        self._requests = request_queue(self._loop)
+        self._requests.on_delayed = metrics.samples("runtime.request_delay").add
+        self._schedule()
+
+    def stop(self) -> None:
+        """Stop sampling."""
+        self._timer.cancel()
+        self._requests.on_delayed = None
+
+    def _schedule(self) -> None:
+        due = time.perf_counter() + SAMPLE_INTERVAL_S
+        self._timer = self._loop.call_later(SAMPLE_INTERVAL_S, self._sample, due)
+
+    def _sample(self, due: float) -> None:
+        self._lag.add(max(time.perf_counter() - due, 0.0) * 1000)
+        self._schedule()

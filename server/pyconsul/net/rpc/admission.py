@@ -1,0 +1,191 @@
+"""Accept connections on the RPC port, and admit their TLS handshakes a few at a time.
+
+After a restart, every agent of the datacenter connects at once, and each handshake
+takes milliseconds of CPU. Unbounded, they would block the event loop and then all miss
+their timeout together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from pyconsul_client.limits import Limit
+
+_log = logging.getLogger(__name__)
+
+HANDSHAKES_MAX = Limit(4, "rpc_tls_handshakes")
+"""Concurrent TLS handshakes of client agents on the RPC port; additional connections
+wait, and their handshake timeout starts when they are admitted.
+"""
+HOLD_S = 0.05
+"""Seconds after which an unfinished handshake stops counting toward the limit.
+
+It is then waiting for a distant or idle peer, which must not delay the others.
+"""
+_HELLO_BYTES_MAX = 1 << 16
+_BACKLOG = 4096
+_ACCEPTS_PER_ITERATION = 32
+_ACCEPT_RETRY_S = 0.1
+
+Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+"""Runs a coroutine in a task that is cancelled when the server stops."""
+
+
+class Listener:
+    """A listening socket that accepts a batch of connections per loop iteration.
+
+    uvloop accepts only one. A Raft connection would then wait in the kernel's backlog
+    for as long as the connections before it need to be served.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        make: Callable[[], asyncio.BaseProtocol],
+        spawn: Spawn,
+    ) -> None:
+        """Start listening, or raise ``OSError``. ``make`` creates each protocol."""
+        self._loop = asyncio.get_running_loop()
+        self._make = make
+        self._spawn = spawn
+        self._socket = socket.create_server(
+            (host, port),
+            family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+            backlog=_BACKLOG,
+            dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
+        )
+        self._socket.setblocking(False)
+        self.address: tuple[str, int] = self._socket.getsockname()[:2]
+        self._is_failing = False
+        self._listen()
+
+    def close(self) -> None:
+        """Stop listening. Accepted connections stay open."""
+        if self._socket.fileno() >= 0:
+            self._loop.remove_reader(self._socket.fileno())
+            self._socket.close()
+
+    def _listen(self) -> None:
+        if self._socket.fileno() >= 0:
+            self._loop.add_reader(self._socket.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS_PER_ITERATION):
+            try:
+                accepted, _ = self._socket.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                if not self._is_failing:
+                    _log.error('rpc: cannot accept connections: error="%s"', error)
+                self._is_failing = True
+                self._loop.remove_reader(self._socket.fileno())
+                self._loop.call_later(_ACCEPT_RETRY_S, self._listen)
+                return
+            self._is_failing = False
+            self._spawn(self._attach(accepted))
+
+    async def _attach(self, accepted: socket.socket) -> None:
+        try:
+            # asyncio sets this only on sockets that were created with IPPROTO_TCP.
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._loop.connect_accepted_socket(self._make, accepted)
+        except OSError:
+            accepted.close()  # The peer has already reset the connection.
+
+
+class HandshakeQueue:
+    """The connections that wait to start their TLS handshake.
+
+    The newest is admitted first. In a long queue, the client of the oldest is about to
+    give up, so serving in arrival order would complete almost no handshake.
+    """
+
+    def __init__(self, spawn: Spawn) -> None:
+        self._spawn = spawn
+        self._waiting: dict[PendingHandshake, None] = {}
+        self._running: dict[PendingHandshake, asyncio.TimerHandle] = {}
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def add(self, handshake: PendingHandshake) -> None:
+        """Start a handshake now, or as soon as fewer are running."""
+        if HANDSHAKES_MAX.is_full(len(self._running)):
+            self._waiting[handshake] = None
+        else:
+            self._start(handshake)
+
+    def discard(self, handshake: PendingHandshake) -> None:
+        """Remove a closed connection from the queue."""
+        self._waiting.pop(handshake, None)
+
+    def clear(self) -> None:
+        """Admit none of the waiting connections."""
+        self._waiting.clear()
+
+    def _start(self, handshake: PendingHandshake) -> None:
+        task = self._spawn(handshake.run())
+        timer = task.get_loop().call_later(HOLD_S, self._release, handshake)
+        self._running[handshake] = timer
+        task.add_done_callback(lambda _: self._release(handshake))
+
+    def _release(self, handshake: PendingHandshake) -> None:
+        if (timer := self._running.pop(handshake, None)) is not None:
+            timer.cancel()
+            if self._waiting:
+                self._start(self._waiting.popitem()[0])
+
+
+class PendingHandshake(asyncio.Protocol):
+    """The protocol of a connection from its request for TLS until it is admitted.
+
+    The connection joins the queue when its ClientHello arrives. It is still read, so
+    that it leaves the queue if the client gives up.
+    """
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        queue: HandshakeQueue,
+        timeout_s: float,
+        handshake: Callable[[bytes], Coroutine[Any, Any, None]],
+        forget: Callable[[asyncio.Transport], None],
+    ) -> None:
+        """Wait ``timeout_s`` seconds for the ClientHello.
+
+        ``handshake`` receives the bytes that were read before admission. ``forget`` is
+        called if the connection closes before then.
+        """
+        self._transport = transport
+        self._queue = queue
+        self._handshake = handshake
+        self._forget = forget
+        self._hello = b""
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        """Buffer the start of the handshake, and join the queue."""
+        is_first = not self._hello
+        self._hello += data
+        if len(self._hello) > _HELLO_BYTES_MAX:
+            self._transport.abort()
+        elif is_first:
+            self._timer.cancel()
+            self._queue.add(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Leave the queue."""
+        self._timer.cancel()
+        self._queue.discard(self)
+        self._forget(self._transport)
+
+    async def run(self) -> None:
+        """Perform the handshake, unless the connection has closed."""
+        if not self._transport.is_closing():
+            await self._handshake(self._hello)

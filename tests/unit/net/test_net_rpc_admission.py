@@ -1,0 +1,179 @@
+"""How the RPC port admits connections, TLS handshakes and calls under load."""
+
+import asyncio
+import socket
+import ssl
+
+import pytest
+from certificates import server_files
+from net_rpc_fakes import METHODS, PlainMethod, loopback, run, until
+
+from pyconsul.lib.request_queue import request_queue
+from pyconsul.net.rpc import admission, dispatch
+from pyconsul.net.rpc.pool import RpcPool
+from pyconsul.net.rpc.server import RpcServerLimits
+from pyconsul.net.tls import OutgoingTls
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Reply
+from pyconsul_client.limits import Limit
+
+PARTIAL_HELLO = b"\x03\x16\x03\x01"
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return server_files(tmp_path_factory.mktemp("tls"), "dc1")[0]
+
+
+@pytest.fixture
+def slots_are_held(monkeypatch):
+    monkeypatch.setattr(admission, "HOLD_S", 60)
+
+
+async def dial(there, count, data=PARTIAL_HELLO):
+    return [(await there.dial(data))[1] for _ in range(count)]
+
+
+async def call_over_tls(there, files, source="127.0.0.1"):
+    pool = RpcPool(methods=METHODS, tls=OutgoingTls(files, lambda *_: (), source))
+    try:
+        reply = await pool.call(there.address, "KVS.Get", {"Value": 1}, timeout_s=15)
+    finally:
+        await pool.close()
+    return reply.value
+
+
+def close(writers):
+    for writer in writers:
+        writer.close()
+
+
+@pytest.mark.usefixtures("slots_are_held")
+def test_the_newest_handshake_is_admitted_first(files):
+    async def scenario():
+        async with loopback(tls=files) as there:
+            stalled = await dial(there, 6)
+            await until(lambda: there.server.waiting_handshakes == 2)
+            call = asyncio.create_task(call_over_tls(there, files))
+            await until(lambda: there.server.waiting_handshakes == 3)
+            stalled[0].close()
+            assert await call == 1
+            close(stalled)
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("slots_are_held")
+def test_a_client_that_gives_up_leaves_the_queue(files):
+    async def scenario():
+        async with loopback(tls=files) as there:
+            stalled = await dial(there, 4)
+            waiting = await dial(there, 3)
+            await until(lambda: there.server.waiting_handshakes == 3)
+            close(waiting)
+            await until(lambda: there.server.connections == 4)
+            assert there.server.waiting_handshakes == 0
+            close(stalled)
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("slots_are_held")
+def test_servers_do_not_wait_behind_client_agents(files):
+    async def scenario():
+        limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)
+        async with loopback(tls=files, server_limits=limits) as there:
+            there.server.is_server = "127.0.0.2".__eq__
+            stalled = await dial(there, 5)
+            await until(lambda: there.server.waiting_handshakes == 1)
+            assert await call_over_tls(there, files, "127.0.0.2") == 1
+            assert there.server.waiting_handshakes == 1
+            close(stalled)
+
+    run(scenario)
+
+
+def test_stalled_handshakes_do_not_keep_their_slots(files):
+    async def scenario():
+        limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)
+        async with loopback(tls=files, server_limits=limits) as there:
+            stalled = await dial(there, 4)
+            assert await call_over_tls(there, files) == 1
+            close(stalled)
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("slots_are_held")
+def test_the_handshake_timeout_does_not_run_in_the_queue(files):
+    async def scenario():
+        loop = asyncio.get_running_loop()
+        async with loopback(tls=files) as there:
+            stalled = await dial(there, 4)
+            sent = ssl.MemoryBIO()
+            with pytest.raises(ssl.SSLWantReadError):
+                files.client_context().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+            reader, writer = await there.dial(b"\x03" + sent.read())
+            await until(lambda: there.server.waiting_handshakes == 1)
+            now = loop.time
+            loop.time = lambda: now() + 6  # The four running handshakes time out.
+            assert await reader.read(1) == b"\x16"
+            close([writer, *stalled])
+
+    asyncio.run(scenario())
+
+
+def test_a_burst_of_connections_is_accepted_in_a_few_iterations():
+    async def scenario():
+        async with loopback() as there:
+            address = there.host, there.port
+            clients = [socket.create_connection(address) for _ in range(64)]
+            for _ in range(20):
+                await asyncio.sleep(0)
+            accepted = there.server.connections
+            close(clients)
+            assert accepted == 64
+
+    run(scenario)
+
+
+def test_an_overloaded_server_delays_calls_and_replies(monkeypatch):
+    monkeypatch.setitem(METHODS, "Status.Ping", PlainMethod())
+
+    async def scenario():
+        queue, delays = request_queue(asyncio.get_running_loop()), []
+        queue.limit(0)  # One request per iteration.
+        queue.on_delayed = delays.append
+        async with loopback() as there:
+            calls = [there.call("KVS.Get", Value=n) for n in range(20)]
+            await there.call("Status.Ping")
+            assert [(await call).value for call in calls] == list(range(20))
+            methods = [method for method, _ in there.caller.calls]
+            assert methods.index("Status.Ping") < 10
+            delays.clear()
+            calls = [there.call("Test.Wait") for _ in range(20)]
+            await there.caller.wait_for(20)
+            for future in there.caller.waiting:
+                future.set_result(Reply("changed"))
+            await asyncio.sleep(0)
+            assert len(queue) > 10
+            assert {(await call).value for call in calls} == {"changed"}
+            assert there.server.service.running == 0
+
+    run(scenario)
+
+
+def test_calls_are_rejected_when_the_request_queue_is_full(monkeypatch):
+    monkeypatch.setattr(Limit, "known", {})
+    monkeypatch.setattr(dispatch, "DELAYED_MAX", Limit(5, "delayed_requests"))
+
+    async def scenario():
+        request_queue(asyncio.get_running_loop()).limit(0)
+        async with loopback() as there:
+            calls = [there.call("KVS.Get", Value=n) for n in range(20)]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            errors = [str(one) for one in results if isinstance(one, ConsulError)]
+            assert len(errors) == 20 - len(there.caller.calls) > 0
+            assert "rate limit exceeded" in errors[0]
+
+    run(scenario)
