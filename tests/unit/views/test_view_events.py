@@ -22,7 +22,13 @@ from pyconsul.net.rpc.streaming.events import (
     read_event,
     subscribe_request,
 )
-from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
+from pyconsul.types.records import (
+    CheckServiceNode,
+    HealthCheck,
+    Locality,
+    Node,
+    NodeService,
+)
 
 RECORDED = json.loads(
     (Path(__file__).parents[2] / "data" / "rpc" / "rpc.json").read_text()
@@ -71,7 +77,9 @@ def test_no_record_field_is_lost_in_a_subscription(empty):
 
 
 def test_defaults_and_negative_numbers_survive():
-    instance = CheckServiceNode(service=NodeService(port=-1), checks=[HealthCheck()])
+    instance = CheckServiceNode(
+        service=NodeService(port=-1, locality=Locality()), checks=[HealthCheck()]
+    )
     assert round_trip(instance) == instance
 
 

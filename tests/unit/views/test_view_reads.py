@@ -132,6 +132,8 @@ async def test_only_queries_that_allow_it_use_a_view(world):
         replace(WATCH, require_consistent=True),
         replace(STALE, datacenter="dc2"),
         replace(STALE, ingress=True),
+        replace(STALE, merge_central_config=True),
+        replace(STALE, peer_name="other"),
         replace(STALE, source=QuerySource(node="a")),
         replace(STALE, filter="not a filter ("),
         replace(STALE, token="another"),
@@ -207,6 +209,8 @@ async def test_max_stale_bounds_the_time_since_leader_contact(world):
     assert await world.is_streamed(replace(STALE, max_stale_duration=9 * SECOND))
     assert not await world.is_streamed(replace(STALE, max_stale_duration=5 * SECOND))
     assert world.probes == 2
+    bounded = replace(STALE, max_stale_duration=5 * SECOND)
+    assert world.cache.get(METHOD, bounded).reply.last_contact_ms >= 8000
 
 
 @in_world
@@ -262,6 +266,14 @@ async def test_the_view_that_exceeds_the_memory_limit_is_closed(world):
     assert world.registry.size_bytes == small.size_bytes
     assert not await world.is_streamed(replace(WATCH, service_name="db"))
     assert world.subscribed == [small]
+
+
+@in_world
+async def test_each_kept_result_counts_toward_the_memory_limit(world):
+    view = await world.open(change("a", size=registry.VIEW_BYTES_MAX // 50))
+    for number in range(20):
+        await world.read(replace(STALE, filter=f"Service.Port != {number + 1}"))
+    assert (view.is_closed, world.registry.size_bytes) == (True, 0)
 
 
 @in_world

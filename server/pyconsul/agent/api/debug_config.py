@@ -77,6 +77,7 @@ def _node(config: AgentConfig) -> dict[str, Any]:
         "ServerMode": config.server,
         "TaggedAddresses": dict(config.tagged_addresses),
         "TranslateWANAddrs": config.translate_wan_addrs,
+        "UseStreamingBackend": config.use_streaming_backend,
         "Version": config.version,
         "VersionPrerelease": "",
     }

@@ -135,8 +135,7 @@ class ViewReads:
                     if has_leader:
                         return _with_contact(reply, 0, True)
                 else:
-                    owner = self._source if view.is_live else view
-                    age_ms = self._age_ms(owner.contact_at)
+                    age_ms = self._contact_ms(view)
                     bound = args.max_stale_duration
                     if not bound or age_ms * _MS <= bound:
                         return _with_contact(reply, age_ms, has_leader)
@@ -145,6 +144,9 @@ class ViewReads:
         needs_contact = args.allow_stale and view.is_live
         probe = self._source.refresh_contact() if needs_contact else None
         return answer() if probe is None else then_shielded(probe, answer)
+
+    def _contact_ms(self, view: ServiceView) -> int:
+        return self._age_ms((self._source if view.is_live else view).contact_at)
 
     def _age_ms(self, contact_at: float) -> int:
         return int(min(self._clock() - contact_at, _CONTACT_MAX_S) * 1000)
@@ -170,14 +172,19 @@ class ViewReads:
         is_hit = view.index > 0
 
         def result(reply: Reply) -> CacheResult:
-            if not is_hit:
-                return CacheResult(_with_contact(reply, 0, True), None)
-            if view.is_live:
-                return CacheResult(_with_contact(reply, 0, True), 0.0)
-            # The age grows, so the response must not be cached.
-            outdated = StreamedReply(reply.value, reply.index)
-            outdated.encoded = reply.encoded
-            return CacheResult(outdated, self._clock() - view.interrupted_at)
+            contact_ms = 0
+            if args.max_stale_duration:  # DNS compares the contact with this limit.
+                self._source.refresh_contact()
+                contact_ms = self._contact_ms(view)
+            age_s = 0.0
+            if not view.is_live:
+                # The age grows, so the copy has no cells and is not cached again.
+                age_s = self._clock() - view.interrupted_at
+                encoded, reply = reply.encoded, StreamedReply(reply.value, reply.index)
+                reply.encoded = encoded
+            return CacheResult(
+                _with_contact(reply, contact_ms, True), age_s if is_hit else None
+            )
 
         def after_wait(_: Reply) -> Lookup:
             reply = view.select(args)

@@ -185,7 +185,6 @@ class ViewRegistry:
                 self._retry_at.clear()
             self._retry_at[view.key] = self._loop.time() + retry_after_s
         self._source.unsubscribe(view)
-        self.size_bytes -= view.size_bytes
         view.discard()
 
     def close_all(self) -> None:

@@ -97,6 +97,9 @@ class Selection:
         self.is_changed = True
         """Whether the instances differ from those in ``reply``."""
 
+    def __len__(self) -> int:
+        return len(self._rows)
+
     def update(self, key: InstanceKey, row: Row | None) -> None:
         """Add or replace an instance, or remove it if ``row`` is ``None``."""
         at = bisect_left(self._keys, key)

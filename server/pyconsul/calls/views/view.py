@@ -24,9 +24,9 @@ the oldest result is dropped and computed again on its next use.
 """
 _INSTANCE_BYTES = 1024
 _BYTES_PER_WIRE_BYTE = 12
-"""Estimated memory per encoded byte of an instance: the records, the instance's JSON,
-and its share of an encoded response.
-"""
+"""Estimated memory per encoded byte of an instance, for its records and its JSON."""
+_RESPONSE_SHARE = 0.25
+"""Estimated size of an encoded response, relative to the memory of its instances."""
 
 
 class ViewKey(NamedTuple):
@@ -118,16 +118,12 @@ class ServiceView:
         """The monotonic time when the view stopped being live."""
         self.version = Version()
         """Notifies cached responses and blocking queries of the next change."""
+        self.size_bytes = 0
+        """The estimated memory that the view uses."""
         self._owner = owner
         self._instances = _Instances()
         self._snapshot: _Instances | None = None
         self._selections: dict[Hashable, Selection] = {}
-
-    @property
-    def size_bytes(self) -> int:
-        """The estimated memory that the view uses."""
-        snapshot = self._snapshot
-        return self._instances.size_bytes + (snapshot.size_bytes if snapshot else 0)
 
     def select(self, args: ServiceSpecificRequest) -> Reply | None:
         """Evaluate a query. Equal queries share the reply until the next change.
@@ -146,6 +142,9 @@ class ServiceView:
             if SELECTIONS_MAX.is_full(len(self._selections)):
                 del self._selections[next(iter(self._selections))]
             self._selections[key] = selection
+            self._account()
+            if self.is_closed:
+                return None
         old = selection.reply
         if old is not None and old.cells[0] is self.version:
             return old
@@ -166,19 +165,18 @@ class ServiceView:
         self.is_closed, self.is_live, self.index = True, False, 0
         self._instances, self._snapshot = _Instances(), None
         self._selections.clear()
+        self._account()
         self.notify()
 
     # -- events of the subscription
 
     def begin_snapshot(self) -> None:
         """Collect the following changes as a new list of all instances."""
-        self._drop_snapshot()
         self._snapshot = _Instances()
 
     def apply(self, index: int, changes: Iterable[Change]) -> None:
         """Apply the changes of one event atomically."""
         target = self._snapshot or self._instances
-        before = target.size_bytes
         for change in changes:
             key = target.apply(change)
             if target is self._instances:
@@ -186,18 +184,16 @@ class ServiceView:
         if target is self._instances:
             self.index, self.is_live = max(index, 1), True
             self.notify()
-        self._owner.on_resized(self, target.size_bytes - before)
+        self._account()
 
     def end_snapshot(self, index: int) -> None:
         """Replace the instances with the collected snapshot."""
-        freed = 0
         if self._snapshot is not None:
-            freed = self._instances.size_bytes
             self._instances, self._snapshot = self._snapshot, None
             self._selections.clear()
         self.index, self.is_live = max(index, 1), True
         self.notify()
-        self._owner.on_resized(self, -freed)
+        self._account()
         self._owner.on_loaded(self)
 
     def resume(self) -> None:
@@ -208,7 +204,8 @@ class ServiceView:
 
     def interrupt(self, now: float, contact_at: float) -> None:
         """Keep the instances, but record that changes are no longer arriving."""
-        self._drop_snapshot()
+        self._snapshot = None
+        self._account()
         if self.is_live:
             self.is_live = False
             self.interrupted_at, self.contact_at = now, contact_at
@@ -218,10 +215,15 @@ class ServiceView:
         """Close the view. Queries go to the servers for ``retry_after_s`` seconds."""
         self._owner.close(self, retry_after_s)
 
-    def _drop_snapshot(self) -> None:
-        snapshot, self._snapshot = self._snapshot, None
-        if snapshot is not None:
-            self._owner.on_resized(self, -snapshot.size_bytes)
+    def _account(self) -> None:
+        """Estimate the view's size again, and report the difference to the owner."""
+        instances = self._instances
+        selected = sum(map(len, self._selections.values()))
+        responses = _RESPONSE_SHARE * selected / max(len(instances.rows), 1)
+        size = int(instances.size_bytes * (1 + responses))
+        size += self._snapshot.size_bytes if self._snapshot else 0
+        added, self.size_bytes = size - self.size_bytes, size
+        self._owner.on_resized(self, added)
 
     def _update_selections(self, key: InstanceKey, row: Row | None) -> None:
         for name, selection in list(self._selections.items()):

@@ -13,6 +13,7 @@ import random
 from asyncio import Future, Task
 
 from pyconsul.calls.views.view import ServiceView
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_list import ServerList
@@ -160,7 +161,7 @@ class Subscriber:
         try:
             client = await self._connect(address)
         except OSError as error:
-            _log.warning("cannot subscribe: server=%s error=%r", address, str(error))
+            _log.warning("cannot subscribe: server=%s error=%s", address, error)
             await asyncio.shield(contact.probe())
             if address in self._usable_at and contact.error is None:
                 self._usable_at[address] = self._loop.time() + REFUSED_S
@@ -170,8 +171,7 @@ class Subscriber:
         receiving = self._loop.create_task(client.run())
         receiving.add_done_callback(lambda _: self._wake.set())
         try:
-            for view in list(self._views):
-                self._start(view)
+            await await_sliced(self._start_all())
             await self._supervise(receiving, contact)
         finally:
             self._address, self._client, self._contact = "", None, None
@@ -184,7 +184,7 @@ class Subscriber:
             (outcome,) = await asyncio.gather(receiving, return_exceptions=True)
         if isinstance(outcome, OSError):
             _log.warning(
-                "subscriptions interrupted: server=%s error=%r",
+                "subscriptions interrupted: server=%s error=%s",
                 address,
                 str(outcome) or "timeout",
             )
@@ -251,6 +251,12 @@ class Subscriber:
             return True
         self._wake.clear()
         return False
+
+    def _start_all(self) -> SlicedWork[None]:
+        for view in list(self._views):
+            if view in self._views and self._views[view] is None:
+                self._start(view)
+            yield
 
     def _start(self, view: ServiceView) -> None:
         assert self._client is not None

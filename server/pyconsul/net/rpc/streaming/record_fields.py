@@ -140,7 +140,7 @@ def extension(record: msgspec.Struct) -> bytes:
     plain = to_plain(record)
     # The RPC encoding omits some empty fields, which the record still distinguishes.
     values = {
-        wire: plain.get(wire, getattr(record, name))
+        wire: plain.get(wire, msgspec.to_builtins(getattr(record, name)))
         for name, wire in _names(type(record))
         if wire in lost
     }

@@ -91,7 +91,7 @@ class Subscription:
         view = self._view
         self.stop()
         _log.debug(
-            "subscription ended: service=%r status=%s error=%r",
+            "subscription ended: service=%s status=%s error=%s",
             view.key.service,
             status.name,
             text,
@@ -106,7 +106,7 @@ class Subscription:
             view.close()
         elif status in (Status.DATA_LOSS, Status.UNIMPLEMENTED):
             _log.info(
-                "falling back to blocking queries: service=%r reason=%r",
+                "falling back to blocking queries: service=%s reason=%s",
                 view.key.service,
                 text,
             )
