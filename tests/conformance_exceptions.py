@@ -38,12 +38,21 @@ class AllowingAddedFields(Comparison):
         return super()._objects(expected, known, path)
 
 
+def has_fields(item, fields):
+    return isinstance(item, dict) and fields.items() <= item.items()
+
+
 def as_recorded(value, exceptions):
     """Return a response in which newer texts are replaced by those of Consul 1.10."""
     if isinstance(value, dict):
         return {key: as_recorded(one, exceptions) for key, one in value.items()}
     if isinstance(value, list):
-        return [as_recorded(one, exceptions) for one in value]
+        added = [one["added_item"] for one in exceptions if "added_item" in one]
+        return [
+            as_recorded(item, exceptions)
+            for item in value
+            if not any(has_fields(item, fields) for fields in added)
+        ]
     if isinstance(value, bytes):
         text = as_recorded(value.decode(errors="surrogateescape"), exceptions)
         return text.encode(errors="surrogateescape")
@@ -66,6 +75,16 @@ def problems(runner, expect, answer, how, compare=Runner._problems):
         yield from compare(runner, expect, as_recorded(answer, exceptions), how)
 
 
+def run(runner, step, record="", carry_out=Runner.run):
+    """Carry out a step, unless an exception omits it."""
+    for one in EXCEPTIONS:
+        numbers = one.get("omitted", {}).get(runner.case.name, ())
+        if any(runner.case.steps[number - 1] is step for number in numbers):
+            return []
+    return carry_out(runner, step, record)
+
+
 if __name__ == "__main__":
     Runner._problems = problems
+    Runner.run = run
     runpy.run_path(str(HERE / "conformance" / "run.py"), run_name="__main__")

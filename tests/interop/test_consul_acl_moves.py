@@ -48,7 +48,7 @@ def records(agent: RunningAgent) -> dict[str, Any]:
     for kind in ("role", "policy"):
         lists = {"role": "roles", "policy": "policies"}
         for one in agent.get(f"/v1/acl/{lists[kind]}"):
-            found[one["ID"]] = agent.get(f"/v1/acl/{kind}/{one['ID']}")
+            found[f"{kind} {one['ID']}"] = agent.get(f"/v1/acl/{kind}/{one['ID']}")
     return found
 
 
@@ -114,7 +114,10 @@ def test_no_token_is_lost(agents: Callable[..., Any], tmp_path: Path) -> None:
 
     ours = move(theirs, RunningAgent, "ours")
     works(ours, tokens)
-    assert records(ours) == before
+    after = records(ours)
+    added = after.pop("policy 00000000-0000-0000-0000-000000000002")
+    assert added["Name"] == "builtin/global-read-only"
+    assert after == before
     made = ours.put("/v1/acl/token", {"Roles": [{"Name": "r"}], "Description": "ours"})
     tokens["role"] = made["SecretID"]
     before = records(ours)

@@ -37,7 +37,13 @@ def test_vault_locks_a_cluster_and_lets_others_in(
             renewed = vault.ask("PUT", "sys/leases/renew", lease_id=lease["lease_id"])
             assert renewed["lease_duration"] > 0
             vault.ask("PUT", "sys/leases/revoke", lease_id=lease["lease_id"], sync=True)
-            assert agent.request("GET", myself) == (403, "ACL not found")
+            gone = (403, "token does not exist: ACL not found")
+            assert agent.request("GET", myself) == gone
+
+        lease = issued(vault, "reader", consul_policies=["builtin/global-read-only"])
+        reader = f"token={lease['data']['token']}"
+        assert agent.get(f"/v1/acl/roles?{reader}")[0]["Name"] == "reader"
+        assert agent.request("DELETE", f"/v1/kv/a?{reader}")[0] == 403
     finally:
         vault.stop()
 

@@ -347,7 +347,10 @@ class Authorizer:
             names = self._names[INTENTION]
             if names.find_prefix("") is None and self._default.level >= _READ:
                 return True
-            return any(rule.level >= _READ for rule in names.below(""))
+            if any(rule.level >= _READ for rule in names.below("")):
+                return True
+            self.last_denied = MissingPermission(INTENTION, _READ, service)
+            return False
         return self._check(INTENTION, _READ, service)
 
     def intention_read_either(self, source: str, destination: str) -> bool:
@@ -363,7 +366,10 @@ class Authorizer:
         For ``*``, write access to the intentions of all services is required.
         """
         if service == "*":
-            return self.decide_prefix(INTENTION, "").level is _WRITE
+            if self.decide_prefix(INTENTION, "").level is _WRITE:
+                return True
+            self.last_denied = MissingPermission(INTENTION, _WRITE, service)
+            return False
         return self._check(INTENTION, _WRITE, service)
 
     def acl_read(self) -> bool:

@@ -1,6 +1,7 @@
 """ACL binding rules, which decide the permissions of a token that a login creates.
 
-A rule can give the token a role, a service identity or a node identity.
+A rule can give the token a role, a policy, a templated policy, a service identity or a
+node identity.
 
 The auth method describes the authenticated client as ``IdentityAttributes``, such as
 ``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's selector is a
@@ -15,6 +16,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
+from pyconsul.acl.rules import POLICY_NAME
+from pyconsul.acl.templates import IDENTITY_NAME, find_template, templated_policy
+from pyconsul.types.acl import ACLBindingRule, ACLTemplatedPolicy
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.filter.compiler import compile_tree
 from pyconsul_client.filter.fields import Field, Kind, Schema
@@ -23,16 +27,15 @@ from pyconsul_client.filter.parser import ExpressionError, parse
 IdentityAttributes = Mapping[str, Mapping[str, "str | list[str]"]]
 
 SERVICE, NODE, ROLE = "service", "node", "role"
-BIND_TYPES = (SERVICE, ROLE, NODE)
-"""The valid values of a binding rule's ``BindType``.
-
-A rule can bind a service identity, a role or a node identity.
-"""
+POLICY, TEMPLATED_POLICY = "policy", "templated-policy"
+BIND_TYPES = (SERVICE, ROLE, NODE, POLICY, TEMPLATED_POLICY)
+"""The valid values of a binding rule's ``BindType``."""
 
 _VALID_NAMES = {
-    SERVICE: re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?"),
-    NODE: re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?"),
+    SERVICE: IDENTITY_NAME,
+    NODE: IDENTITY_NAME,
     ROLE: re.compile(r"[A-Za-z0-9_-]{1,256}"),
+    POLICY: POLICY_NAME,
 }
 _VARIABLE = re.compile(r"\$\$\{|\$\{\s*(?:([\w.-]+)\s*\})?")
 
@@ -119,6 +122,19 @@ def bound_name(kind: str, text: str, facts: IdentityAttributes) -> tuple[str, bo
     for the rule's bind type ``kind``, such as ``role``.
     """
     name = interpolate(text, facts)
-    if kind != ROLE:
+    if kind in (SERVICE, NODE):
         name = name.lower()
     return name, _VALID_NAMES[kind].fullmatch(name) is not None
+
+
+def bound_template(
+    rule: ACLBindingRule, facts: IdentityAttributes
+) -> ACLTemplatedPolicy:
+    """Return the templated policy that a ``templated-policy`` binding rule grants.
+
+    Raises ``ConsulError`` if the template is unknown or its variable is invalid.
+    """
+    template = find_template(interpolate(rule.bind_name, facts))
+    variable = interpolate(rule.bind_vars.name, facts).lower() if rule.bind_vars else ""
+    template.check_variable(variable)
+    return templated_policy(template.name, variable)

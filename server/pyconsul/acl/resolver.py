@@ -43,6 +43,10 @@ class Resolver(Protocol):
         """
         ...
 
+    def accessor_id(self, token: str) -> str:
+        """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        ...
+
 
 class AllowAllResolver:
     """The token resolver that is used while ACLs are disabled.
@@ -64,3 +68,7 @@ class AllowAllResolver:
         change to wait for.
         """
         return ()
+
+    def accessor_id(self, token: str) -> str:
+        """Return ``""``, because no token is stored."""
+        return ""

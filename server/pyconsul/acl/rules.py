@@ -6,6 +6,7 @@ blocks and keys are ignored, as in Consul, because they may come from a later ve
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -43,6 +44,9 @@ NAMED_RESOURCES: Final = (
 """The ACL resource types whose rules match a name or a prefix, such as ``key``."""
 UNNAMED_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
 """The ACL resource types whose rules have no name, such as ``acl``."""
+
+POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+(/[A-Za-z0-9_-]*)?")
+"""The valid policy names, which can have one slash after the first character."""
 
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 

@@ -6,18 +6,15 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
-from pyconsul.acl.identities import node_rules, service_rules
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import Rule, parse, parse_legacy
+from pyconsul.acl.templates import template_rules, templated_policies_of
 from pyconsul.types.acl import (
-    ACLNodeIdentity,
     ACLPolicy,
     ACLRole,
-    ACLServiceIdentity,
     ACLToken,
 )
 
-MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
-"""The ID of the built-in global-management policy, which allows everything."""
 _SHARED_MAX: Final = 1_000
 """The maximum number of cached authorizers; the cache is cleared when it is full."""
 
@@ -41,15 +38,13 @@ class TokenRules:
         self._is_management = token.type == "management"
         self._datacenter = datacenter
         self._policies: dict[str, ACLPolicy] = {}
-        self._services: list[ACLServiceIdentity] = list(token.service_identities or ())
-        self._nodes: list[ACLNodeIdentity] = list(token.node_identities or ())
+        self._templated = list(templated_policies_of(token))
         links = [link.id for link in token.policies or ()]
         for role_id in token.roles or ():
             found = role(role_id.id)
             if found is not None:
                 links += [link.id for link in found.policies or ()]
-                self._services += found.service_identities or ()
-                self._nodes += found.node_identities or ()
+                self._templated += templated_policies_of(found)
         for link in links:
             found_policy = policy(link)
             if found_policy is not None and (
@@ -62,7 +57,7 @@ class TokenRules:
     def cache_key(self) -> tuple[object, ...]:
         """A cache key that is equal for tokens with the same rules and identities."""
         rules = sorted(policy.rules for policy in self._policies.values())
-        identities = sorted(map(repr, [*self._services, *self._nodes]))
+        identities = sorted(map(repr, self._templated))
         return self._is_management, self._legacy_rules, *rules, "", *identities
 
     def build_authorizer(self, *, default_allow: bool) -> Authorizer:
@@ -95,7 +90,5 @@ class TokenRules:
             return
         for policy in self._policies.values():
             yield from parse(policy.rules)
-        for service in self._services:
-            yield from service_rules(service, self._datacenter)
-        for node in self._nodes:
-            yield from node_rules(node, self._datacenter)
+        for templated in self._templated:
+            yield from template_rules(templated, self._datacenter)

@@ -150,6 +150,7 @@ class _Lookup:
     The comparison includes their Raft indexes, so a change is detected even if it was
     undone before the next lookup.
     """
+    accessor_id: str = ""
 
 
 @dataclass(slots=True)
@@ -273,6 +274,11 @@ class CachingAclResolver:
         if entry.cell.fired:  # The system clock was set back after the token expired.
             entry.cell = self._new_cell(token, entry.lookup)
         return (entry.cell,)
+
+    def accessor_id(self, token: str) -> str:
+        """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        entry = self._cache.get(token or ANONYMOUS)
+        return entry.lookup.accessor_id if entry else ""
 
     def _authorizer(self, lookup: _Lookup) -> Authorizer:
         if lookup.expires_at <= self._unix_time():
@@ -406,7 +412,13 @@ class CachingAclResolver:
         )
         times = [at for at, _ in (*roles.values(), *policies.values())]
         records = [token, *(one for _, one in (*roles.values(), *policies.values()))]
-        return _Lookup(authorizer, min([at, *times]), expiration_s(token), records)
+        return _Lookup(
+            authorizer,
+            min([at, *times]),
+            expiration_s(token),
+            records,
+            token.accessor_id,
+        )
 
     async def _fetch_linked(
         self,

@@ -231,6 +231,16 @@ def _connection_error(failing: str, error: Exception) -> CommandError:
     return CommandError(f"{failing}: {error}", advice)
 
 
+def _denied_permission(detail: str) -> tuple[str, str, str]:
+    """Split the permission in an ACL denial into its type, ``" on "`` and its name."""
+    if lacks := detail.partition(" lacks permission '")[2]:
+        permission, _, rest = lacks.partition("'")
+        name = rest.removeprefix(' on "').rpartition('"')[0]
+        return permission, name and " on ", name
+    # The agent API says "Permission denied: Missing service:write on web".
+    return detail.partition(": Missing ")[2].partition(" on ")
+
+
 def _status_error(failing: str, status: int, body: bytes | None) -> CommandError:
     text = f"{failing}: Unexpected response code: {status}"
     detail = "" if body is None else body.decode("utf-8", "replace")
@@ -238,8 +248,7 @@ def _status_error(failing: str, status: int, body: bytes | None) -> CommandError
         text += f" ({detail})"
     advice = ""
     if status == 403 and (body is None or detail.startswith("Permission denied")):
-        # Extract the permission from "Permission denied: Missing service:write on web".
-        permission, on, name = detail.partition(": Missing ")[2].partition(" on ")
+        permission, on, name = _denied_permission(detail)
         known = on and _UNQUOTED.issuperset((permission + name).encode())
         required = f"{permission}:{name}" if known else _ANY_PERMISSION
         advice = (

@@ -15,7 +15,7 @@ from asyncio import Future
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.bindings import IdentityAttributes, compile_selector, interpolate
-from pyconsul.acl.identities import node_rules
+from pyconsul.acl.templates import NODE_TEMPLATE, TEMPLATES
 from pyconsul.endpoints.acl.tokens import store
 from pyconsul.endpoints.authmethod.validators import identify, sample_identity
 from pyconsul.endpoints.connect.ca import (
@@ -90,12 +90,12 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
     config |= {"NodeName": args.node, "SegmentName": args.segment}
     if server.options.acl.enabled:
         token = await _new_token(
-            server, args.node, identity, authz=_node_authorizer(server, identity)
+            server, args.node, identity, authz=_node_authorizer(identity)
         )
         config["ACL"]["Tokens"] = {"Agent": token}
     certificate = None
     if args.csr:
-        by = _node_authorizer(server, identity)
+        by = _node_authorizer(identity)
         certificate = await server.leaf_signer.sign(args.csr, by, agents_only=True)
     response = AutoConfigResponse(
         config=config,
@@ -118,13 +118,13 @@ async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
             raise PermissionDeniedError("Permission denied: Failed JWT claim assertion")
 
 
-def _node_authorizer(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
+def _node_authorizer(identity: ACLNodeIdentity) -> Authorizer:
     """Return an authorizer that has only the permissions of a node identity.
 
     With it, a new agent can obtain a certificate only for its own node name.
     """
     return Authorizer(
-        node_rules(identity, server.options.datacenter), default_allow=False
+        TEMPLATES[NODE_TEMPLATE].rules(identity.node_name), default_allow=False
     )
 
 

@@ -34,6 +34,7 @@ import msgspec
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.denials import describe_denial, names_in
 from pyconsul.acl.resolver import AllowAllResolver, Resolver, is_anonymous
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.blocking import BlockingQueries
@@ -79,7 +80,7 @@ from pyconsul.endpoints.acl.replication import (
     RoleReplicator,
     TokenReplicator,
 )
-from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of
+from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.connect import (
@@ -397,10 +398,10 @@ class Server:
         authz.last_denied, authz.read_denied = None, False
         try:
             result = handler(self, args, authz)
-        except PermissionDeniedError:
-            denial_log.log_denial(
-                authz, f"method={method}", accessor_of(self.state, token)
-            )
+        except PermissionDeniedError as error:
+            accessor = self.resolver.accessor_id(token)
+            denial_log.log_denial(authz, f"method={method}", accessor)
+            describe_denial(error, authz, self.resolver, token, names_in(args))
             raise
         if authz.read_denied and isinstance(result, Read | Reply):
             result.filtered = not is_anonymous(token)

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.denials import denial_text, names_in
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.catalog import (
     ANY_ADDRESSES,
@@ -151,9 +152,10 @@ def _precheck(
     """
     errors: list[TxnError] = []
     for at, op in enumerate(ops):
+        authz.last_denied = None
         # A token that allows everything is checked too, to collect its claims.
         if not (_allowed(op, authz, writes) or authz.allows_all):
-            errors.append(TxnError(op_index=at, what="Permission denied"))
+            errors.append(TxnError(op_index=at, what=denial_text(authz, names_in(op))))
             continue
         what = _problem(server, op)
         if what:

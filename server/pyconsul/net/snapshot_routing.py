@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from pyconsul.acl.denials import require_acl_access
+from pyconsul.acl.rules import Level
 from pyconsul.endpoints.server import Server
 from pyconsul.lib.tempfiles import dispose, scratch, temporary
 from pyconsul.net.raft.driver import RaftDriver
@@ -35,7 +37,6 @@ from pyconsul.types.errors import (
     NoLeaderError,
     NoPathToDatacenterError,
     NoServersError,
-    PermissionDeniedError,
 )
 from pyconsul.types.gomsgpack import MsgpackError, pack
 from pyconsul.types.snapshots import SavedSnapshot, SnapshotReply, SnapshotRequest
@@ -147,8 +148,7 @@ class ServerSnapshots:
         return {row.record.secret_id for row in rows}
 
     def _check(self, request: SnapshotRequest) -> None:
-        if not self._server.resolver.resolve(request.token).acl_write():
-            raise PermissionDeniedError
+        require_acl_access(self._server.resolver, request.token, Level.WRITE)
 
     def _datacenter(self, request: SnapshotRequest) -> str:
         """Return the RPC address of a server in the request's datacenter.

@@ -45,6 +45,29 @@ class ACLNodeIdentity(Record, frozen=True, kw_only=True):
     datacenter: str = ""
 
 
+class ACLTemplatedPolicyVariables(Record, frozen=True, kw_only=True):
+    """The values that are substituted into a policy template."""
+
+    name: str = ""
+
+
+class ACLTemplatedPolicy(Record, frozen=True, kw_only=True):
+    """A built-in policy template that is attached to a token or role.
+
+    It applies in the listed ``datacenters``, or in all datacenters if none is listed.
+    """
+
+    template_id: str = msgspec.field(name="TemplateID", default="")
+    template_name: str = ""
+    template_variables: ACLTemplatedPolicyVariables | None = None
+    datacenters: list[str] | None = None
+
+    @property
+    def variable(self) -> str:
+        """The value of the template's ``Name`` variable, or ``""``."""
+        return self.template_variables.name if self.template_variables else ""
+
+
 class ACLToken(Record, frozen=True, kw_only=True):
     """An ACL token.
 
@@ -58,6 +81,7 @@ class ACLToken(Record, frozen=True, kw_only=True):
     roles: list[ACLTokenRoleLink] | None = None
     service_identities: list[ACLServiceIdentity] | None = None
     node_identities: list[ACLNodeIdentity] | None = None
+    templated_policies: list[ACLTemplatedPolicy] | None = None
     type: str = ""
     rules: str = ""
     local: bool = False
@@ -93,13 +117,14 @@ class ACLRole(Record, frozen=True, kw_only=True):
     policies: list[ACLTokenPolicyLink] | None = None
     service_identities: list[ACLServiceIdentity] | None = None
     node_identities: list[ACLNodeIdentity] | None = None
+    templated_policies: list[ACLTemplatedPolicy] | None = None
     hash: bytes = b""
     create_index: int = 0
     modify_index: int = 0
 
 
 class ACLBindingRule(Record, frozen=True, kw_only=True):
-    """Grants a role or identity to the auth method logins that match its selector."""
+    """Grants permissions to the auth method logins that match its selector."""
 
     id: str = msgspec.field(name="ID", default="")
     description: str = ""
@@ -107,6 +132,7 @@ class ACLBindingRule(Record, frozen=True, kw_only=True):
     selector: str = ""
     bind_type: str = ""
     bind_name: str = ""
+    bind_vars: ACLTemplatedPolicyVariables | None = None
     create_index: int = 0
     modify_index: int = 0
 
@@ -132,6 +158,7 @@ class ACLTokenGetRequest(QueryOptions, frozen=True, kw_only=True):
 
     token_id: str = msgspec.field(name="TokenID", default="")
     token_id_type: str = msgspec.field(name="TokenIDType", default="")
+    expanded: bool = False
 
 
 class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
@@ -143,12 +170,18 @@ class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
 class TokenResponse(Record, frozen=True, kw_only=True):
     """Reply of ``ACL.TokenRead`` (``ACLTokenResponse`` on the wire).
 
-    ``redacted`` means that the secret ID is hidden.
+    ``redacted`` means that the secret ID is hidden. The fields from
+    ``expanded_policies`` on are set only if the request has ``expanded``.
     """
 
     token: ACLToken | None = None
     redacted: bool = False
     source_datacenter: str = ""
+    expanded_policies: list[ACLPolicy] | None = None
+    expanded_roles: list[ACLRole] | None = None
+    default_policy: str = msgspec.field(name="AgentACLDefaultPolicy", default="")
+    down_policy: str = msgspec.field(name="AgentACLDownPolicy", default="")
+    resolved_by_agent: str = ""
 
 
 class TokenBatchResponse(Record, frozen=True, kw_only=True):
@@ -176,13 +209,14 @@ class ACLTokenDeleteRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class ACLTokenListRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``ACL.TokenList``, filtered by policy ID, role ID or auth method."""
+    """Request for ``ACL.TokenList``, where ``policy`` and ``role`` are IDs."""
 
     include_local: bool = False
     include_global: bool = False
     policy: str = ""
     role: str = ""
     auth_method: str = ""
+    service_name: str = ""
 
 
 class ACLTokenListStub(Record, frozen=True, kw_only=True):
@@ -195,6 +229,7 @@ class ACLTokenListStub(Record, frozen=True, kw_only=True):
     roles: list[ACLTokenRoleLink] | None = None
     service_identities: list[ACLServiceIdentity] | None = None
     node_identities: list[ACLNodeIdentity] | None = None
+    templated_policies: list[ACLTemplatedPolicy] | None = None
     local: bool = False
     auth_method: str = ""
     expiration_time: Time | None = None

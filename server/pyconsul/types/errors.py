@@ -27,6 +27,8 @@ UNKNOWN_METHOD_PREFIX = "rpc: can't find method "
 """The error prefix with which a server rejects an RPC method that it lacks."""
 RELAY_PREFIX = "rpc error making call: "
 """The prefix that a Consul agent adds to an error received from another agent."""
+PERMISSION_DENIED = "Permission denied"
+"""The start of the message of every ACL denial, which clients match on."""
 
 
 class ConsulError(Exception):
@@ -46,7 +48,7 @@ class BadRequestError(ConsulError):
 class PermissionDeniedError(ConsulError):
     """The ACL token lacks a required permission."""
 
-    def __init__(self, text: str = "Permission denied") -> None:
+    def __init__(self, text: str = PERMISSION_DENIED) -> None:
         super().__init__(text)
 
 

@@ -36,7 +36,14 @@ def lasting(answer: Any) -> Any:
             for key, value in answer.items()
             if not (is_own and key in OWN)
         }
-    return [lasting(item) for item in answer] if isinstance(answer, list) else answer
+    if isinstance(answer, list):
+        # The leader adds this policy to a cluster that does not have it.
+        return [lasting(one) for one in answer if not is_read_only_policy(one)]
+    return answer
+
+
+def is_read_only_policy(item: Any) -> bool:
+    return isinstance(item, dict) and item.get("Name") == "builtin/global-read-only"
 
 
 def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -> None:

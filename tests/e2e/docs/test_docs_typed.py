@@ -93,7 +93,9 @@ def test_a_secure_cluster_can_be_extended(tmp_path: Path) -> None:
     assert done.returncode == 0, (done.stdout, done.stderr)
     members, _, rest = done.stdout.partition("Success! Data written to: app/limit\n")
     assert members.count("alive") == 3
-    assert rest.startswith("Permission denied\n127.0.0.3\n")
+    denial, _, rest = rest.partition("\n")
+    assert denial.startswith("Permission denied: anonymous token lacks permission")
+    assert rest.startswith("127.0.0.3\n")
 
 
 def test_access_control(tmp_path: Path) -> None:
@@ -103,7 +105,9 @@ def test_access_control(tmp_path: Path) -> None:
     done = typed(tmp_path, start + line + leads + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
     assert done.stdout.count("Success! Data written to: shop/colour\n") == 2
-    assert done.stdout.endswith("denied\n")
+    assert "\ndenied\n" in done.stdout
+    assert 'service "web-sidecar-proxy" {' in done.stdout
+    assert "\nPolicy Name: shop\nPolicy Name: synthetic-policy-" in done.stdout
     assert "Permission denied" in done.stderr
 
 

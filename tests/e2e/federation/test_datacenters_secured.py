@@ -90,7 +90,8 @@ def test_requests_pass_with_a_certificate_and_a_token(
         status, answer, _ = asked.request(
             "PUT", f"/v1/kv/b?dc={datacenter}&token={secret}", b"1"
         )
-        assert (status, answer.rpartition(": ")[2]) == (403, "Permission denied")
+        assert status == 403
+        assert answer.endswith("lacks permission 'key:write' on \"b\"")
 
 
 def test_rights_are_known_while_the_primary_is_away(world: dict[str, Cluster]) -> None:

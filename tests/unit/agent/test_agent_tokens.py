@@ -34,8 +34,8 @@ def test_a_reload_brings_back_what_the_files_say() -> None:
     held.apply_config({"default": "d"})
     assert (held.default, held.agent) == ("d", "d")
     assert changes == ["x", "x", "d"]
-    with pytest.raises(NotFoundError, match='"agent_recovery" is unknown'):
-        held.set("agent_recovery", "x")
+    with pytest.raises(NotFoundError, match='"recovery" is unknown'):
+        held.set("recovery", "x")
 
 
 def test_the_recovery_token_is_judged_here() -> None:

@@ -361,3 +361,54 @@ def test_a_misspelt_rule_is_told(agent: Any, run: Any) -> None:
     status, _, err = run("acl", "policy", "create", "-name=p1", f"-rules={rules}")
     assert status == 0
     assert err == 'Warning: unknown rule "kye" is ignored\n'
+
+
+def test_every_append_flag_adds_to_its_list(
+    agent: Any, run: Any, tmp_path: Any
+) -> None:
+    file = tmp_path / "dns.hcl"
+    file.write_text('TemplatedPolicy "builtin/dns" {}')
+    node, template = {"NodeName": "n", "Datacenter": "dc1"}, {"TemplateName": "old"}
+    stored = {
+        "Policies": [{"ID": Q}],
+        "Roles": [{"ID": Q}],
+        "ServiceIdentities": [{"ServiceName": "s"}],
+        "NodeIdentities": [node],
+        "TemplatedPolicies": [template],
+    }
+    agent.answer(f"GET /v1/acl/token/{T}", stored)
+    agent.answer(f"PUT /v1/acl/token/{T}", TOKEN)
+    words = [f"-id={T}", f"-append-policy-id={P}", f"-append-role-id={R}"]
+    words += ["-append-role-name=r2", "-append-service-identity=t"]
+    words += ["-append-node-identity=m:dc1", f"-append-templated-policy-file={file}"]
+    assert run("acl", "token", "update", *words)[0] == 0
+    dns = {"TemplateName": "builtin/dns", "TemplateVariables": None}
+    assert sent(agent) == {
+        "Policies": [{"ID": Q}, {"ID": P}],
+        "Roles": [{"ID": Q}, {"Name": "r2"}, {"ID": R}],
+        "ServiceIdentities": [{"ServiceName": "s"}, {"ServiceName": "t"}],
+        "NodeIdentities": [node, {**node, "NodeName": "m"}],
+        "TemplatedPolicies": [template, dns],
+    }
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('TemplatedPolicy "builtin/node" { Name = "n" }', ""),
+        ('TemplatedPolicy "builtin/node" { Nmae = "n" }', 'variable "Nmae"'),
+        ('Policy "builtin/node" {}', "must have blocks such as"),
+        ("TemplatedPolicy = 1", "must have blocks such as"),
+        ("TemplatedPolicy {", "Error loading templated policies"),
+        ('TemplatedPolicy "a" {}\nTemplatedPolicy "b" {}', "one templated policy"),
+    ],
+)
+def test_a_preview_reads_a_file(
+    agent: Any, run: Any, tmp_path: Any, text: str, error: str
+) -> None:
+    file = tmp_path / "policy.hcl"
+    file.write_text(text)
+    agent.answer("POST /v1/acl/templated-policy/preview/builtin/node", POLICY)
+    status, _, err = run("acl", "templated-policy", "preview", f"-file={file}")
+    assert status == bool(error)
+    assert error in err if error else sent(agent) == {"Name": "n"}

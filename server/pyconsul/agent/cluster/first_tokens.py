@@ -6,9 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from pyconsul.acl.rules import parse
 from pyconsul.config.model import AgentConfig
-from pyconsul.endpoints.acl.common import check_name, is_uuid
-from pyconsul.endpoints.acl.policies import POLICY_NAME_MAX
+from pyconsul.endpoints.acl.common import is_uuid
+from pyconsul.endpoints.acl.policies import check_policy_name
 from pyconsul.endpoints.context import InitialToken
+from pyconsul.types.acl import ACLPolicy
 from pyconsul.types.errors import ConsulError, StartError
 
 
@@ -18,7 +19,7 @@ def first_tokens(config: AgentConfig) -> Iterator[InitialToken]:
     for at, one in enumerate(acl.get("first_tokens", ())):
         name, secret, rules = (one.get(key, "") for key in ("name", "secret", "rules"))
         try:
-            check_name(name, "Policy", POLICY_NAME_MAX)
+            check_policy_name(ACLPolicy(name=name))
             if not is_uuid(secret):
                 raise ConsulError("secret has to be a UUID")
             parse(rules)

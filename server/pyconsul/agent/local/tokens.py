@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.identities import recovery_rules
+from pyconsul.acl.rules import Level, Rule
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
 from pyconsul.types.errors import (
@@ -31,6 +31,7 @@ _KINDS: Final = {
     "agent": "agent",
     "replication": "replication",
     "agent_master": "agent_recovery",
+    "agent_recovery": "agent_recovery",
     "dns": "dns",
     "dns_token": "dns",
     "config_file_service_registration": "config_file_service_registration",
@@ -56,9 +57,11 @@ class AgentTokens:
         self.known: dict[str, Authorizer] = {}
         persists = config.acl_keeps_tokens and config.data_dir
         self._file = Path(config.data_dir) / FILE if persists else None
-        self._recovery = Authorizer(
-            recovery_rules(config.node_name), default_allow=False
+        recovery_rules = (
+            Rule("agent", config.node_name, Level.WRITE),
+            Rule("node", "", Level.READ, prefix=True),
         )
+        self._recovery = Authorizer(recovery_rules, default_allow=False)
         self._set: dict[str, str] = {}
         self._secrets: dict[str, str] = {}
         if self._file is not None:

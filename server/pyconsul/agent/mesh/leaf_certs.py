@@ -22,6 +22,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.denials import denial_text
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import await_call
@@ -155,7 +156,7 @@ class LeafCertCache:
         found = self._get_authorizer(key.token, key.datacenter)
         authorizer = await found if isinstance(found, Future) else found
         if not authorizer.service_write(key.service):
-            raise LeafDeniedError
+            raise LeafDeniedError(denial_text(authorizer, (key.service,)))
 
     def _use(self, key: LeafKey) -> _CacheEntry:
         """Return the cache entry for ``key`` and mark it as recently used.

@@ -8,7 +8,14 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.bindings import BIND_TYPES, bound_name, compile_selector
+from pyconsul.acl.bindings import (
+    BIND_TYPES,
+    POLICY,
+    TEMPLATED_POLICY,
+    bound_name,
+    bound_template,
+    compile_selector,
+)
 from pyconsul.endpoints.acl.common import (
     check_given_id,
     check_id,
@@ -19,7 +26,7 @@ from pyconsul.endpoints.acl.common import (
     stub_of,
     write_record,
 )
-from pyconsul.endpoints.acl.tokens import TTL_MAX, TTL_MIN
+from pyconsul.endpoints.acl.tokens import TTL_MIN
 from pyconsul.endpoints.authmethod.validators import (
     TYPES,
     check_issuer,
@@ -47,6 +54,7 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
 _NAME_MAX = 128
+_UNSUPPORTED_TYPES = ("aws-iam",)
 
 
 def find_method(server: Context, name: str) -> ACLAuthMethod | None:
@@ -89,6 +97,11 @@ def write_method(
         given = replace(given, type=given.type or existing.type)
         if given.type != existing.type:
             raise ConsulError("the Type field of an Auth Method is immutable")
+    if given.type in _UNSUPPORTED_TYPES:
+        raise ConsulError(
+            f'Invalid Auth Method: the type "{given.type}" is not supported by '
+            "pyconsul; use jwt or kubernetes"
+        )
     if given.type not in TYPES:
         known = " ".join(sorted(TYPES))
         raise ConsulError(f"Invalid Auth Method: Type should be one of: [{known}]")
@@ -107,8 +120,6 @@ def write_method(
     shown = format_duration(ttl)
     if ttl and ttl < TTL_MIN:
         raise ConsulError(f"MaxTokenTTL {shown} cannot be less than 1m0s")
-    if ttl > TTL_MAX:
-        raise ConsulError(f"MaxTokenTTL {shown} cannot be more than 24h0m0s")
     try:
         sample_identity(given)
     except ConsulError as error:
@@ -175,6 +186,8 @@ def write_rule(
             raise ConsulError("the AuthMethod field of an Binding Rule is immutable")
     else:
         rule = replace(rule, id=str(uuid.uuid4()))
+    if rule.bind_vars and not rule.bind_vars.name:
+        rule = replace(rule, bind_vars=None)
     _check_rule(server, rule)
     return then(write_record(server, BINDING_RULES, rule), Reply)
 
@@ -201,6 +214,21 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
         raise ConsulError("Invalid Binding Rule: no BindName is set")
     if rule.bind_type not in BIND_TYPES:
         raise ConsulError(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
+    if rule.bind_type in (POLICY, TEMPLATED_POLICY):
+        server.older_servers.check(f'BindType "{rule.bind_type}"')
+    if rule.bind_type == TEMPLATED_POLICY:
+        try:
+            bound_template(rule, sample_identity(method))
+        except ConsulError as error:
+            raise ConsulError(
+                f"Invalid Binding Rule: invalid BindName or BindVars: {error}"
+            ) from None
+        return
+    if rule.bind_vars:
+        raise ConsulError(
+            "Invalid Binding Rule: BindVars can be set only if BindType is "
+            f"{TEMPLATED_POLICY}"
+        )
     try:
         _, is_valid = bound_name(
             rule.bind_type, rule.bind_name, sample_identity(method)

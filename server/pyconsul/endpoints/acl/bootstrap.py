@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.acl.builtin_policies import BUILTIN_POLICIES, MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
     find_by_name,
@@ -35,36 +35,10 @@ from pyconsul.types.messages import DCSpecificRequest, Reply
 
 _log = logging.getLogger("server.acl")
 _BOOTSTRAP_COMMAND = 11
-_MANAGEMENT_RULES = """
-acl = "write"
-agent_prefix "" {
-\tpolicy = "write"
-}
-event_prefix "" {
-\tpolicy = "write"
-}
-key_prefix "" {
-\tpolicy = "write"
-}
-keyring = "write"
-node_prefix "" {
-\tpolicy = "write"
-}
-operator = "write"
-query_prefix "" {
-\tpolicy = "write"
-}
-service_prefix "" {
-\tpolicy = "write"
-\tintentions = "write"
-}
-session_prefix "" {
-\tpolicy = "write"
-}"""
 
 
 class AclInitializer:
-    """A leader routine that creates the built-in ACL policy and the initial tokens."""
+    """A leader routine that creates the built-in ACL policies and initial tokens."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
@@ -76,15 +50,10 @@ class AclInitializer:
         if not options.acl.enabled or primary != options.datacenter:
             return
         tokens, policies = server.state.table(TOKENS), server.state.table(POLICIES)
-        if policies.find(MANAGEMENT_ID) is None:
-            policy = ACLPolicy(
-                id=MANAGEMENT_ID,
-                name="global-management",
-                description="Builtin Policy that grants unlimited access",
-                rules=_MANAGEMENT_RULES,
-            )
-            policy = replace(policy, hash=hash_of(policy, "id", "rules"))
-            _log_failure(propose(server, POLICIES, policy))
+        for policy in BUILTIN_POLICIES.values():
+            if policies.find(policy.id) is None:
+                hashed = replace(policy, hash=hash_of(policy, "id", "rules"))
+                _log_failure(propose(server, POLICIES, hashed))
         is_bootstrapped = server.state.table_index(BOOTSTRAP) > 1
         if not is_bootstrapped:
             # Create these before the token that completes the bootstrap, so that an

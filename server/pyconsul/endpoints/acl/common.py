@@ -13,8 +13,10 @@ from hashlib import blake2b
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.templates import IDENTITY_NAME, find_template, templated_policy
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
@@ -25,6 +27,7 @@ from pyconsul.types.acl import (
     ACLPolicy,
     ACLRole,
     ACLServiceIdentity,
+    ACLTemplatedPolicy,
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
 )
@@ -42,8 +45,6 @@ REDACTED_SECRET = "<hidden>"
 """The placeholder that replaces a secret for callers with only ``acl:read``."""
 NAME_RULE = "Only alphanumeric characters, '-' and '_' are allowed"
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
-_IDENTITY = re.compile(r"[a-z0-9]([a-z0-9_-]*[a-z0-9])?")
-_IDENTITY_MAX = 256
 
 
 def check_enabled(server: Context) -> None:
@@ -227,16 +228,13 @@ def validate_service_identities(
                 f'Service identity "{name}" cannot specify a list of datacenters on a '
                 "local token"
             )
-        if not _is_identity(name):
+        if not IDENTITY_NAME.fullmatch(name):
             raise ConsulError(
                 f'Service identity "{name}" has an invalid name. {NAME_RULE}'
             )
-        known = found.get(name)
-        if known is not None and known.datacenters and one.datacenters:
-            both = sorted({*known.datacenters, *one.datacenters})
+        if known := found.get(name):
+            both = _merged_datacenters(known.datacenters, one.datacenters)
             one = ACLServiceIdentity(service_name=name, datacenters=both)
-        elif known is not None:
-            one = ACLServiceIdentity(service_name=name)
         found[name] = one
     return [found[name] for name in sorted(found)] or None
 
@@ -259,14 +257,48 @@ def validate_node_identities(
             raise ConsulError(
                 f"Node identity is missing the datacenter field on this {what}"
             )
-        if not _is_identity(one.node_name):
+        if not IDENTITY_NAME.fullmatch(one.node_name):
             raise ConsulError(f"Node identity has an invalid name. {NAME_RULE}")
         found[one.node_name, one.datacenter] = one
     return list(found.values()) or None
 
 
-def _is_identity(name: str) -> bool:
-    return len(name) <= _IDENTITY_MAX and _IDENTITY.fullmatch(name) is not None
+def validate_templated_policies(
+    server: Context,
+    given: Iterable[ACLTemplatedPolicy] | None,
+    what: str,
+    *,
+    local: bool = False,
+) -> list[ACLTemplatedPolicy] | None:
+    """Return the templated policies validated, with their IDs and without duplicates.
+
+    ``what`` is ``token`` or ``role``, for the error message. ``local`` is true for a
+    local token, which the servers of other datacenters never store.
+    """
+    found: dict[tuple[str, str], ACLTemplatedPolicy] = {}
+    for one in given or ():
+        if not one.template_name:
+            raise ConsulError(
+                f"templated policy is missing the template name field on this {what}"
+            )
+        template = find_template(one.template_name)
+        template.check_variable(one.variable)
+        variable = one.variable if template.needs_name else ""
+        datacenters = one.datacenters or None
+        if known := found.get((template.name, variable)):
+            datacenters = _merged_datacenters(known.datacenters, datacenters)
+        policy = templated_policy(template.name, variable, datacenters)
+        found[template.name, variable] = replace(policy, template_id=template.id)
+    if found:
+        server.older_servers.check("TemplatedPolicies", replicated=not local)
+    return list(found.values()) or None
+
+
+def _merged_datacenters(
+    one: list[str] | None, other: list[str] | None
+) -> list[str] | None:
+    """Return the union of two datacenter lists, where an empty list means all."""
+    return sorted({*one, *other}) if one and other else None
 
 
 # -- writes

@@ -16,8 +16,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import parse_legacy
-from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
     check_read,

@@ -16,18 +16,22 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.bindings import (
     NODE,
+    POLICY,
     SERVICE,
+    TEMPLATED_POLICY,
     IdentityAttributes,
     bound_name,
+    bound_template,
     compile_selector,
 )
+from pyconsul.acl.templates import templated_policies_of
 from pyconsul.endpoints.acl.auth_methods import find_method
-from pyconsul.endpoints.acl.common import check_enabled, propose_deletion
+from pyconsul.endpoints.acl.common import check_enabled, find_by_name, propose_deletion
 from pyconsul.endpoints.acl.tokens import find_token_by_secret, store
 from pyconsul.endpoints.authmethod.validators import identify, sample_identity
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
-from pyconsul.state.tables.declared import BINDING_RULES, ROLES, TOKENS
+from pyconsul.state.tables.declared import BINDING_RULES, POLICIES, ROLES, TOKENS
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLLoginParams,
@@ -35,7 +39,9 @@ from pyconsul.types.acl import (
     ACLLogoutRequest,
     ACLNodeIdentity,
     ACLServiceIdentity,
+    ACLTemplatedPolicy,
     ACLToken,
+    ACLTokenPolicyLink,
     ACLTokenRoleLink,
 )
 from pyconsul.types.errors import (
@@ -53,7 +59,7 @@ def login(
     """``ACL.Login``: exchange a bearer token for a new ACL token.
 
     The auth method validates the bearer token. The matching binding rules decide which
-    roles and identities the ACL token gets.
+    permissions the ACL token gets.
     """
     check_enabled(server)
     auth = args.auth or ACLLoginParams()
@@ -84,10 +90,10 @@ def _issue_token(
     """Create and store the ACL token for a client that an auth method has verified.
 
     ``facts`` holds the client's attributes, to which the binding rules are applied.
-    Raises ``PermissionDeniedError`` if the rules grant no role or identity.
+    Raises ``PermissionDeniedError`` if the rules grant nothing.
     """
     token = _apply_binding_rules(server, method, facts)
-    if not (token.service_identities or token.node_identities or token.roles):
+    if not (token.roles or token.policies or any(templated_policies_of(token))):
         raise PermissionDeniedError
     now = time.time_ns()
     ttl = method.max_token_ttl
@@ -112,8 +118,10 @@ def _issue_token(
 def _apply_binding_rules(
     server: Context, method: ACLAuthMethod, facts: IdentityAttributes
 ) -> ACLToken:
-    """Return a token with the roles and identities of the matching binding rules."""
+    """Return a token with the permissions of the matching binding rules."""
     roles: list[ACLTokenRoleLink] = []
+    policies: list[ACLTokenPolicyLink] = []
+    templated: list[ACLTemplatedPolicy] = []
     services: list[ACLServiceIdentity] = []
     nodes: list[ACLNodeIdentity] = []
     # An absent claim is an empty string in bind names, but is undefined in selectors.
@@ -123,6 +131,9 @@ def _apply_binding_rules(
     }
     for rule in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
         if not compile_selector(rule.selector, method.type)(facts):
+            continue
+        if rule.bind_type == TEMPLATED_POLICY:
+            templated.append(bound_template(rule, variables))
             continue
         name, is_valid = bound_name(rule.bind_type, rule.bind_name, variables)
         if not is_valid:
@@ -135,9 +146,18 @@ def _apply_binding_rules(
         elif rule.bind_type == NODE:
             datacenter = server.options.datacenter
             nodes.append(ACLNodeIdentity(node_name=name, datacenter=datacenter))
-        elif server.state.table(ROLES).where("Name", name.lower()):
+        elif rule.bind_type == POLICY:
+            if find_by_name(server, POLICIES, name):
+                policies.append(ACLTokenPolicyLink(name=name))
+        elif find_by_name(server, ROLES, name):
             roles.append(ACLTokenRoleLink(name=name))
-    return ACLToken(roles=roles, service_identities=services, node_identities=nodes)
+    return ACLToken(
+        roles=roles,
+        policies=policies,
+        templated_policies=templated,
+        service_identities=services,
+        node_identities=nodes,
+    )
 
 
 def _description(auth: ACLLoginParams) -> str:

@@ -9,8 +9,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.rules import check_enforceable
-from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.acl.builtin_policies import (
+    BUILTIN_POLICIES,
+    RESERVED_NAME_PREFIX,
+)
+from pyconsul.acl.rules import POLICY_NAME, check_enforceable
 from pyconsul.endpoints.acl.common import (
     check_enabled,
     check_given_id,
@@ -25,6 +28,7 @@ from pyconsul.endpoints.acl.common import (
     stub_of,
     validate_node_identities,
     validate_service_identities,
+    validate_templated_policies,
     with_policy_names,
     write_record,
 )
@@ -53,7 +57,7 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
-POLICY_NAME_MAX, _ROLE_NAME_MAX = 128, 256
+_ROLE_NAME_MAX = 256
 
 
 # -- policies
@@ -114,14 +118,14 @@ def write_policy(
     """``ACL.PolicySet``: create or update a policy and return it."""
     check_write(server, authz)
     given, table = args.policy, server.state.table(POLICIES)
-    check_name(given.name, "Policy", POLICY_NAME_MAX)
+    check_policy_name(given)
     if given.id:
         check_given_id(given.id, "Policy")
         existing = table.find(given.id)
         if existing is None:
             raise ConsulError(f"cannot find policy {given.id}")
-        if given.id == MANAGEMENT_ID:
-            _check_management(given, existing)
+        if given.id in BUILTIN_POLICIES:
+            _check_builtin(given, existing)
     same = find_by_name(server, POLICIES, given.name)
     if same and same.id != given.id:
         raise ConsulError(
@@ -134,8 +138,25 @@ def write_policy(
     return then(write_record(server, POLICIES, policy), Reply)
 
 
-def _check_management(given: ACLPolicy, before: ACLPolicy) -> None:
-    """Reject changes to the global-management policy's rules or datacenters."""
+def check_policy_name(policy: ACLPolicy) -> None:
+    """Raise ``ConsulError`` unless the policy may have its name."""
+    if not policy.name:
+        raise ConsulError("Invalid Policy: no Name is set")
+    if not POLICY_NAME.fullmatch(policy.name):
+        raise ConsulError(
+            "Invalid Policy: invalid Name. Only alphanumeric characters, a single '/', "
+            "'-' and '_' are allowed"
+        )
+    is_reserved = policy.name.lower().startswith(RESERVED_NAME_PREFIX)
+    if is_reserved and policy.id not in BUILTIN_POLICIES:
+        raise ConsulError(
+            "Invalid Policy: invalid Name. Names cannot be prefixed with "
+            f'"{RESERVED_NAME_PREFIX}"'
+        )
+
+
+def _check_builtin(given: ACLPolicy, before: ACLPolicy) -> None:
+    """Reject changes to a built-in policy's rules or datacenters."""
     changed = ""
     if given.rules != before.rules:
         changed = "Rules for"
@@ -143,8 +164,8 @@ def _check_management(given: ACLPolicy, before: ACLPolicy) -> None:
         changed = "Datacenters of"
     if changed:
         raise ConsulError(
-            f"Changing the {changed} the builtin global-management policy is not "
-            "permitted"
+            f"Changing the {changed} the builtin "
+            f"{BUILTIN_POLICIES[given.id].name} policy is not permitted"
         )
 
 
@@ -165,9 +186,9 @@ def delete_policy(
     """``ACL.PolicyDelete``: delete a policy, if it exists, and return its name."""
     check_write(server, authz)
     check_id(args.policy_id, "policy")
-    if args.policy_id == MANAGEMENT_ID:
+    if builtin := BUILTIN_POLICIES.get(args.policy_id):
         raise ConsulError(
-            "Delete operation not permitted on the builtin global-management policy"
+            f"Delete operation not permitted on the builtin {builtin.name} policy"
         )
     stored = server.state.table(POLICIES).find(args.policy_id) or ACLPolicy()
     done = propose_deletion(server, POLICIES, args.policy_id)
@@ -265,6 +286,9 @@ def write_role(
             given.service_identities, "role"
         ),
         node_identities=validate_node_identities(given.node_identities, "role"),
+        templated_policies=validate_templated_policies(
+            server, given.templated_policies, "role"
+        ),
     )
     hashed = hash_of(
         role,
@@ -274,6 +298,7 @@ def write_role(
         "policies",
         "service_identities",
         "node_identities",
+        "templated_policies",
     )
     written = write_record(server, ROLES, replace(role, hash=hashed))
     return then(written, lambda stored: Reply(_role(server, stored)))

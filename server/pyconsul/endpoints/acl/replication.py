@@ -65,16 +65,10 @@ class _CommandBuilder(Generic[R]):
     def changed(self, state: StateStore, remote: dict[str, _ListEntry]) -> list[str]:
         """Return the keys of the ACL records that must be copied from the primary.
 
-        These records are missing in this datacenter or have a different hash.
+        These records are missing in this datacenter or differ.
         """
         table = state.table(self.kind)
-        return [
-            key
-            for key, one in remote.items()
-            if not (
-                one.hash and (stored := table.find(key)) and stored.hash == one.hash
-            )
-        ]
+        return [key for key, one in remote.items() if _differs(table.find(key), one)]
 
     def deletions(
         self, state: StateStore, remote: dict[str, _ListEntry]
@@ -96,6 +90,14 @@ class _CommandBuilder(Generic[R]):
         """Return the Raft command that stores these ACL records."""
         more = dict.fromkeys(self.more, True)
         return acl_write_command(self.kind, map(_without_link_names, records), **more)
+
+
+def _differs(stored: _ListEntry | None, listed: _ListEntry) -> bool:
+    if stored is None or not listed.hash or stored.hash != listed.hash:
+        return True
+    # An earlier release replicated the hash but dropped the templated policies.
+    has_templates = bool(getattr(stored, "templated_policies", None))
+    return bool(getattr(listed, "templated_policies", None)) and not has_templates
 
 
 def _batches(items: Sequence[Any]) -> Iterable[list[Any]]:

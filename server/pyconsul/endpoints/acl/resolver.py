@@ -30,12 +30,6 @@ _CACHE_MAX: Final = 10_000
 """Maximum number of cached tokens. The oldest is evicted first."""
 
 
-def accessor_of(state: StateStore, secret: str) -> str:
-    """Return a token's accessor ID for logging, or ``""`` for an unknown secret."""
-    found = state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
-    return found[0].accessor_id if found else ""
-
-
 class _ResolvedToken(CacheEntry):
     """A token's authorizer, cached until the token changes or expires."""
 
@@ -151,6 +145,11 @@ class TokenResolver:
         other ACL writes, such as a login that creates another token.
         """
         return (self._entry(token).cell,)
+
+    def accessor_id(self, token: str) -> str:
+        """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        found = self._state.table(TOKENS).where("SecretID", token or ANONYMOUS)
+        return found[0].accessor_id if found else ""
 
     def _entry(self, token: str) -> _ResolvedToken:
         secret = token or ANONYMOUS

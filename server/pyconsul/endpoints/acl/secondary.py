@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.endpoints.acl.replication import tokens_are_replicated
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, TokenResolver
@@ -88,6 +88,10 @@ class SecondaryAclResolver:
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.cells(token)
         return self._primary.cells(token)
+
+    def accessor_id(self, token: str) -> str:
+        """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        return self._local.accessor_id(token) or self._primary.accessor_id(token)
 
 
 # -- routing of requests that do not specify another datacenter

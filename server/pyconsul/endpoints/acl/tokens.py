@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.templates import TEMPLATES, is_for_service, templated_policies_of
 from pyconsul.endpoints.acl.common import (
     REDACTED_SECRET,
     RESERVED_ID_PREFIX,
@@ -24,6 +25,7 @@ from pyconsul.endpoints.acl.common import (
     stub_of,
     validate_node_identities,
     validate_service_identities,
+    validate_templated_policies,
     with_policy_names,
     with_role_names,
     write_record,
@@ -33,8 +35,9 @@ from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.declared import ROLES, TOKENS
+from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
 from pyconsul.types.acl import (
+    ACLPolicy,
     ACLRole,
     ACLToken,
     ACLTokenBatchGetRequest,
@@ -59,7 +62,7 @@ from pyconsul.types.messages import Reply
 
 _Links = Sequence[ACLTokenPolicyLink | ACLTokenRoleLink] | None
 
-TTL_MIN, TTL_MAX = 60 * SECOND, 24 * 3600 * SECOND
+TTL_MIN = 60 * SECOND
 _BATCH: Final = 50
 """The number of tokens that a listing converts before it yields to the event loop."""
 _HASHED = (
@@ -70,6 +73,7 @@ _HASHED = (
     "roles",
     "service_identities",
     "node_identities",
+    "templated_policies",
     "local",
     "auth_method",
 )
@@ -120,9 +124,11 @@ def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLTok
 def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     """``ACL.TokenRead``: return an ACL token by its accessor ID or secret ID.
 
-    A lookup by secret ID requires no ACL permission.
+    A lookup by secret ID requires no ACL permission, unless the token is expanded.
     """
     check_enabled(server)
+    if (args.expanded or args.token_id_type != "secret") and not authz.acl_read():
+        raise PermissionDeniedError
     table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
         token = find_token_by_secret(server, args.token_id)
@@ -130,18 +136,48 @@ def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
             shown = _for_response(server, token, authz)
             token = replace(shown, secret_id=token.secret_id)
     else:
-        if not authz.acl_read():
-            raise PermissionDeniedError
         check_id(args.token_id, "token")
         token = find_token(server, args.token_id)
         token = None if token is None else _for_response(server, token, authz)
     redacted = token is not None and token.secret_id == REDACTED_SECRET
-    return table.as_read(
-        TokenResponse(
-            token=token,
-            redacted=redacted,
-            source_datacenter=server.options.datacenter,
-        )
+    response = TokenResponse(
+        token=token, redacted=redacted, source_datacenter=server.options.datacenter
+    )
+    if not args.expanded or token is None:
+        return table.as_read(response)
+    found = table.as_read(_expanded(server, response, token))
+    for linked in (server.state.table(POLICIES), server.state.table(ROLES)):
+        changes = linked.as_read(None)
+        found.index = max(found.index, changes.index)
+        found.cells += changes.cells
+    return found
+
+
+def _expanded(
+    server: Context, response: TokenResponse, token: ACLToken
+) -> TokenResponse:
+    """Add a token's roles and all the policies that apply to it to ``response``."""
+    roles, table = roles_of(server, token), server.state.table(POLICIES)
+    policies: list[ACLPolicy] = []
+    for holder in (token, *roles):
+        policies += filter(None, (table.find(one.id) for one in holder.policies or ()))
+        policies += [
+            template.render(one.variable, one.datacenters)
+            for one in templated_policies_of(holder)
+            if (template := TEMPLATES.get(one.template_name))
+        ]
+    unique = {(one.id, *(one.datacenters or ())): one for one in policies}
+    options = server.options
+    return replace(
+        response,
+        expanded_policies=list(unique.values()),
+        expanded_roles=[
+            replace(role, policies=with_policy_names(server, role.policies))
+            for role in roles
+        ],
+        default_policy="allow" if options.acl.default_allow else "deny",
+        down_policy=options.acl.cache.down_policy,
+        resolved_by_agent=options.node_name,
     )
 
 
@@ -210,6 +246,8 @@ def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[ACLToken]:
         if args.policy and not _links_to(record.policies, args.policy):
             continue
         if args.role and not _links_to(record.roles, args.role):
+            continue
+        if args.service_name and not is_for_service(record, args.service_name):
             continue
         yield record
 
@@ -300,6 +338,9 @@ def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
             token.service_identities, "token", local=token.local
         ),
         node_identities=validate_node_identities(token.node_identities, "token"),
+        templated_policies=validate_templated_policies(
+            server, token.templated_policies, "token", local=token.local
+        ),
     )
     token = replace(token, hash=hash_of(token, *_HASHED))
     written = write_record(server, TOKENS, token)
@@ -373,10 +414,6 @@ def _expiration_time(given: ACLToken, now: int) -> Time | None:
         raise ConsulError(
             f"ExpirationTime cannot be less than 1m0s in the future (was {shown})"
         )
-    if ttl > TTL_MAX:
-        raise ConsulError(
-            f"ExpirationTime cannot be more than 24h0m0s in the future (was {shown})"
-        )
     return Time(now + ttl)
 
 
@@ -406,6 +443,7 @@ def _updated_token(given: ACLToken, stored: ACLToken) -> ACLToken:
         roles=given.roles,
         service_identities=given.service_identities,
         node_identities=given.node_identities,
+        templated_policies=given.templated_policies,
         # An update converts a legacy token to the current format.
         type="",
         rules="",

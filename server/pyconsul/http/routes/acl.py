@@ -1,4 +1,4 @@
-"""Handlers for ``/v1/acl/``: tokens, policies and roles."""
+"""Handlers for ``/v1/acl/``: tokens, policies, templated policies and roles."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from pyconsul.acl.permissions import (
     ACL_WRITE,
     authenticated,
 )
+from pyconsul.acl.rules import Level
+from pyconsul.acl.templates import TEMPLATES, PolicyTemplate, is_for_service
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -28,14 +30,17 @@ from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.acl_common import (
     READ_ONLY_FIELDS,
+    TEMPLATE_VARIABLES,
     body_fields,
     delete_one,
     path_id,
     read_one,
     show_list,
+    with_acl_access,
     write_one,
 )
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLAuthorizationResponse,
@@ -52,6 +57,8 @@ from pyconsul.types.acl import (
     ACLRoleGetRequest,
     ACLRoleListRequest,
     ACLRoleSetRequest,
+    ACLTemplatedPolicy,
+    ACLTemplatedPolicyVariables,
     ACLToken,
     ACLTokenDeleteRequest,
     ACLTokenGetRequest,
@@ -59,17 +66,30 @@ from pyconsul.types.acl import (
     ACLTokenListStub,
     ACLTokenSetRequest,
     RemoteACLAuthorizationRequest,
+    TokenResponse,
 )
-from pyconsul.types.errors import AclNotFoundError, BadRequestError
+from pyconsul.types.errors import AclNotFoundError, BadRequestError, ConsulError
 from pyconsul.types.gotime import time_text
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
+_NO_SUCH_TOKEN = "token does not exist: ACL not found"
+_FALSE = ("false", "f", "0")
 _LINKS = list_of(Shape({"ID": STRING, "Name": STRING}))
 _IDENTITIES = {
     "ServiceIdentities": list_of(
         Shape({"ServiceName": STRING, "Datacenters": list_of(STRING)})
     ),
     "NodeIdentities": list_of(Shape({"NodeName": STRING, "Datacenter": STRING})),
+    "TemplatedPolicies": list_of(
+        Shape(
+            {
+                "TemplateID": STRING,
+                "TemplateName": STRING,
+                "TemplateVariables": TEMPLATE_VARIABLES,
+                "Datacenters": list_of(STRING),
+            }
+        )
+    ),
 }
 _TOKEN = Shape(
     {
@@ -138,6 +158,9 @@ def add_routes(routes: Routes) -> None:
         write_acl=ACL_WRITE,
     )
     routes.add("acl/policies", GET=list_policies, acl=ACL_READ)
+    routes.add("acl/templated-policies", GET=list_templates, acl=ACL_READ)
+    routes.add("acl/templated-policy/name/", GET=read_template, acl=ACL_READ)
+    routes.add("acl/templated-policy/preview/", POST=preview_template, acl=ACL_READ)
     routes.add("acl/role", PUT=create_role, acl=ACL_WRITE)
     routes.add("acl/role/name/", GET=role_by_name, acl=ACL_READ)
     routes.add(
@@ -170,7 +193,24 @@ def _identities(record: ACLToken | ACLTokenListStub | ACLRole) -> dict[str, Any]
         {"NodeName": one.node_name, "Datacenter": one.datacenter}
         for one in record.node_identities or ()
     ]
-    return {"ServiceIdentities": services, "NodeIdentities": nodes}
+    view = {
+        "ServiceIdentities": services,
+        "NodeIdentities": nodes,
+        "TemplatedPolicies": list(
+            map(_templated_view, record.templated_policies or ())
+        ),
+    }
+    return _without_empty(view, *view)
+
+
+def _templated_view(policy: ACLTemplatedPolicy) -> dict[str, Any]:
+    view = {
+        "TemplateID": policy.template_id,
+        "TemplateName": policy.template_name,
+        "TemplateVariables": policy.variable and {"name": policy.variable},
+        "Datacenters": policy.datacenters,
+    }
+    return _without_empty(view, *view)
 
 
 def _hash_and_indexes(record: Any) -> dict[str, Any]:
@@ -207,8 +247,6 @@ def token_view(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
         view,
         "Policies",
         "Roles",
-        "ServiceIdentities",
-        "NodeIdentities",
         "Rules",
         "AuthMethod",
         "ExpirationTime",
@@ -239,7 +277,7 @@ def role_view(role: ACLRole) -> dict[str, Any]:
         **_identities(role),
         **_hash_and_indexes(role),
     }
-    return _without_empty(view, "Policies", "ServiceIdentities", "NodeIdentities")
+    return _without_empty(view, "Policies")
 
 
 def _stub_view(policy: ACLPolicyListStub) -> dict[str, Any]:
@@ -279,29 +317,61 @@ def create_token(request: Request) -> HandlerResult:
     return write_one(request, "ACL.TokenSet", args, token_view)
 
 
-def _one_token(request: Request, **wanted: str) -> HandlerResult:
-    def view(request: Request, reply: Reply, headers: bytes) -> Response:
-        if reply.value.token is None:
-            raise AclNotFoundError
-        return json_response(request, token_view(reply.value.token), headers)
+def _expanded_view(found: TokenResponse) -> dict[str, Any]:
+    if not found.resolved_by_agent:
+        raise ConsulError("?expanded is not supported by the server; upgrade it first")
+    return {
+        "ExpandedPolicies": list(map(policy_view, found.expanded_policies or ())),
+        "ExpandedRoles": list(map(role_view, found.expanded_roles or ())),
+        "NamespaceDefaultPolicyIDs": None,
+        "NamespaceDefaultRoleIDs": None,
+        "AgentACLDefaultPolicy": found.default_policy,
+        "AgentACLDownPolicy": found.down_policy,
+        "ResolvedByAgent": found.resolved_by_agent,
+    }
 
-    args = ACLTokenGetRequest(**wanted, **read_options(request))
+
+def _one_token(request: Request, args: ACLTokenGetRequest) -> HandlerResult:
+    def view(request: Request, reply: Reply, headers: bytes) -> Response:
+        found: TokenResponse = reply.value
+        if found.token is None:
+            raise AclNotFoundError(_NO_SUCH_TOKEN)
+        expansion = _expanded_view(found) if args.expanded else {}
+        return json_response(request, token_view(found.token) | expansion, headers)
+
     return read(request, "ACL.TokenRead", args, view)
 
 
 def own_token(request: Request) -> HandlerResult:
     """Return the ACL token that the request itself uses."""
-    secret = read_options(request)["token"]
-    if not secret:
-        raise AclNotFoundError
-    return _one_token(request, token_id=secret, token_id_type="secret")
+    options = read_options(request)
+    if not options["token"]:
+        raise AclNotFoundError(_NO_SUCH_TOKEN)
+    args = ACLTokenGetRequest(
+        token_id=options["token"], token_id_type="secret", **options
+    )
+
+    def reword(error: BaseException) -> BaseException:
+        # An unknown secret fails before the read, when the request is authorized.
+        is_unknown = "ACL not found" in str(error)
+        return AclNotFoundError(_NO_SUCH_TOKEN) if is_unknown else error
+
+    try:
+        return then(_one_token(request, args), lambda response: response, reword)
+    except ConsulError as error:
+        raise reword(error) from None
 
 
 def read_token(request: Request) -> HandlerResult:
-    """Return an ACL token by its accessor ID."""
-    return _one_token(
-        request, token_id=path_id(request, "token"), token_id_type="accessor"
+    """Return an ACL token by its accessor ID; ``?expanded`` adds its policies."""
+    query = request.query
+    args = ACLTokenGetRequest(
+        token_id=path_id(request, "token"),
+        token_id_type="accessor",
+        expanded="expanded" in query and query.get("expanded").lower() not in _FALSE,
+        **read_options(request),
     )
+    return _one_token(request, args)
 
 
 def update_token(request: Request) -> HandlerResult:
@@ -329,17 +399,27 @@ def delete_token(request: Request) -> HandlerResult:
 
 
 def list_tokens(request: Request) -> HandlerResult:
-    """List ACL tokens, optionally filtered by policy, role or auth method."""
+    """List ACL tokens, optionally filtered by policy, role, auth method or service."""
     query = request.query
+    service = query.get("servicename")
     args = ACLTokenListRequest(
         include_local=True,
         include_global=True,
         policy=query.get("policy"),
         role=query.get("role"),
         auth_method=query.get("authmethod"),
+        service_name=service,
         **read_options(request),
     )
-    return read(request, "ACL.TokenList", args, show_list(token_view))
+
+    def view(request: Request, reply: Reply, headers: bytes) -> Response:
+        # Older servers ignore the service name.
+        found = [
+            one for one in reply.value if not service or is_for_service(one, service)
+        ]
+        return json_response(request, list(map(token_view, found)), headers)
+
+    return read(request, "ACL.TokenList", args, view)
 
 
 def replication(request: Request) -> HandlerResult:
@@ -359,7 +439,7 @@ def replication(request: Request) -> HandlerResult:
             "LastError": time_text(status.last_error),
             "LastErrorMessage": status.last_error_message,
         }
-        return json_response(request, _without_empty(found, "LastErrorMessage"))
+        return json_response(request, found)
 
     # Only the leader replicates.
     args = replace(DCSpecificRequest(**read_options(request)), allow_stale=False)
@@ -373,7 +453,7 @@ def read_policy(request: Request) -> HandlerResult:
     """Return an ACL policy by its ID."""
     wanted = path_id(request, "policy")
     args = ACLPolicyGetRequest(policy_id=wanted, **read_options(request))
-    return read_one(request, "ACL.PolicyRead", args, policy_view, 403)
+    return read_one(request, "ACL.PolicyRead", args, policy_view, "policy")
 
 
 def policy_by_name(request: Request) -> HandlerResult:
@@ -381,7 +461,7 @@ def policy_by_name(request: Request) -> HandlerResult:
     if not request.argument:
         raise BadRequestError("Bad request: Missing policy Name")
     args = ACLPolicyGetRequest(policy_name=request.argument, **read_options(request))
-    return read_one(request, "ACL.PolicyRead", args, policy_view, 403)
+    return read_one(request, "ACL.PolicyRead", args, policy_view, "policy")
 
 
 def list_policies(request: Request) -> HandlerResult:
@@ -421,6 +501,54 @@ def delete_policy(request: Request) -> HandlerResult:
     return delete_one(request, "ACL.PolicyDelete", args)
 
 
+# -- templated policies
+
+
+def _template_view(template: PolicyTemplate) -> dict[str, str]:
+    return {
+        "TemplateName": template.name,
+        "Schema": template.schema,
+        "Template": template.text,
+        "Description": template.description,
+    }
+
+
+def list_templates(request: Request) -> HandlerResult:
+    """Return the built-in policy templates by name."""
+    found = {name: _template_view(TEMPLATES[name]) for name in sorted(TEMPLATES)}
+    return with_acl_access(request, Level.READ, lambda: json_response(request, found))
+
+
+def read_template(request: Request) -> HandlerResult:
+    """Return a built-in policy template."""
+
+    def respond() -> Response:
+        name = request.argument
+        if name not in TEMPLATES:
+            raise BadRequestError(f"Invalid templated policy Name: {name}")
+        return json_response(request, _template_view(TEMPLATES[name]))
+
+    return with_acl_access(request, Level.READ, respond)
+
+
+def preview_template(request: Request) -> HandlerResult:
+    """Return the policy that a template gives for the variables in the body."""
+
+    def respond() -> Response:
+        name = request.argument
+        if name not in TEMPLATES:
+            raise BadRequestError(f'templated policy "{name}" does not exist')
+        given = request.body and body_fields(request, TEMPLATE_VARIABLES, "Variables")
+        variable = build(given or {}, ACLTemplatedPolicyVariables).name
+        try:
+            TEMPLATES[name].check_variable(variable)
+        except ConsulError as error:
+            raise BadRequestError(str(error)) from None
+        return json_response(request, policy_view(TEMPLATES[name].render(variable)))
+
+    return with_acl_access(request, Level.READ, respond)
+
+
 # -- roles
 
 
@@ -428,7 +556,7 @@ def read_role(request: Request) -> HandlerResult:
     """Return an ACL role by its ID."""
     wanted = path_id(request, "role")
     args = ACLRoleGetRequest(role_id=wanted, **read_options(request))
-    return read_one(request, "ACL.RoleRead", args, role_view, 404)
+    return read_one(request, "ACL.RoleRead", args, role_view, "role")
 
 
 def role_by_name(request: Request) -> HandlerResult:
@@ -436,7 +564,7 @@ def role_by_name(request: Request) -> HandlerResult:
     if not request.argument:
         raise BadRequestError("Bad request: Missing role Name")
     args = ACLRoleGetRequest(role_name=request.argument, **read_options(request))
-    return read_one(request, "ACL.RoleRead", args, role_view, 404)
+    return read_one(request, "ACL.RoleRead", args, role_view, "role")
 
 
 def list_roles(request: Request) -> HandlerResult:
@@ -524,4 +652,4 @@ def explain(request: Request) -> HandlerResult:
             "Replaces": found.replaces,
         }
 
-    return read_one(request, "ACL.Explain", args, view, 404)
+    return read_one(request, "ACL.Explain", args, view, "token")

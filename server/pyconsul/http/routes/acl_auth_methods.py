@@ -24,6 +24,7 @@ from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.acl import token_view
 from pyconsul.http.routes.acl_common import (
     READ_ONLY_FIELDS,
+    TEMPLATE_VARIABLES,
     body_fields,
     delete_one,
     path_id,
@@ -71,6 +72,7 @@ _RULE = Shape(
         "Selector": STRING,
         "BindType": STRING,
         "BindName": STRING,
+        "BindVars": TEMPLATE_VARIABLES,
         **READ_ONLY_FIELDS,
     }
 )
@@ -156,7 +158,7 @@ def read_method(request: Request) -> HandlerResult:
     """Return an auth method."""
     name = _method_name(request)
     args = ACLAuthMethodGetRequest(auth_method_name=name, **read_options(request))
-    return read_one(request, "ACL.AuthMethodRead", args, _method_view, 404)
+    return read_one(request, "ACL.AuthMethodRead", args, _method_view, "auth method")
 
 
 def list_methods(request: Request) -> HandlerResult:
@@ -183,6 +185,7 @@ def _rule_view(rule: ACLBindingRule) -> dict[str, Any]:
         "Selector": rule.selector,
         "BindType": rule.bind_type,
         "BindName": rule.bind_name,
+        **({"BindVars": {"name": rule.bind_vars.name}} if rule.bind_vars else {}),
         "CreateIndex": rule.create_index,
         "ModifyIndex": rule.modify_index,
     }
@@ -213,7 +216,7 @@ def read_rule(request: Request) -> HandlerResult:
     """Return a binding rule."""
     wanted = path_id(request, "binding rule")
     args = ACLBindingRuleGetRequest(binding_rule_id=wanted, **read_options(request))
-    return read_one(request, "ACL.BindingRuleRead", args, _rule_view, 404)
+    return read_one(request, "ACL.BindingRuleRead", args, _rule_view, "binding rule")
 
 
 def list_rules(request: Request) -> HandlerResult:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul.http.bodies.decoding import ANY, UINT, Shape, decode
+from pyconsul.acl.denials import require_acl_access
+from pyconsul.acl.rules import Level
+from pyconsul.http.bodies.decoding import ANY, STRING, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import View, read
-from pyconsul.http.routing import HandlerResult, Request, Response
+from pyconsul.http.reads import View, read, token_of
+from pyconsul.http.routing import HandlerResult, Request, Response, text_response
 from pyconsul.lib.futures import then
-from pyconsul.types.errors import AclNotFoundError, BadRequestError
+from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import Reply
 
 READ_ONLY_FIELDS = {
@@ -22,6 +24,7 @@ READ_ONLY_FIELDS = {
 """The read-only fields of ACL records, which are accepted but ignored in request
 bodies.
 """
+TEMPLATE_VARIABLES = Shape({"Name": STRING})
 
 
 def show_list(view: Callable[[Any], Any]) -> View:
@@ -74,18 +77,32 @@ def body_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
 
 
 def read_one(
-    request: Request, method: str, args: Any, view: Callable[[Any], Any], missing: int
+    request: Request, method: str, args: Any, view: Callable[[Any], Any], what: str
 ) -> HandlerResult:
-    """Read one ACL record by RPC and respond with ``view(record)`` as JSON.
+    """Read one ACL record over RPC and respond with ``view(record)`` as JSON.
 
-    ``missing`` is the HTTP status to return if the record does not exist.
+    ``what`` names the record type in the 404 response for a missing record.
     """
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:
         if reply.value is not None:
             return json_response(request, view(reply.value), headers)
-        if missing == 403:
-            raise AclNotFoundError
-        return Response(missing, headers=headers)
+        # Terraform and Ansible match on "ACL not found".
+        missing = text_response(404, f"Requested {what} does not exist: ACL not found")
+        missing.headers += headers
+        return missing
 
     return read(request, method, args, show)
+
+
+def with_acl_access(
+    request: Request, level: Level, respond: Callable[[], HandlerResult]
+) -> HandlerResult:
+    """Call ``respond`` if the request's token has this level of the ``acl`` rule."""
+    resolver, token = request.app.resolver, token_of(request)
+
+    def on_resolved(_: object) -> HandlerResult:
+        require_acl_access(resolver, token, level)
+        return respond()
+
+    return then(resolver.prepare(token), on_resolved)

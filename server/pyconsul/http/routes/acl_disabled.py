@@ -19,6 +19,8 @@ _GET = (
     "binding-rules",
     "auth-methods",
     "rules/translate/",
+    "templated-policies",
+    "templated-policy/name/",
     "tokens",
     "token/self",
 )
@@ -33,6 +35,7 @@ _POST = (
     "login",
     "logout",
     "rules/translate",
+    "templated-policy/preview/",
 )
 _PUT = (
     "bootstrap",

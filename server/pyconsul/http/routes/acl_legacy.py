@@ -11,11 +11,18 @@ from pyconsul.acl.permissions import (
     ACL_READ,
     ACL_WRITE,
 )
+from pyconsul.acl.rules import Level
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import STRING, UINT, Shape, decode_as
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, write_options
-from pyconsul.http.routes.acl_common import delete_one, path_id, show_list, write_one
+from pyconsul.http.routes.acl_common import (
+    delete_one,
+    path_id,
+    show_list,
+    with_acl_access,
+    write_one,
+)
 from pyconsul.http.routing import (
     HandlerResult,
     Request,
@@ -26,11 +33,9 @@ from pyconsul.http.routing import (
 from pyconsul.lib.futures import then
 from pyconsul.types.acl import (
     ACL,
-    ACLAuthorizationRequest,
     ACLRequest,
     ACLSpecificRequest,
     ACLTokenGetRequest,
-    RemoteACLAuthorizationRequest,
 )
 from pyconsul.types.errors import (
     AclNotFoundError,
@@ -146,15 +151,8 @@ def clone(request: Request) -> HandlerResult:
 
 def translate_rules(request: Request) -> HandlerResult:
     """Translate legacy ACL rules in the request body to the current syntax."""
-    permission = ACLAuthorizationRequest(resource="acl", access="read")
-    args = RemoteACLAuthorizationRequest(requests=[permission], **read_options(request))
-
-    def respond(reply: Reply) -> Response:
-        if not reply.value[0].allow:
-            raise PermissionDeniedError
-        return _translated(request.body.decode("utf-8", "replace"))
-
-    return then(request.app.caller.call("ACL.Authorize", args), respond)
+    rules = request.body.decode("utf-8", "replace")
+    return with_acl_access(request, Level.READ, lambda: _translated(rules))
 
 
 def translate_token(request: Request) -> HandlerResult:

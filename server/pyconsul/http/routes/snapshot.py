@@ -13,7 +13,9 @@ from typing import BinaryIO
 from pyconsul.acl.permissions import (
     ACL_WRITE,
 )
+from pyconsul.acl.rules import Level
 from pyconsul.http.reads import meta_headers, read_options
+from pyconsul.http.routes.acl_common import with_acl_access
 from pyconsul.http.routing import (
     HandlerResult,
     Request,
@@ -96,13 +98,11 @@ class _Handlers:
         """Restore the state from the snapshot archive in the request body."""
         wanted = _request(request, RESTORE)
         upload, request.upload = request.upload, None
+        if upload is None:
+            return with_acl_access(request, Level.WRITE, _reject_empty_body)
         return asyncio.get_running_loop().create_task(self._restore(wanted, upload))
 
-    async def _restore(
-        self, wanted: SnapshotRequest, upload: BinaryIO | None
-    ) -> Response:
-        if upload is None:
-            raise ConsulError("failed to decompress snapshot: EOF")
+    async def _restore(self, wanted: SnapshotRequest, upload: BinaryIO) -> Response:
         # Finish the restore even if the client disconnects.
         task = asyncio.get_running_loop().create_task(self._apply(wanted, upload))
         self._tasks.add(task)
@@ -121,6 +121,10 @@ class _Handlers:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.warning("http: a restore failed: %s", error)
+
+
+def _reject_empty_body() -> Response:
+    raise ConsulError("failed to decompress snapshot: EOF")
 
 
 async def _copy(saved: SavedSnapshot, sink: StreamSink) -> None:

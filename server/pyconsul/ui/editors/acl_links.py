@@ -6,13 +6,18 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from pyconsul.acl.explanations import format_rule
-from pyconsul.acl.identities import node_rules, service_rules
 from pyconsul.acl.rules import Rule, parse
+from pyconsul.acl.templates import (
+    template_rules,
+    templated_policies_of,
+    templated_policy,
+)
 from pyconsul.types.acl import (
     ACLNodeIdentity,
     ACLPolicy,
     ACLRole,
     ACLServiceIdentity,
+    ACLTemplatedPolicy,
     ACLToken,
 )
 from pyconsul.types.errors import AclDisabledError, ConsulError
@@ -124,6 +129,32 @@ def parse_node_identities(text: str, datacenter: str) -> list[ACLNodeIdentity]:
     return found
 
 
+def format_templated_policies(some: Iterable[ACLTemplatedPolicy] | None) -> str:
+    """Format templated policies as the text of an input field.
+
+    For example, ``builtin/dns builtin/service:web@dc1+dc2`` limits the second policy,
+    whose variable is ``web``, to ``dc1`` and ``dc2``.
+    """
+    return " ".join(
+        one.template_name
+        + (f":{one.variable}" if one.variable else "")
+        + (f"@{'+'.join(one.datacenters)}" if one.datacenters else "")
+        for one in some or ()
+    )
+
+
+def parse_templated_policies(text: str) -> list[ACLTemplatedPolicy]:
+    """Parse templated policies from an input field."""
+    found: list[ACLTemplatedPolicy] = []
+    for word in split_names(text):
+        policy, _, where = word.partition("@")
+        template, _, variable = policy.partition(":")
+        found.append(
+            templated_policy(template, variable, where.split("+") if where else None)
+        )
+    return found
+
+
 # -- rules
 
 
@@ -159,18 +190,16 @@ def policy_grants(policy: ACLPolicy, role: str = "") -> list[Grant]:
 def identity_grants(
     holder: ACLToken | ACLRole, here: str, role: str = ""
 ) -> list[Grant]:
-    """Return the ACL rules that a token's or role's service and node identities grant.
+    """Return the ACL rules of a token's or role's identities and templated policies.
 
     ``holder`` is the token or role, and ``here`` is the datacenter in which its
     identities are evaluated. ``role`` is the role name to show with each rule, if any.
     """
     found: list[Grant] = []
-    for service in holder.service_identities or ():
-        name = f"service {service.service_name}"
-        rules = service_rules(service, here)
-        found += [Grant(format_rule(one), one, "", "", name, role) for one in rules]
-    for node in holder.node_identities or ():
-        name = f"node {node.node_name}"
-        rules = node_rules(node, here)
+    for policy in templated_policies_of(holder):
+        name = f"{policy.template_name} {policy.variable}".rstrip()
+        if policy not in (holder.templated_policies or ()):
+            name = name.removeprefix("builtin/")  # a service or node identity
+        rules = template_rules(policy, here)
         found += [Grant(format_rule(one), one, "", "", name, role) for one in rules]
     return found

@@ -135,7 +135,7 @@ async def _apply_transaction(
     if response.errors:
         stale = [edits[one.op_index].key for one in response.errors]
         for one in response.errors:
-            if one.what == "Permission denied":
+            if one.what.partition(": token lacks ")[0] == "Permission denied":
                 raise WriteDeniedError(rule(edits[one.op_index].key))
             if "index is stale" not in one.what:
                 raise ConsulError(f"{one.what}. Nothing was changed")

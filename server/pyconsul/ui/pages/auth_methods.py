@@ -23,6 +23,7 @@ from pyconsul.types.acl import (
     ACLBindingRuleDeleteRequest,
     ACLBindingRuleListRequest,
     ACLBindingRuleSetRequest,
+    ACLTemplatedPolicyVariables,
 )
 from pyconsul.types.durations import DurationError, format_duration, parse_duration
 from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
@@ -215,6 +216,7 @@ async def _add_rule(visit: PageRequest, method: ACLAuthMethod, form: Form) -> Ou
         selector=form.get("selector").strip(),
         bind_type=form.get("bind-type"),
         bind_name=form.get("bind-name").strip(),
+        bind_vars=ACLTemplatedPolicyVariables(name=form.get("bind-variable").strip()),
         description=form.get("rule-description").strip(),
     )
     write = visit.write(

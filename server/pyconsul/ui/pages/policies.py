@@ -13,15 +13,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.builtin_policies import BUILTIN_POLICIES, MANAGEMENT_ID
 from pyconsul.acl.explanations import format_rule
-from pyconsul.acl.identities import SIDECAR
 from pyconsul.acl.permissions import (
     ACL_READ,
     ACL_WRITE,
     NO_DATA,
 )
 from pyconsul.acl.rules import Rule, parse
-from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.acl.templates import SIDECAR
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLPolicyDeleteRequest,
@@ -150,6 +150,7 @@ async def _policy_form(
         "touched": touched,
         "called": token_label,
         "all": policy is not None and policy.id == MANAGEMENT_ID,
+        "builtin": policy is not None and policy.id in BUILTIN_POLICIES,
         "wrong": message,
     }
     return TemplateResponse("policy.html", lambda: context, 409 if message else 200)
@@ -173,7 +174,7 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
         rules=form.get("rules").replace("\r\n", "\n"),
         datacenters=split_names(form.get("datacenters")) or None,
     )
-    if policy is not None and policy.id == MANAGEMENT_ID:
+    if policy is not None and policy.id in BUILTIN_POLICIES:
         given = replace(given, rules=policy.rules)
 
     def write() -> Awaitable[Any]:

@@ -26,10 +26,12 @@ from pyconsul.ui.editors.acl_links import (
     WRITE,
     format_node_identities,
     format_service_identities,
+    format_templated_policies,
     name_selector,
     needs_acls,
     parse_node_identities,
     parse_service_identities,
+    parse_templated_policies,
     selected_names,
 )
 from pyconsul.ui.editors.acl_records import (
@@ -91,6 +93,7 @@ async def _role_form(
         ),
         "services": format_service_identities(given.service_identities),
         "nodes": format_node_identities(given.node_identities),
+        "templated": format_templated_policies(given.templated_policies),
         "tokens": await list_tokens(visit, role=role.id) if role else (),
         "called": token_label,
         "wrong": message,
@@ -117,6 +120,7 @@ async def save_role(visit: PageRequest, form: Form) -> Outcome:
         ],
         service_identities=parse_service_identities(form.get("services")),
         node_identities=parse_node_identities(form.get("nodes"), visit.datacenter),
+        templated_policies=parse_templated_policies(form.get("templated")),
     )
 
     def write() -> Awaitable[Any]:

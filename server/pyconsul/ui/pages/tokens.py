@@ -7,13 +7,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.permissions import (
     ACL_READ,
     ACL_WRITE,
     NO_DATA,
 )
 from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES
-from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLExplainRequest,
@@ -39,11 +39,13 @@ from pyconsul.ui.editors.acl_links import (
     Grant,
     format_node_identities,
     format_service_identities,
+    format_templated_policies,
     identity_grants,
     name_selector,
     needs_acls,
     parse_node_identities,
     parse_service_identities,
+    parse_templated_policies,
     policy_grants,
     selected_names,
 )
@@ -233,6 +235,7 @@ async def _form(
         ],
         "services": format_service_identities(given.service_identities),
         "nodes": format_node_identities(given.node_identities),
+        "templated": format_templated_policies(given.templated_policies),
         "wrong": message,
     }
     return TemplateResponse("token_edit.html", lambda: context, 409 if message else 200)
@@ -263,6 +266,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         roles=[ACLTokenRoleLink(name=one) for one in selected_names(form, "roles")],
         service_identities=parse_service_identities(form.get("services")),
         node_identities=parse_node_identities(form.get("nodes"), visit.datacenter),
+        templated_policies=parse_templated_policies(form.get("templated")),
     )
     if record_fingerprint(token) != form.get("began"):
         return await _form(visit, token, given, SAVE_CONFLICT)

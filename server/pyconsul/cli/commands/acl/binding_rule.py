@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, wants_json
 from pyconsul.cli.errors import BadFlagError, CommandError
 from pyconsul.cli.output import line, print_json
-from pyconsul_client.commandline import BOOL, Flag, words
+from pyconsul_client.commandline import BOOL, PAIR, Flag, words
 
 from .common import RULE, end_list, field, meta, show
+from .templated import variables
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,13 +31,20 @@ _CONTENT = (
     Flag("description", "Description of the binding rule."),
     Flag(
         "bind-type",
-        "What to bind to the token: service, node or role. New rules default to "
-        "service.",
-        words("service", "role", "node"),
+        "What to bind to the token: service, node, role, policy or templated-policy. "
+        "New rules default to service.",
+        words("service", "role", "node", "policy", "templated-policy"),
     ),
     Flag(
         "bind-name",
-        "Name of the service, node or role. ${value.x} inserts an identity attribute.",
+        "Name of the service, node, role, policy or template. ${value.x} inserts an "
+        "identity attribute.",
+    ),
+    Flag(
+        "bind-vars",
+        "Variable of a templated policy, as name=VALUE. VALUE can contain ${value.x}.",
+        PAIR,
+        multiple=True,
     ),
     Flag(
         "selector",
@@ -53,6 +63,9 @@ def _pretty(rule: Record, with_meta: bool) -> None:
 def _fields(rule: Record, with_meta: bool, indent: str = "") -> None:
     for name in ("AuthMethod", *_FIELDS.values()):
         field(name, rule.get(name), _WIDTH, indent)
+        if name == "BindName" and rule.get("BindVars"):
+            variable = cast("Record", rule["BindVars"]).get("name")
+            field("BindVars", f"name={variable}", _WIDTH, indent)
     if with_meta:
         meta(rule, _WIDTH, indent)
 
@@ -65,6 +78,10 @@ def _record(flags: Flags, current: Record) -> Record:
     for flag in ("bind-name", "bind-type"):
         if not rule[_FIELDS[flag]]:
             raise BadFlagError(f"Missing required '-{flag}' flag", flags)
+    if given := variables(flags.mapping("bind-vars").items()):
+        rule["BindVars"] = given
+    elif rule["BindType"] == "templated-policy" and current.get("BindVars"):
+        rule["BindVars"] = current["BindVars"]
     return rule
 
 
@@ -122,8 +139,7 @@ def _delete(flags: Flags) -> int:
 
 CREATE = Command(
     "Usage: pyconsul acl binding-rule create [options] -method NAME\n\n"
-    "  Creates a binding rule, which grants a role or an identity to matching\n"
-    "  logins.\n\n"
+    "  Creates a binding rule, which grants permissions to matching logins.\n\n"
     "      $ pyconsul acl binding-rule create -method=ci \\\n"
     "          -bind-type=role -bind-name=deploy",
     _create,

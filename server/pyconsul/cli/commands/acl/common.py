@@ -152,23 +152,27 @@ def argument(given: str, failing: str) -> str:
 # -- links and identities
 
 
-def links(client: AgentClient, flags: Flags, kind: RecordType) -> list[Record]:
+def links(
+    client: AgentClient, flags: Flags, kind: RecordType, prefix: str = ""
+) -> list[Record]:
     """Return the references to policies or roles that the command-line flags specify.
 
     ``kind`` selects the flags: ``-policy-name`` and ``-policy-id``, or ``-role-name``
-    and ``-role-id``.
+    and ``-role-id``. ``prefix`` is the start of the flag names, such as ``append-``.
     """
-    names: list[Record] = [{"Name": one} for one in flags.many(f"{kind.noun}-name")]
+    names: list[Record] = [
+        {"Name": one} for one in flags.many(f"{prefix}{kind.noun}-name")
+    ]
     ids: list[Record] = [
-        {"ID": kind.find(client, one)} for one in flags.many(f"{kind.noun}-id")
+        {"ID": kind.find(client, one)} for one in flags.many(f"{prefix}{kind.noun}-id")
     ]
     return names + ids
 
 
-def services(flags: Flags) -> list[Record]:
+def services(flags: Flags, prefix: str = "") -> list[Record]:
     """Parse the ``-service-identity`` flags into service identities."""
     found: list[Record] = []
-    for one in flags.many("service-identity"):
+    for one in flags.many(f"{prefix}service-identity"):
         name, colon, datacenters = one.partition(":")
         if (
             not name
@@ -176,7 +180,7 @@ def services(flags: Flags) -> list[Record]:
             or ":" in datacenters
         ):
             raise CommandError(
-                f'Malformed -service-identity argument: "{one}": give NAME or '
+                f'Malformed -{prefix}service-identity argument: "{one}": give NAME or '
                 "NAME:DC1,DC2"
             )
         identity: Record = {"ServiceName": name}
@@ -186,13 +190,13 @@ def services(flags: Flags) -> list[Record]:
     return found
 
 
-def nodes(flags: Flags) -> list[Record]:
+def nodes(flags: Flags, prefix: str = "") -> list[Record]:
     """Parse the ``-node-identity`` flags into node identities."""
     found: list[Record] = []
-    for one in flags.many("node-identity"):
+    for one in flags.many(f"{prefix}node-identity"):
         name, _, datacenter = one.partition(":")
         if not name or not datacenter or ":" in datacenter:
-            raise CommandError(f'Malformed -node-identity argument: "{one}"')
+            raise CommandError(f'Malformed -{prefix}node-identity argument: "{one}"')
         found.append({"NodeName": name, "Datacenter": datacenter})
     return found
 
@@ -255,6 +259,14 @@ def references(record: Record, indent: str = "") -> None:
     _section(record, "Roles", "Roles", _link, indent)
     _section(record, "Service Identities", "ServiceIdentities", _service, indent)
     _section(record, "Node Identities", "NodeIdentities", _node, indent)
+    templated = cast("list[Record] | None", record.get("TemplatedPolicies"))
+    if templated:
+        line(f"{indent}Templated Policies:")
+    for policy in templated or ():
+        line(f"{indent}   {policy.get('TemplateName')}")
+        if variables := cast("Record | None", policy.get("TemplateVariables")):
+            line(f"{indent}      Name: {variables.get('name')}")
+        line(f"{indent}      Datacenters: {_datacenters(policy)}")
 
 
 def _section(
@@ -271,10 +283,12 @@ def _link(link: Record) -> str:
     return f"{link.get('ID')} - {link.get('Name')}"
 
 
+def _datacenters(record: Record) -> str:
+    return ", ".join(cast("list[str] | None", record.get("Datacenters")) or ["all"])
+
+
 def _service(identity: Record) -> str:
-    datacenters = cast("list[str] | None", identity.get("Datacenters"))
-    shown = ", ".join(datacenters) if datacenters else "all"
-    return f"{identity.get('ServiceName')} (Datacenters: {shown})"
+    return f"{identity.get('ServiceName')} (Datacenters: {_datacenters(identity)})"
 
 
 def _node(identity: Record) -> str:

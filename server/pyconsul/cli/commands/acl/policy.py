@@ -43,7 +43,8 @@ _CONTENT = (
 )
 
 
-def _pretty(policy: Record, with_meta: bool) -> None:
+def pretty(policy: Record, with_meta: bool) -> None:
+    """Print a policy in the human-readable format."""
     field("ID", policy.get("ID"), _WIDTH)
     field("Name", policy.get("Name"), _WIDTH)
     _fields(policy, with_meta)
@@ -133,7 +134,7 @@ def _create(flags: Flags) -> int:
         "Rules": _rules(client, flags),
     }
     created = POLICY.write(client, policy, "Failed to create new policy")
-    return show(flags, created, _pretty)
+    return show(flags, created, pretty)
 
 
 def _require_id_or_name(flags: Flags) -> None:
@@ -161,7 +162,7 @@ def _update(flags: Flags) -> int:
     changed = POLICY.write(
         client, policy, f'Error updating policy "{policy_id}"', policy_id
     )
-    return show(flags, changed, _pretty)
+    return show(flags, changed, pretty)
 
 
 def _read(flags: Flags) -> int:
@@ -170,7 +171,7 @@ def _read(flags: Flags) -> int:
     policy_id = POLICY.selected_id(client, flags)
     failing = f'Error reading policy "{policy_id}"'
     found = client.get(f"{POLICY.path}/{policy_id}", failing=failing).record() or {}
-    return show(flags, found, _pretty)
+    return show(flags, found, pretty)
 
 
 def _list(flags: Flags) -> int:

@@ -8,6 +8,7 @@ from pyconsul.cli.errors import BadFlagError, CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import BOOL, Flag
 
+from . import templated
 from .common import (
     IDENTITIES,
     META,
@@ -59,10 +60,11 @@ def _create(flags: Flags) -> int:
     if not flags.text("name"):
         raise BadFlagError("Missing require '-name' flag", flags)
     given = ("policy-name", "policy-id", "service-identity", "node-identity")
-    if not any(flags.many(one) for one in given):
+    policies = templated.given_policies(flags)
+    if not policies and not any(flags.many(one) for one in given):
         raise CommandError(
             "Cannot create a role without specifying -policy-name, -policy-id, "
-            "-service-identity, or -node-identity at least once"
+            "-service-identity, -node-identity, or -templated-policy at least once"
         )
     client = AgentClient(flags)
     role: Record = {
@@ -72,6 +74,8 @@ def _create(flags: Flags) -> int:
         "NodeIdentities": nodes(flags),
         "Policies": links(client, flags, POLICY),
     }
+    if policies:  # Agents before Consul 1.17 reject the field.
+        role["TemplatedPolicies"] = policies
     created = ROLE.write(client, role, "Failed to create new role")
     return show(flags, created, _pretty)
 
@@ -101,6 +105,8 @@ def _update(flags: Flags) -> int:
         ),
         "NodeIdentities": merge_links(current.get("NodeIdentities"), nodes(flags)),
     }
+    if policies := templated.updated_policies(flags, current.get("TemplatedPolicies")):
+        role["TemplatedPolicies"] = policies
     changed = ROLE.write(client, role, f'Error updating role "{role_id}"', role_id)
     return show(flags, changed, _pretty)
 
@@ -136,7 +142,7 @@ CREATE = Command(
     "  Creates a role: a set of policies and identities that tokens can share.\n\n"
     "      $ pyconsul acl role create -name=web -policy-name=shop",
     _create,
-    (_NAME, *_CONTENT),
+    (_NAME, *_CONTENT, *templated.CREATE_FLAGS),
     server=True,
     namespaced=True,
     listing=True,
@@ -150,6 +156,7 @@ UPDATE = Command(
         _ID,
         Flag("name", "New name of the role."),
         *_CONTENT,
+        *templated.UPDATE_FLAGS,
         Flag(
             "no-merge",
             "Clear the fields, policies and identities that are not specified.",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import cast
+
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import BOOL, DURATION, Flag
 
+from . import templated
 from .common import (
     IDENTITIES,
     META,
@@ -28,17 +32,35 @@ from .common import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from pyconsul.cli.agent_client import Record
     from pyconsul_client.commandline import Flags
 
 _WIDTH = 18
 _ANONYMOUS = "00000000-0000-0000-0000-000000000002"
-_ID = Flag("id", "AccessorID of the token, or a unique prefix of it.")
+_ID = (
+    Flag("accessor-id", "AccessorID of the token, or a unique prefix of it."),
+    Flag("id", "Older name of -accessor-id."),
+)
 _PERMISSION_FLAGS = (
     *POLICIES,
     Flag("role-id", "ID or unique ID prefix of a role to attach.", multiple=True),
     Flag("role-name", "Name of a role to attach.", multiple=True),
     *IDENTITIES,
+)
+_APPEND_FLAGS = tuple(
+    Flag(
+        f"append-{name}", f"Like -{name}, but keeps the existing {what}.", multiple=True
+    )
+    for name, what in (
+        ("policy-id", "policies"),
+        ("policy-name", "policies"),
+        ("role-id", "roles"),
+        ("role-name", "roles"),
+        ("service-identity", "service identities"),
+        ("node-identity", "node identities"),
+    )
 )
 
 
@@ -82,12 +104,14 @@ def _read_one(client: AgentClient, accessor_id: str, failing: str) -> Record:
 
 def _create(flags: Flags) -> int:
     given = ("policy-name", "policy-id", "role-name", "role-id")
-    if not any(
+    policies = templated.given_policies(flags)
+    if not policies and not any(
         flags.many(one) for one in (*given, "service-identity", "node-identity")
     ):
         raise CommandError(
             "Cannot create a token without specifying -policy-name, -policy-id, "
-            "-role-name, -role-id, -service-identity, or -node-identity at least once"
+            "-role-name, -role-id, -service-identity, -node-identity, or "
+            "-templated-policy at least once"
         )
     client = AgentClient(flags)
     token: Record = {
@@ -100,6 +124,8 @@ def _create(flags: Flags) -> int:
         "Policies": links(client, flags, POLICY),
         "Roles": links(client, flags, ROLE),
     }
+    if policies:  # Agents before Consul 1.17 reject the field.
+        token["TemplatedPolicies"] = policies
     if flags.seconds("expires-ttl"):
         token["ExpirationTTL"] = f"{flags.seconds('expires-ttl'):.9f}s"
     created = TOKEN.write(client, token, "Failed to create new token")
@@ -107,10 +133,10 @@ def _create(flags: Flags) -> int:
 
 
 def _update(flags: Flags) -> int:
-    if not flags.text("id"):
+    if not _given_id(flags):
         raise CommandError("Cannot update a token without specifying the -id parameter")
     client = AgentClient(flags)
-    accessor_id = _find(client, flags.text("id"))
+    accessor_id = _find(client, _given_id(flags))
     token = _read_one(client, accessor_id, "Error when retrieving current token")
     if flags.switch("upgrade-legacy"):
         if not token.get("Rules"):
@@ -118,17 +144,45 @@ def _update(flags: Flags) -> int:
         token["Rules"] = ""
     if flags.text("description"):
         token["Description"] = flags.text("description")
-    for switch, name, more in (
-        ("merge-policies", "Policies", links(client, flags, POLICY)),
-        ("merge-roles", "Roles", links(client, flags, ROLE)),
-        ("merge-service-identities", "ServiceIdentities", services(flags)),
-        ("merge-node-identities", "NodeIdentities", nodes(flags)),
-    ):
-        token[name] = (
-            merge_links(token.get(name), more) if flags.switch(switch) else more
-        )
+    _update_links(client, flags, token)
+    policies = templated.updated_policies(flags, token.get("TemplatedPolicies"))
+    if policies:
+        token["TemplatedPolicies"] = policies
     failing = f"Failed to update token {accessor_id}"
     return show(flags, TOKEN.write(client, token, failing, accessor_id), pretty)
+
+
+def _update_links(client: AgentClient, flags: Flags, token: Record) -> None:
+    """Apply the flags for policies, roles and identities to the record ``token``."""
+    # Consul 1.10 clears the lists that no flag mentions, and Consul 1.15 keeps them. A
+    # command with a flag of the later version was written for the later behavior.
+    keeps = any(
+        name.startswith(("accessor", "append", "replace")) for name in flags.given
+    )
+    parsers: dict[tuple[str, str], Callable[[str], list[Record]]] = {
+        ("Policies", "policies"): partial(links, client, flags, POLICY),
+        ("Roles", "roles"): partial(links, client, flags, ROLE),
+        ("ServiceIdentities", "service-identities"): partial(services, flags),
+        ("NodeIdentities", "node-identities"): partial(nodes, flags),
+    }
+    for (name, what), parse in parsers.items():
+        given, appended = parse(""), parse("append-")
+        if given and appended:
+            raise CommandError(
+                f"Cannot both replace the token's {what.replace('-', ' ')} and append "
+                "to them: use only the -append- flags, or none of them"
+            )
+        if flags.switch(f"merge-{what}") or (keeps and not given):
+            token[name] = merge_links(token.get(name), given + appended)
+        else:
+            token[name] = given
+
+
+def _given_id(flags: Flags) -> str:
+    given = {flags.text("accessor-id"), flags.text("id")} - {""}
+    if len(given) > 1:
+        raise CommandError("Cannot specify different tokens with -accessor-id and -id")
+    return given.pop() if given else ""
 
 
 def _find(client: AgentClient, given: str) -> str:
@@ -137,7 +191,7 @@ def _find(client: AgentClient, given: str) -> str:
 
 
 def _read(flags: Flags) -> int:
-    client, given = AgentClient(flags), flags.text("id")
+    client, given = AgentClient(flags), _given_id(flags)
     if flags.switch("self"):
         accessor_id, failing = "self", "Error reading token"
     elif not given:
@@ -145,14 +199,43 @@ def _read(flags: Flags) -> int:
     else:
         accessor_id = _find(client, given)
         failing = f'Error reading token "{accessor_id}"'
-    return show(flags, _read_one(client, accessor_id, failing), pretty)
+    if not flags.switch("expanded"):
+        return show(flags, _read_one(client, accessor_id, failing), pretty)
+    if accessor_id == "self":
+        accessor_id = str(_read_one(client, "self", failing).get("AccessorID"))
+    path, query = f"{TOKEN.path}/{accessor_id}", {"expanded": "true"}
+    found = client.get(path, query, failing=failing).record() or {}
+    return show(flags, found, _pretty_expanded)
+
+
+def _pretty_expanded(token: Record, with_meta: bool) -> None:
+    pretty(token, with_meta)
+    for role in cast("list[Record] | None", token.get("ExpandedRoles")) or ():
+        line(f"Role Name: {role.get('Name')}")
+        line(f"   ID: {role.get('ID')}")
+        line(f"   Description: {role.get('Description')}")
+        references(role, "   ")
+        line("")
+    for policy in cast("list[Record] | None", token.get("ExpandedPolicies")) or ():
+        line(f"Policy Name: {policy.get('Name')}")
+        line(f"   ID: {policy.get('ID')}")
+        line(f"   Description: {policy.get('Description')}")
+        if datacenters := cast("list[str] | None", policy.get("Datacenters")):
+            line(f"   Datacenters: {', '.join(datacenters)}")
+        line("   Rules:")
+        for one in str(policy.get("Rules")).strip().splitlines():
+            line(f"      {one}")
+        line("")
+    line(f'Agent Configuration (from server "{token.get("ResolvedByAgent")}"):')
+    line(f"   Default Policy: {token.get('AgentACLDefaultPolicy')}")
+    line(f"   Down Policy: {token.get('AgentACLDownPolicy')}")
 
 
 def _clone(flags: Flags) -> int:
-    if not flags.text("id"):
+    if not _given_id(flags):
         raise CommandError("Cannot clone a token without specifying the -id parameter")
     client = AgentClient(flags)
-    accessor_id = _find(client, flags.text("id"))
+    accessor_id = _find(client, _given_id(flags))
     body: Record = {"Description": flags.text("description")}
     created = TOKEN.write(client, body, "Error cloning token", f"{accessor_id}/clone")
     return show(flags, created, pretty)
@@ -170,10 +253,10 @@ def _list(flags: Flags) -> int:
 
 
 def _delete(flags: Flags) -> int:
-    if not flags.text("id"):
+    if not _given_id(flags):
         raise CommandError("Must specify the -id parameter")
     client = AgentClient(flags)
-    return TOKEN.delete(client, _find(client, flags.text("id")))
+    return TOKEN.delete(client, _find(client, _given_id(flags)))
 
 
 CREATE = Command(
@@ -189,7 +272,7 @@ CREATE = Command(
         Flag("description", "Description of the token."),
         Flag(
             "expires-ttl",
-            "Lifetime of the token, from 1m to 24h. By default, it does not expire.",
+            "Lifetime of the token, at least 1m. By default, it does not expire.",
             DURATION,
         ),
         Flag(
@@ -198,6 +281,7 @@ CREATE = Command(
             BOOL,
         ),
         *_PERMISSION_FLAGS,
+        *templated.CREATE_FLAGS,
         META,
     ),
     server=True,
@@ -205,15 +289,18 @@ CREATE = Command(
     listing=True,
 )
 UPDATE = Command(
-    "Usage: pyconsul acl token update [options] -id ID\n\n"
-    "  Replaces a token's policies, roles and identities. Use the -merge-* flags\n"
-    "  to add to them instead.\n\n"
-    "      $ pyconsul acl token update -id=abcd -merge-policies -policy-name=shop",
+    "Usage: pyconsul acl token update [options] -accessor-id ID\n\n"
+    "  Replaces a token's policies, roles or identities, or adds to them with the\n"
+    "  -append-* flags. The lists that no flag mentions are kept, unless the command\n"
+    "  uses -id and no -append-* or -replace-* flag: then they are cleared.\n\n"
+    "      $ pyconsul acl token update -accessor-id=abcd -append-policy-name=shop",
     _update,
     (
-        _ID,
+        *_ID,
         Flag("description", "Description of the token."),
         *_PERMISSION_FLAGS,
+        *_APPEND_FLAGS,
+        *templated.UPDATE_FLAGS,
         Flag("merge-policies", "Keep the existing policies.", BOOL),
         Flag("merge-roles", "Keep the existing roles.", BOOL),
         Flag("merge-service-identities", "Keep the existing service identities.", BOOL),
@@ -230,20 +317,25 @@ UPDATE = Command(
     listing=True,
 )
 READ = Command(
-    "Usage: pyconsul acl token read [options] -id ID\n\n"
-    "  Prints a token. Use -self for the request's own token, or -id=anonymous for\n"
-    "  the anonymous token.",
+    "Usage: pyconsul acl token read [options] -accessor-id ID\n\n"
+    "  Prints a token. Use -self for the request's own token, or\n"
+    "  -accessor-id=anonymous for the anonymous token.",
     _read,
-    (_ID, Flag("self", "Read the token that authenticates this request.", BOOL), META),
+    (
+        *_ID,
+        Flag("self", "Read the token that authenticates this request.", BOOL),
+        Flag("expanded", "Also show the rules of all the token's policies.", BOOL),
+        META,
+    ),
     server=True,
     namespaced=True,
     listing=True,
 )
 CLONE = Command(
-    "Usage: pyconsul acl token clone [options] -id ID\n\n"
+    "Usage: pyconsul acl token clone [options] -accessor-id ID\n\n"
     "  Creates a new token with the same permissions as an existing token.",
     _clone,
-    (_ID, Flag("description", "Description of the new token."), META),
+    (*_ID, Flag("description", "Description of the new token."), META),
     server=True,
     namespaced=True,
     listing=True,
@@ -257,10 +349,10 @@ LIST = Command(
     listing=True,
 )
 DELETE = Command(
-    "Usage: pyconsul acl token delete [options] -id ID\n\n"
+    "Usage: pyconsul acl token delete [options] -accessor-id ID\n\n"
     "  Deletes a token. Later requests that use it are denied.",
     _delete,
-    (_ID,),
+    _ID,
     server=True,
     namespaced=True,
 )

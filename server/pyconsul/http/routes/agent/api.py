@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.denials import describe_denial
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.acl.resolver import is_anonymous
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
@@ -318,8 +319,10 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
         authz.last_denied, authz.read_denied = None, False
         try:
             result = handler(request, authz)
-        except PermissionDeniedError:
+        except PermissionDeniedError as error:
             denial_log.log_denial(authz, f"{request.method} {request.path}")
+            resolver, requested = request.app.resolver, (request.argument,)
+            describe_denial(error, authz, resolver, token_of(request), requested)
             raise
         if authz.read_denied and not is_anonymous(token_of(request)):
             return then(result, _mark_filtered)
