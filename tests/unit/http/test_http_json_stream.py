@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import re
 import zlib
 from collections.abc import Sequence
 
@@ -98,6 +99,18 @@ def test_pieces_make_the_same_json(
         assert long.stream is not None
         assert long.gzipped == packed
         assert (gzip.decompress(body) if packed else body) == expected
+
+
+def test_a_document_is_indented_alike_wherever_it_is_cut() -> None:
+    strings = ['"', "\\", '\\"', "],", "{", "", "é:["]
+    document = {text: [[], {}, {text: [text, 1.5, None]}, [[text]]] for text in strings}
+    tokens = re.findall(rb'"(?:[^"\\]|\\.)*"|[^"]', encode(document))
+    expected = indented(encode(document)) + b"\n"
+    for step in range(1, 30):
+        pieces = (
+            b"".join(tokens[at : at + step]) for at in range(0, len(tokens), step)
+        )
+        assert b"".join(json_stream._indented(pieces)) == expected
 
 
 def test_equal_waiters_share_one_body() -> None:

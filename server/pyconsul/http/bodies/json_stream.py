@@ -10,7 +10,6 @@ share chunks.
 from __future__ import annotations
 
 import asyncio
-import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -36,6 +35,8 @@ BATCH = 16
 
 _CACHED_CHUNKS = 4  # recent chunks, cached for clients that read at the same pace
 _GZIP = b"\x1f\x8b"
+_CLOSE = bytes.maketrans(b"[{", b"]}")
+_NOT_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
 _Style = tuple[bool, bool]  # (indented, compressed)
 
 
@@ -231,36 +232,43 @@ def object_stream(
     return JsonStream(sorted(found), write, opening, closing)
 
 
-_TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[][{},:]|[^][{},:"]+')
-
-
 def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Yield the chunks of a JSON document with indentation added.
 
-    No input chunk may end inside a JSON string.
+    No input chunk may end inside a JSON string. msgspec is much faster than a loop over
+    the tokens, but it indents only whole documents. The input is therefore cut after
+    commas, and each part is completed with placeholders that are then removed again.
     """
-    line, opened = b"\n", False
+    part = brackets = b""
     for piece in pieces:
-        parts: list[bytes] = []
-        for token in _TOKEN.findall(piece):
-            if token in (b"}", b"]"):
-                line = line[:-4]
-                parts += (token,) if opened else (line, token)
-                opened = False
-                continue
-            if opened:
-                parts.append(line)
-                opened = False
-            parts.append(token)
-            if token in (b"{", b"["):
-                line += b"    "
-                opened = True
-            elif token == b",":
-                parts.append(line)
-            elif token == b":":
-                parts.append(b" ")
-        yield b"".join(parts)
-    yield b"\n"
+        part += piece
+        if not part.endswith(b","):
+            yield b""
+            continue
+        before, brackets = brackets, _open_brackets(brackets + part)
+        placeholder = b'"":0' if brackets.endswith(b"{") else b"0"
+        text = _indent_after(
+            before, part + placeholder + brackets[::-1].translate(_CLOSE)
+        )
+        yield text[: text.rindex(b",") + 1]
+        part = b""
+    yield _indent_after(brackets, part) + b"\n"
+
+
+def _indent_after(brackets: bytes, rest: bytes) -> bytes:
+    """Indent the rest of a document, which follows a comma inside ``brackets``."""
+    if not brackets:
+        return indented(rest)
+    return indented(brackets.replace(b"{", b'{"":') + b"0," + rest).partition(b",")[2]
+
+
+def _open_brackets(text: bytes) -> bytes:
+    """Return the brackets that the start of a JSON document leaves open."""
+    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    brackets = b"".join(unescaped.split(b'"')[::2]).translate(None, _NOT_BRACKETS)
+    while (fewer := brackets.replace(b"{}", b"").replace(b"[]", b"")) != brackets:
+        brackets = fewer
+    return brackets
 
 
 def _gzip_chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:
