@@ -158,6 +158,7 @@ def _proxy(proxy: Mapping[str, Any]) -> bytes:
 
 
 def _check(check: HealthCheck) -> bytes:
+    how = check.definition
     return (
         text(1, check.node)
         + text(2, check.check_id)
@@ -168,7 +169,7 @@ def _check(check: HealthCheck) -> bytes:
         + text(7, check.service_id)
         + text(8, check.service_name)
         + texts(9, check.service_tags)
-        + message(10, _definition(check.definition))
+        + message(10, _EMPTY_ENCODED if how == _EMPTY else _definition(how))
         + _indexes(11, check)
         + text(12, check.type)
         + message(13, b"")
@@ -216,3 +217,8 @@ def _indexes(field: int, record: Node | NodeService | HealthCheck) -> bytes:
     return message(
         field, number(1, record.create_index) + number(2, record.modify_index)
     )
+
+
+# Agents register their checks without a definition.
+_EMPTY = HealthCheckDefinition()
+_EMPTY_ENCODED = _definition(_EMPTY)
