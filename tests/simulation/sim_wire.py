@@ -350,7 +350,7 @@ class _Call:
             return
         self.delivered = True
         try:
-            args = self.method.args_from_plain(unpack(data))
+            args = self.method.decode_args(data)
             answer = target.serve(self.method.name, args)
         except ConsulError as error:
             self._reply(None, str(error), args=None)

@@ -44,7 +44,7 @@ from pyconsul.http.wire.server import HttpServer
 from pyconsul.lib.grpc import framed
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.net.rpc.codec.methods import METHODS
-from pyconsul.net.rpc.framing import FramingError, PairReader
+from pyconsul.net.rpc.framing import FramingError, MessageReader
 from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
 from pyconsul.raft.wire import WireError, decode_request
 from pyconsul.raft.wire_readers import RequestReader
@@ -147,13 +147,13 @@ def _gossip_stream(data: bytes) -> None:
 
 
 def _rpc(data: bytes) -> None:
-    reader = PairReader(LIMIT)
+    reader = MessageReader(LIMIT)
     pair = reader.feed(data)
     while pair is not None:
         header, body = pair
         method = METHODS.get(str(header.get("ServiceMethod")))
         if method is not None:
-            method.args_from_plain(body)
+            method.decode_args(body)
         pair = reader.next()
 
 

@@ -28,7 +28,7 @@ import msgspec
 
 from pyconsul.calls.blocking import JITTER_FRACTION
 from pyconsul.calls.forwarding import RPC_HOLD_TIMEOUT_S, RpcTimeouts
-from pyconsul.lib.futures import copy_outcome, fail, link_futures
+from pyconsul.lib.futures import copy_outcome, fail, link_futures, when_done
 from pyconsul.lib.timer_wheel import TimerWheel
 from pyconsul.types.errors import NoLeaderError
 from pyconsul.types.messages import QueryOptions, Reply
@@ -69,11 +69,14 @@ class _RoundTrip:
         that arrive while it is in flight share a separate request afterwards.
         """
         upstream = self._owner.start(self._method, self._args)
-        upstream.add_done_callback(self._on_done)
+        when_done(upstream, self._on_done)
         return upstream
 
     def _on_done(self, done: Future[Reply]) -> None:
         readers = self.now
+        if not readers and not self.next:
+            self._owner.remove_trip(self._key)
+            return
         waiting = [
             (arrived_at, read) for arrived_at, read in self.next if not read.done()
         ]
@@ -268,8 +271,11 @@ class ReadCoalescer:
         """
         if args.min_query_index:
             return self._wait(method, args)
-        key = _key(method, args)
-        trip = self._trips.get(key)
+        key: Any = (method, args)
+        try:
+            trip = self._trips.get(key)
+        except TypeError:
+            trip = self._trips.get(key := _key(method, args))
         if trip is None:
             trip = self._trips[key] = _RoundTrip(self, key, method, args)
             return trip.start()

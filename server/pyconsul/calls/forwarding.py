@@ -23,7 +23,7 @@ import msgspec
 from pyconsul.calls.methods import (
     IDEMPOTENT_WRITES,
 )
-from pyconsul.lib.futures import fail
+from pyconsul.lib.futures import EagerFuture, fail, when_done
 from pyconsul.types.errors import RELAY_PREFIX, ConsulError, NoLeaderError
 from pyconsul.types.messages import Reply
 
@@ -119,8 +119,12 @@ class RpcTimeouts:
         return wait + wait / HOLD_FRACTION + hold_s
 
 
-class ForwardedCall:
-    """One forwarded call and its retry state."""
+class ForwardedCall(EagerFuture):
+    """The future of one forwarded call, with its retry state.
+
+    A reply passes through to the caller's callbacks in the event loop iteration in
+    which it arrives. Only a failed attempt costs a timer or another iteration.
+    """
 
     __slots__ = (
         "_attempt",
@@ -132,7 +136,6 @@ class ForwardedCall:
         "_wait_deadline",
         "address",
         "args",
-        "future",
         "method",
         "retryable",
         "tries",
@@ -142,6 +145,7 @@ class ForwardedCall:
         self, owner: ForwardedCalls, method: str, args: Any, repeats: bool
     ) -> None:
         loop = asyncio.get_running_loop()
+        EagerFuture.__init__(self, loop=loop)
         now = loop.time()
         self._owner = owner
         self.method = method
@@ -149,7 +153,6 @@ class ForwardedCall:
         self.retryable = repeats
         self.address = ""
         self.tries = 0
-        self.future: Future[Reply] = loop.create_future()
         self._attempt: Future[Reply] | None = None
         self._timer: TimerHandle | None = None
         self._error: BaseException | None = None
@@ -161,11 +164,17 @@ class ForwardedCall:
             wait = owner.timeouts.wait_s(args.max_query_time)
             self._wait_deadline = now + wait + wait / HOLD_FRACTION
             self._hold_until = 0.0
-        self.future.add_done_callback(self._on_settled)
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        """Cancel the call, and its attempt or retry."""
+        if not super().cancel(msg):
+            return False
+        self._release()
+        return True
 
     def send_attempt(self) -> None:
         """Send the call to a server once, unless the call has already completed."""
-        if self.future.done():
+        if self.done():
             return
         if self.tries:
             self._reduce_wait()
@@ -177,7 +186,7 @@ class ForwardedCall:
         if reply is None:
             self._park(NoLeaderError())
         elif isinstance(reply, Reply):
-            self.future.set_result(reply)
+            self.set_result(reply)
         else:
             self.wait_for(reply)
 
@@ -188,7 +197,7 @@ class ForwardedCall:
         """
         self._attempt = attempt
         self._owner.in_flight[self] = None
-        attempt.add_done_callback(self._on_attempt)
+        when_done(attempt, self._on_attempt)
 
     def abandon(self, error: ConsulError) -> None:
         """Stop waiting for the server that the call was sent to.
@@ -197,8 +206,7 @@ class ForwardedCall:
         a reply that might be in transit, and then fails with ``error``.
         """
         if not self.retryable:
-            loop = self.future.get_loop()
-            loop.call_later(GRACE_S, self._expire, self._attempt, error)
+            self.get_loop().call_later(GRACE_S, self._expire, self._attempt, error)
             return
         attempt, self._attempt = self._attempt, None
         self._owner.in_flight.pop(self, None)
@@ -222,7 +230,8 @@ class ForwardedCall:
         target_dc: str = getattr(self.args, "datacenter", "")
         if target_dc not in ("", self._owner.datacenter):
             error = _relayed(error)
-        fail(self.future, error)
+        fail(self, error)
+        self._release()
 
     def wake(self) -> None:
         """End the delay between attempts and retry the call.
@@ -240,7 +249,7 @@ class ForwardedCall:
             self.send_attempt()
 
     def _now(self) -> float:
-        return self.future.get_loop().time()
+        return self.get_loop().time()
 
     def _reduce_wait(self) -> None:
         """Shorten a blocking query's wait time before the query is retried.
@@ -266,15 +275,12 @@ class ForwardedCall:
             return
         self._attempt = None
         self._owner.in_flight.pop(self, None)
-        if self.future.done():
-            if not done.cancelled():
-                done.exception()
-        elif done.cancelled():
+        if done.cancelled():
             self._failed(_AbortedError("EOF"))
         else:
             error = done.exception()
             if error is None:
-                self.future.set_result(done.result())
+                self.set_result(done.result())
             else:
                 self._failed(error)
 
@@ -291,7 +297,7 @@ class ForwardedCall:
             self._hold_until = now + hold_s
         self.tries += 1
         if sent is not None and self._owner.target.lost(self):
-            self.future.get_loop().call_soon(self.send_attempt)
+            self.get_loop().call_soon(self.send_attempt)
         elif now >= self._hold_until:
             self.fail(error)
         else:
@@ -322,17 +328,19 @@ class ForwardedCall:
         self.tries += 1
         pause = owner.random.random() * owner.hold_s / HOLD_FRACTION
         until = min(now + pause, self._hold_until)
-        self._timer = self.future.get_loop().call_at(until, self.wake)
+        self._timer = self.get_loop().call_at(until, self.wake)
         owner.parked[self] = None
 
-    def _on_settled(self, done: Future[Reply]) -> None:
+    def _release(self) -> None:
+        """Stop the timer and the attempt of a call that failed or was cancelled."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
             self._owner.parked.pop(self, None)
-        if self._attempt is not None:
+        attempt, self._attempt = self._attempt, None
+        if attempt is not None:
             self._owner.in_flight.pop(self, None)
-            self._attempt.cancel()
+            attempt.cancel()
 
 
 class ForwardedCalls:
@@ -379,7 +387,7 @@ class ForwardedCalls:
             call.send_attempt()
         else:
             call.wait_for(first)
-        return call.future
+        return call
 
     def wake(self) -> None:
         """Retry all delayed calls immediately, because a server became available."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul.calls.cache import Cache, CacheEntry, HitCounter
+from pyconsul.calls.repeats import RepeatFilter
 from pyconsul.types.messages import Cell
 
 RequestCounter = HitCounter
@@ -41,7 +42,6 @@ metrics reuse that duration for the hits in between.
 """
 
 _CONTACT = b"X-Consul-Lastcontact: "
-_MAX_SEEN = 8192
 _OVERHEAD = 512  # estimated bytes of Python objects per entry
 _MAX_JOINED_BODY = 4096  # bodies up to this size are stored joined to the head
 
@@ -93,7 +93,7 @@ class ResponseCache(Cache[CachedResponse]):
 
     def __init__(self, max_bytes: int = 32 << 20) -> None:
         super().__init__(max_bytes=max_bytes)
-        self._seen: set[int] = set()
+        self._repeats = RepeatFilter()
 
     def offer(
         self,
@@ -118,11 +118,6 @@ class ResponseCache(Cache[CachedResponse]):
         if max_contact_ms >= 0 and _CONTACT not in head:
             # A stale response without a last-contact header cannot report its age.
             return
-        mark = hash(key)
-        if mark not in self._seen:
-            # Avoid the cost of subscriptions for requests that occur only once.
-            if len(self._seen) >= _MAX_SEEN:
-                self._seen.clear()
-            self._seen.add(mark)
-            return
-        self.add(CachedResponse(key, status, head, body, max_contact_ms, tally), cells)
+        if self._repeats.is_repeat(key):
+            entry = CachedResponse(key, status, head, body, max_contact_ms, tally)
+            self.add(entry, cells)

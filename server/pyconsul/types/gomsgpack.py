@@ -15,11 +15,13 @@ from __future__ import annotations
 import re
 import types
 from collections.abc import Callable, Iterable, Iterator
-from operator import attrgetter, itemgetter
+from functools import partial
+from operator import itemgetter
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import msgpack as _untyped  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
+from msgspec.structs import FieldInfo
 
 from pyconsul.types.config_entries import Field
 from pyconsul.types.errors import BadRequestError
@@ -35,6 +37,7 @@ from pyconsul.types.proxy_config import (
     validate_free_form,
 )
 from pyconsul.types.records import HealthCheckDefinition, NodeService, Session
+from pyconsul.types.typed_decoder import TypedDecoders
 
 msgpack: Any = _untyped  # it has no type stubs
 
@@ -102,6 +105,7 @@ def pack(value: Any, *, single_floats: bool = False) -> bytes:
             use_bin_type=False,
             unicode_errors="surrogateescape",
             use_single_float=single_floats,
+            buf_size=4096,  # The default allocates 256 KiB.
         ),
     )
 
@@ -184,7 +188,16 @@ def decode(data: bytes | memoryview, kind: type[T]) -> T:
 
     Unknown keys are ignored, and missing fields get their default values.
     """
-    return from_plain(unpack(data), kind)
+    found = _typed_decoders[kind](data)
+    return from_plain(unpack(data), kind) if found is None else found
+
+
+def try_decode(data: bytes | memoryview, kind: type[T]) -> T | None:
+    """Decode ``data`` like ``decode``, but only if the fast decoder accepts it.
+
+    Return ``None`` for unusual or invalid data, which needs ``from_plain``.
+    """
+    return _typed_decoders[kind](data)
 
 
 def to_plain(value: msgspec.Struct) -> Plain:
@@ -212,52 +225,47 @@ _readers: dict[type, _Convert] = {}
 def _make_writer(kind: type) -> Callable[[Any], Plain]:
     """Build the function that converts a struct of this type to its wire dict.
 
-    The function copies all fields in one step, then converts only the fields whose Go
-    representation can differ.
+    The function is compiled from the struct's definition, as ``dataclasses`` does,
+    because a dict literal is three times as fast as a loop over the fields.
     """
     hints = get_type_hints(kind)
-    names: dict[str, str] = {}
-    blocks: list[tuple[str, tuple[Field, ...], Plain]] = []
-    others: list[tuple[str, _Convert, bool]] = []
+    scope: dict[str, Any] = {}
+    values = {wire: repr(value) for wire, value in _EXTRA.get(kind, {}).items()}
     for field in msgspec.structs.fields(kind):
-        wire = field.encode_name
+        wire, name = field.encode_name, field.name
         if wire == "PassingOnly":
             continue  # This field is internal and is not sent.
-        names[wire] = field.name
-        never_none = field.default_factory is not msgspec.NODEFAULT
+        value, call = f"value.{name}", f"write_{name}(value.{name})"
         if (kind, wire) in _BLOCKS:
-            blocks.append((wire, *_BLOCKS[kind, wire]))
-        elif (convert := _writer_for(hints[field.name])) is not None:
-            others.append((wire, convert, never_none))
-    template = dict(sorted((_EXTRA.get(kind, {}) | dict.fromkeys(names)).items()))
-    get_fields = _getter(attrgetter, tuple(names.values()))
-    newer = [field.name for field in newer_fields(kind)]
-
-    def write(value: Any) -> Plain:
-        plain = template.copy()
-        plain.update(zip(names, get_fields(value), strict=True))
-        for wire, fields, zero in blocks:
-            found = plain[wire]
-            plain[wire] = complete_block(fields, found) if found else zero
-        for wire in newer:
-            if not plain[wire]:
-                del plain[wire]
-        for wire, convert, never_none in others:
-            found = plain.get(wire)
-            if found is not None:
-                plain[wire] = convert(found) if found or not never_none else None
-        return plain
-
-    return write
+            fields, scope[f"zero_{name}"] = _BLOCKS[kind, wire]
+            scope[f"write_{name}"] = partial(complete_block, fields)
+            value = f"{call} if {value} else zero_{name}"
+        elif hints[name] is bytes:
+            value = f"{value} or None"  # Go encodes empty bytes as a nil slice.
+        elif (convert := _writer_for(hints[name])) is not None:
+            scope[f"write_{name}"] = convert
+            never_none = field.default_factory is not msgspec.NODEFAULT
+            is_set = value if never_none else f"{value} is not None"
+            value = f"{call} if {is_set} else None"
+        values[wire] = value
+    items = ", ".join(f"{wire!r}: {values[wire]}" for wire in sorted(values))
+    lines = ["def write(value):", f"plain = {{{items}}}"]
+    lines += [
+        f"if not value.{field.attribute}: del plain[{field.name!r}]"
+        for field in newer_fields(kind)
+    ]
+    source = "\n    ".join([*lines, "return plain"])
+    exec(compile(source, f"<writer of {kind.__name__}>", "exec"), scope)
+    return scope["write"]
 
 
 def _getter(
     kind: Callable[..., Callable[[Any], Any]], names: tuple[str, ...]
 ) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function that reads the fields ``names`` of an object as a tuple.
+    """Return a function that reads the keys ``names`` of a dict as a tuple.
 
-    ``kind`` is ``itemgetter`` or ``attrgetter``. Unlike those, the returned function
-    gives a tuple even for a single name.
+    ``kind`` works like ``itemgetter``. Unlike that, the returned function gives a tuple
+    even for a single name.
     """
     if len(names) > 1:
         return kind(*names)
@@ -312,13 +320,7 @@ def _make_reader(kind: type) -> _Convert:
     fields: list[tuple[str, str, Any, _Convert]] = []
     for field in msgspec.structs.fields(kind):
         wire, hint = field.encode_name, hints[field.name]
-        block = _BLOCKS.get((kind, wire))
-        if block is not None:
-            convert = _block(*block, wire)
-        elif hint is int and wire in _UNSIGNED:
-            convert = _unsigned
-        else:
-            convert = _converter(hint)
+        convert = _field_converter(kind, wire, hint)
         fields.append((wire, field.name, _scalar_type(hint), convert))
     wires = tuple(wire for wire, *_ in fields)
     take = _getter(_optional_items if newer_fields(kind) else itemgetter, wires)
@@ -345,6 +347,7 @@ def _make_reader(kind: type) -> _Convert:
                 raise _with_field_name(kind, wire, error) from None
         return kind(**values)
 
+    # A type with a special case here must be in ``_IRREGULAR``.
     if kind is HealthCheckDefinition:
         # Nearly all definitions are empty, and have many fields.
         empty = HealthCheckDefinition()
@@ -353,6 +356,23 @@ def _make_reader(kind: type) -> _Convert:
     if kind is Session:
         return lambda plain: read(_with_node_checks(plain))
     return read
+
+
+def _field_converter(kind: type, wire: str, hint: Any) -> _Convert:
+    block = _BLOCKS.get((kind, wire))
+    if block is not None:
+        return _block(*block, wire)
+    return _unsigned if hint is int and wire in _UNSIGNED else _converter(hint)
+
+
+def _field_decoder(kind: type, field: FieldInfo) -> Callable[[bytes], Any]:
+    hint = get_type_hints(kind)[field.name]
+    convert = _field_converter(kind, field.encode_name, hint)
+    return lambda data: convert(unpack(data))
+
+
+_IRREGULAR = (HealthCheckDefinition, Session)
+_typed_decoders = TypedDecoders(_field_decoder, _UNSIGNED, _IRREGULAR, MsgpackError)
 
 
 def _optional_items(*keys: str) -> Callable[[Plain], Any]:

@@ -262,6 +262,9 @@ class TxnResponse(Record, frozen=True, kw_only=True):
     errors: list[TxnError] = msgspec.field(default_factory=list[TxnError])
 
 
+_MAX_CACHED_MSGPACK = 16 << 10
+
+
 class Row(msgspec.Struct, eq=False, gc=False):
     """A record in the state store, with its cached JSON and RPC encodings.
 
@@ -271,7 +274,7 @@ class Row(msgspec.Struct, eq=False, gc=False):
     """
 
     record: Any
-    _plain: dict[str, Any] | None = None
+    _msgpack: bytes | None = None
     _json: bytes | None = None
 
     def json(self, encode: Any) -> bytes:
@@ -281,16 +284,16 @@ class Row(msgspec.Struct, eq=False, gc=False):
             cached = self._json = encode(self.record)
         return cached
 
-    def plain(self, write: Any) -> dict[str, Any]:
-        """Return the stored record as a dict for RPC messages, keyed by wire field
-        names.
+    def msgpack(self, encode: Any) -> bytes:
+        """Return the row's msgpack, calling ``encode(record)`` only the first time.
 
-        The function ``write`` converts the record on the first call, and the result is
-        cached. Callers share the dict, so they must not modify it.
+        A large row is encoded each time, so that its data is not stored twice.
         """
-        cached = self._plain
+        cached = self._msgpack
         if cached is None:
-            cached = self._plain = write(self.record)
+            cached = encode(self.record)
+            if len(cached) <= _MAX_CACHED_MSGPACK:
+                self._msgpack = cached
         return cached
 
 

@@ -12,18 +12,21 @@ import uvloop
 from pyconsul.net.rpc.pool import RpcPool, RpcPoolLimits
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import MsgpackError
+from pyconsul.types.gomsgpack import MsgpackError, unpack
 from pyconsul.types.messages import Reply
 
 
 class PlainMethod:
-    many = ""
     """Passes plain values through; arguments must be maps."""
+
+    many = ""
+    rows = None
 
     def args_to_plain(self, args: Any) -> Any:
         return args
 
-    def args_from_plain(self, plain: Any) -> Any:
+    def decode_args(self, body: bytes) -> Any:
+        plain = unpack(body)
         if not isinstance(plain, dict):
             raise MsgpackError("msgpack decode error: Args is no map")
         return plain  # pyright: ignore[reportUnknownVariableType]
@@ -31,8 +34,8 @@ class PlainMethod:
     def reply_to_plain(self, reply: Reply, args: Any) -> Any:
         return reply.value
 
-    def reply_from_plain(self, plain: Any, args: Any) -> Reply:
-        return Reply(plain)
+    def decode_reply(self, body: bytes, args: Any) -> Reply:
+        return Reply(unpack(body))
 
     def absent_reply(self, error: str) -> Reply | None:
         return Reply("absent") if error == "Query not found" else None

@@ -16,6 +16,8 @@ from pyconsul.endpoints.disabled import HANDLERS as UNSUPPORTED
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.framing import encode_pair
+from pyconsul.net.rpc.reply_decoder import ReplyDecoder
+from pyconsul.net.rpc.reply_encoder import ReplyEncoder
 from pyconsul.types import (
     acl,
     config_entries,
@@ -34,6 +36,7 @@ from pyconsul.types import (
 from pyconsul.types.field_table import newer_fields
 from pyconsul.types.gomsgpack import pack, raw_bytes, unpack
 from pyconsul.types.gotime import write_time
+from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import Reply, Row
 
 DATA = Path(__file__).parents[2] / "data" / "rpc"
@@ -119,6 +122,7 @@ def test_a_captured_request_is_read_and_written_again(call: dict[str, Any]):
     _, plain = values_of(call["request_hex"])
     args = method.args_from_plain(plain)
     assert isinstance(args, method.kind)
+    assert method.decode_args(pack(plain)) == args
     written = unpack(pack(method.args_to_plain(args)))
     if call["method"] in ("ConfigEntry.Apply", "ConfigEntry.Delete"):
         assert parts(written) == parts(plain)
@@ -142,6 +146,11 @@ def test_a_captured_reply_is_read_and_written_to_the_same_value(call: dict[str, 
     again = method.reply_from_plain(written, args)
     assert again.index == reply.index
     assert bare(again.value) == bare(reply.value)
+    decoded = ReplyDecoder().decode(method, pack(plain), args)
+    assert decoded.index == reply.index
+    assert method.reply_to_plain(decoded, args) == method.reply_to_plain(reply, args)
+    encoded = ReplyEncoder().encode(method, reply, args)
+    assert encoded == pack(method.reply_to_plain(reply, args))
 
 
 @pytest.mark.parametrize("call", ANSWERED, ids=name_of)
@@ -160,6 +169,8 @@ def test_a_captured_reply_is_written_to_the_same_bytes(call: dict[str, Any]):
 def bare(value: Any) -> Any:
     if isinstance(value, Row):
         return value.record
+    if isinstance(value, ServiceDump):
+        return bare(value.rows), value.gateways
     if isinstance(value, list):
         return [bare(one) for one in cast("list[Any]", value)]
     return value

@@ -12,6 +12,7 @@ import msgpack
 import pytest
 
 from pyconsul.net.rpc.codec.methods import METHODS
+from pyconsul.net.rpc.reply_encoder import ReplyEncoder
 from pyconsul.types import (
     gomsgpack,
     records,
@@ -131,7 +132,7 @@ def test_transactions_of_other_kinds_are_refused():
         METHODS["Txn.Apply"].args_from_plain({"Ops": [{"Intention": {"Op": "x"}}]})
 
 
-def test_a_row_is_made_plain_once_for_all_callers():
+def test_a_row_is_encoded_once_for_all_callers():
     method = METHODS["Health.ServiceNodes"]
     row = Row(
         records.CheckServiceNode(
@@ -141,8 +142,8 @@ def test_a_row_is_made_plain_once_for_all_callers():
         )
     )
     args = method.kind()
-    one = method.reply_to_plain(Reply([row], 1), args)["Nodes"][0]
-    assert method.reply_to_plain(Reply([row], 2), args)["Nodes"][0] is one
+    body = ReplyEncoder().encode(method, Reply([row], 1), args)
+    assert row.msgpack(lambda record: pytest.fail("encoded again")) in body
 
 
 def test_junk_inside_the_raws_of_config_entries_is_refused():

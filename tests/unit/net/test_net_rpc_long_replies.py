@@ -1,4 +1,4 @@
-"""Long replies are the same bytes, and nobody waits for them."""
+"""Lists in RPC replies are encoded and decoded in pieces, and the pieces are reused."""
 
 from __future__ import annotations
 
@@ -7,29 +7,41 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from net_rpc_fakes import FakeCaller
 
-from pyconsul.lib.timeslice import SlicedWork
-from pyconsul.net.rpc import large_replies
+from pyconsul.calls.cache import Signal
+from pyconsul.lib import timeslice
+from pyconsul.net.rpc import reply_decoder, reply_encoder
 from pyconsul.net.rpc.codec.methods import METHODS
-from pyconsul.net.rpc.framing import PairReader, encode_pair
-from pyconsul.net.rpc.large_replies import decode_large, encode_large, is_large
 from pyconsul.net.rpc.pool import RpcPool
+from pyconsul.net.rpc.reply_decoder import ReplyDecoder
+from pyconsul.net.rpc.reply_encoder import ReplyEncoder
 from pyconsul.net.rpc.server import RpcServer
+from pyconsul.types.config_entries import GatewayService
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gomsgpack import pack
+from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import KeyListRequest, KeyRequest, Reply, Row
-from pyconsul.types.records import DirEntry, HealthCheck, Node
+from pyconsul.types.records import (
+    CheckServiceNode,
+    DirEntry,
+    HealthCheck,
+    Node,
+    NodeService,
+)
+from pyconsul_client.limits import Limit
 
-HEADER = {"Error": "", "Seq": 7, "ServiceMethod": "KVS.List"}
+HEALTH = METHODS["Health.ServiceNodes"]
 
 
-def result(work: SlicedWork[Any]) -> Any:
-    while True:
-        try:
-            next(work)
-        except StopIteration as end:
-            return end.value
+def instance(number: int, status: str = "passing") -> Row:
+    service = NodeService(id=f"web-{number}", service="web")
+    return Row(CheckServiceNode(service=service, checks=[HealthCheck(status=status)]))
+
+
+def encode(method: Any, reply: Reply) -> bytes:
+    body = ReplyEncoder().encode(method, reply, method.kind())
+    return body if isinstance(body, bytes) else b"".join(body)
 
 
 def values(method: str, count: int) -> list[Any]:
@@ -46,32 +58,112 @@ def values(method: str, count: int) -> list[Any]:
 @pytest.mark.parametrize(
     "name", ["KVS.List", "KVS.ListKeys", "Catalog.ListNodes", "Health.NodeChecks"]
 )
-@given(count=st.integers(1, 450), piece=st.sampled_from([1, 2000, 1 << 20]))
-def test_the_bytes_are_those_of_any_reply(name: str, count: int, piece: int) -> None:
+@pytest.mark.parametrize("count", [0, 1, 15, 16, 32, 33, 64, 501])
+def test_the_pieces_equal_the_whole_encoding(
+    name: str, count: int, monkeypatch
+) -> None:
+    monkeypatch.setattr(reply_encoder, "CHUNK_BYTES", 2000)
+    monkeypatch.setattr(reply_decoder, "SMALL_BODY_BYTES", 1000)
     method = METHODS[name]
     args = method.kind()
     reply = Reply(values(name, count), 5, known_leader=False, last_contact_ms=3)
-    usual = encode_pair(HEADER, method.reply_to_plain(reply, args))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(large_replies, "CHUNK_BYTES", piece)
-        pieces = result(encode_large(HEADER, method, reply, args))
-    assert b"".join(pieces) == usual
-    reader = PairReader(1 << 30)
-    pair = reader.feed(usual)
-    assert pair is not None
-    again = result(decode_large(method, pair[1], args))
+    body = encode(method, reply)
+    assert body == pack(method.reply_to_plain(reply, args))
+    again = ReplyDecoder().decode(method, memoryview(body), args)
     assert (again.index, again.known_leader, again.last_contact_ms) == (5, False, 3)
     shown = [row.record if isinstance(row, Row) else row for row in again.value]
     sent = [row.record if isinstance(row, Row) else row for row in reply.value]
     assert shown == sent
 
 
-def test_what_is_short_or_no_list_is_dealt_with_at_once() -> None:
-    method = METHODS["KVS.List"]
-    assert not is_large(method, [1] * large_replies.LARGE_REPLY_ITEMS)
-    assert is_large(method, [1] * (large_replies.LARGE_REPLY_ITEMS + 1))
-    assert not is_large(method, None)
-    assert not is_large(METHODS["Status.Peers"], ["a"] * 1000)
+def test_a_name_that_looks_like_the_list_field_stays_a_name() -> None:
+    method, decoder = METHODS["Internal.ServiceDump"], ReplyDecoder()
+    rows = [instance(1)]
+    for name in ("\udca5Nodes\udcc0", "other"):
+        dump = ServiceDump(rows, [GatewayService(gateway="g", service=name)])
+        found = decoder.decode(method, encode(method, Reply(dump)), method.kind())
+        assert found.value.gateways == dump.gateways
+        assert found.value.rows[0].record == rows[0].record
+        assert found.encoded is None
+        found.encoded = "the body with the old gateway"
+
+
+def test_unchanged_rows_and_lists_are_reused_but_metadata_is_current() -> None:
+    decoder = ReplyDecoder()
+
+    def receive(status: str, index: int, **args: Any) -> Reply:
+        sent = Reply([instance(1), instance(2, status)], index, last_contact_ms=index)
+        return decoder.decode(HEALTH, encode(HEALTH, sent), HEALTH.kind(**args))
+
+    first = receive("critical", 1)
+    first.encoded = "body"
+    same = receive("critical", 2, allow_stale=True)
+    assert (same.index, same.last_contact_ms, same.consistency) == (2, 2, "stale")
+    assert (same.value, same.encoded) == (first.value, "body")
+    passing = receive("critical", 2, passing_only=True)
+    assert (passing.value, passing.encoded) == (first.value[:1], None)
+    changed = receive("warning", 3)
+    assert changed.encoded is None
+    assert changed.value[0] is first.value[0]
+    assert changed.value[1].record.checks[0].status == "warning"
+    assert first.value[1].record.checks[0].status == "critical"
+
+
+def test_decoded_rows_are_limited_in_size_and_time(monkeypatch) -> None:
+    monkeypatch.setattr(Limit, "known", {})
+    monkeypatch.setattr(reply_decoder, "DECODED_BYTES", Limit(50_000, "test"))
+    decoder = ReplyDecoder()
+
+    def receive(number: int) -> Row:
+        body = encode(HEALTH, Reply([instance(number)]))
+        return decoder.decode(HEALTH, body, HEALTH.kind()).value[0]
+
+    used, unused = receive(0), receive(1)
+    for number in range(2, 30):
+        receive(number)
+        assert receive(0) is used
+    assert receive(1) is not unused
+    for rotations in (1, 2):
+        decoder.tick(rotations * reply_decoder.ROTATION_S)
+    assert receive(0) is not used
+
+
+@pytest.mark.parametrize(
+    ("plain", "message"),
+    [
+        ({"Nodes": [{"Service": {"ID": []}}]}, r"NodeService\.ID"),
+        ({"Nodes": [7]}, "Nodes: int for map"),
+        ({"Nodes": "x"}, "Nodes: str for list"),
+        ({"Nodes": [], "Index": -1}, "Index"),
+        ([], "reply: list for map"),
+    ],
+)
+def test_a_malformed_list_is_reported(plain: Any, message: str) -> None:
+    with pytest.raises(BadRequestError, match=message):
+        ReplyDecoder().decode(HEALTH, pack(plain), HEALTH.kind())
+
+
+def test_equal_lists_share_one_encoding_until_their_data_changes(monkeypatch) -> None:
+    monkeypatch.setattr(timeslice, "SLICE_S", 1e-6)
+    rows = [instance(number) for number in range(100)]
+    encoder, changed = ReplyEncoder(), Signal()
+
+    def start(rows: list[Row], index: int = 1) -> Any:
+        return encoder.encode(HEALTH, Reply(rows, index, (changed,)), HEALTH.kind())
+
+    async def main() -> None:
+        cancelled, one, two = (start(rows.copy(), index) for index in (1, 2, 3))
+        cancelled.cancel()
+        one, two = await one, await two
+        assert one[1] is two[1] is start(rows)[1]
+        assert b"".join(two) == pack(HEALTH.reply_to_plain(Reply(rows, 3), None))
+        rows[50] = instance(50, "critical")
+        other = await start(rows)
+        assert b"critical" in other[1]
+        changed.fire()
+        assert (await start(rows))[1] is not other[1]
+
+    asyncio.run(main())
 
 
 def test_a_long_reply_arrives_between_others() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -74,7 +75,7 @@ def test_pairs_byte_by_byte_and_all_at_once() -> None:
         b"\xc1",
         pack(7),
         pack([1]),
-        b"\x81\xa3Seq\x01" + b"\xdd\xff\xff\xff\xff",
+        b"\x81\xa3Seq" + b"\xdd\xff\xff\xff\xff",
         b"\x81\x91\x01\x01",
         b"\x91" * 5000,
     ],
@@ -83,6 +84,18 @@ def test_pairs_byte_by_byte_and_all_at_once() -> None:
 def test_malformed_pairs_are_refused(data: bytes) -> None:
     with pytest.raises(FramingError):
         PairReader(1 << 20).feed(data)
+
+
+def test_a_declared_length_in_a_body_allocates_nothing() -> None:
+    reader = PairReader(1000)
+    tracemalloc.start()
+    try:
+        assert reader.feed(b"\x81\xa3Seq\x01" + b"\xdd\x00\x3f\xff\xff") is None
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    with pytest.raises(FramingError, match="exceeds 1000 bytes"):
+        reader.feed(bytes(1000))
 
 
 def test_messages_have_a_limit() -> None:

@@ -239,6 +239,8 @@ class ServerDelegate:
         self.subscriptions = subscribe.Subscriptions(self.server)
         self.rpc_server.grpc_methods[subscribe.PATH] = self.subscriptions.subscribe
         self.rpc_server.is_server = self._is_server
+        self.rpc_server.service.cache.has_lease = self.can_serve_cached
+        self.rpc_server.service.cache.contact_ms = self.cached_contact_ms
         own.on_change.append(self._renew_tls)
         self._bootstrap = Bootstrap(
             self.driver,

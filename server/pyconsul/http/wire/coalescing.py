@@ -64,6 +64,8 @@ class CoalescedRead:
         ``Response``.
         """
         self._flights.remove(self)
+        if not self.now and not self.next:
+            return
         subscribers = [
             subscriber for subscriber in self.now if subscriber.subscribed_to is self
         ]
@@ -179,7 +181,7 @@ class RequestCoalescer:
         if key in self._by_key or not request.path.startswith(_PATHS):
             return None
         query = request.query
-        if query and any(name in query for name in _NOT_SHARED):
+        if query and any(map(query.__contains__, _NOT_SHARED)):
             return None
         flight = self._by_key[key] = self._non_blocking[key] = CoalescedRead(
             self, key, now

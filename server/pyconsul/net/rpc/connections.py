@@ -12,8 +12,9 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from pyconsul.net.rpc.codec.bodies import MALFORMED
 from pyconsul.net.rpc.dispatch import RpcDispatcher, Service
-from pyconsul.net.rpc.framing import MALFORMED, FramingError, new_unpacker
+from pyconsul.net.rpc.framing import FramingError, new_unpacker
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.types.gomsgpack import msgpack
 from pyconsul.yamux import (
@@ -63,16 +64,17 @@ class ServerLink(YamuxLink):
     def on_event(self, event: Event) -> None:
         """Dispatch a yamux event to its stream's ``RpcDispatcher``."""
         dispatchers = self._dispatchers
+        if type(event) is StreamData:  # A class pattern costs ten times as much.
+            dispatcher = dispatchers.get(event.stream)
+            if dispatcher is None:
+                self.session.consumed(event.stream, len(event.data))
+                return
+            try:
+                dispatcher.receive(event.data)
+            except FramingError as error:
+                self._malformed(event.stream, dispatcher, error)
+            return
         match event:
-            case StreamData(stream, data):
-                dispatcher = dispatchers.get(stream)
-                if dispatcher is None:
-                    self.session.consumed(stream, len(data))
-                    return
-                try:
-                    dispatcher.receive(data)
-                except FramingError as error:
-                    self._malformed(stream, dispatcher, error)
             case StreamOpened(stream):
                 self.session.accept(stream)
                 dispatchers[stream] = RpcDispatcher(self._server.service, self, stream)
@@ -193,6 +195,9 @@ class SingleLink(asyncio.Protocol):
         """Send response bytes; return whether more can be written without waiting."""
         self._transport.write(data)
         return not self._full
+
+    def flush(self) -> None:
+        """Do nothing, because ``write`` does not buffer."""
 
     def consumed(self, stream: int, size: int) -> None:
         """Record that ``size`` bytes were processed, and resume reading if paused."""

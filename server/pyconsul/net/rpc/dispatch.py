@@ -14,8 +14,10 @@ from functools import partial
 from typing import Any, Protocol
 
 from pyconsul.calls.rate_limit import RETRY_ELSEWHERE_ERROR
+from pyconsul.lib.futures import then, when_done
 from pyconsul.lib.request_queue import DELAYED_MAX, RequestQueue
-from pyconsul.lib.timeslice import run_sliced
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
+from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul.net.rpc.errors import (
     ILL_FORMED,
     NO_SERVICE,
@@ -24,12 +26,14 @@ from pyconsul.net.rpc.errors import (
 )
 from pyconsul.net.rpc.framing import (
     FramingError,
+    MessageReader,
     Methods,
-    PairReader,
     RpcMethod,
     encode_pair,
+    encode_value,
 )
-from pyconsul.net.rpc.large_replies import encode_large, is_large
+from pyconsul.net.rpc.reply_cache import MAX_REQUEST, ReplyCache
+from pyconsul.net.rpc.reply_encoder import Chunks, ReplyEncoder
 from pyconsul.types.errors import ConsulError, TooManyRequestsError
 from pyconsul.types.messages import Caller, Reply
 
@@ -48,6 +52,10 @@ class Channel(Protocol):
         """Send data; return ``False`` if the dispatcher must wait for ``resume``."""
         ...
 
+    def flush(self) -> None:
+        """Pass the written data to the transport now."""
+        ...
+
     def consumed(self, stream: int, size: int) -> None:
         """Let the peer send more data, because ``size`` bytes were processed."""
         ...
@@ -60,8 +68,8 @@ class Channel(Protocol):
 class Service:
     """The state that all ``RpcDispatcher`` objects of a server share.
 
-    It holds the ``Caller`` that executes calls, the method codecs and the message size
-    limit.
+    It holds the ``Caller`` that executes calls, the method codecs, the reply cache and
+    the message size limit.
     """
 
     def __init__(self, caller: Caller, methods: Methods, max_message: int) -> None:
@@ -70,6 +78,8 @@ class Service:
         self.max_message = max_message
         self.requests: RequestQueue | None = None
         """The queue in which calls and replies wait while the server is overloaded."""
+        self.cache = ReplyCache()
+        self.encoder = ReplyEncoder()
         self.running = 0
         """The number of calls in progress."""
         self.services = {name.partition(".")[0] for name in methods}
@@ -105,10 +115,10 @@ class RpcDispatcher:
         self._service = service
         self._channel = channel
         self._stream = stream
-        self._reader = PairReader(service.max_message)
+        self._reader = MessageReader(service.max_message)
         self._held: deque[bytes] = deque()  # Received during a call.
         self._waiting: asyncio.Future[Reply] | None = None
-        self._encoding: asyncio.Future[list[bytes]] | None = None  # A large reply.
+        self._encoding: asyncio.Future[None] | None = None  # A large reply.
         self._blocked = False  # A reply is waiting for the peer's window.
         self._counted = 0  # This stream's share of channel.buffered.
         self._delayed = False  # A request is in the request queue.
@@ -141,7 +151,8 @@ class RpcDispatcher:
         """
         if self._blocked and not self._ended:
             self._blocked = False
-            self._serve_buffered()
+            if not self.busy:
+                self._serve_buffered()
 
     def cancel(self) -> None:
         """Stop serving the stream and cancel its running call."""
@@ -169,17 +180,19 @@ class RpcDispatcher:
         while self._held and not self.busy and not self._ended:
             self._feed(self._held.popleft())
 
-    def _serve_all(self, pair: tuple[dict[str, Any], Any] | None) -> None:
+    def _serve_all(self, pair: tuple[dict[str, Any], Body] | None) -> None:
         reader = self._reader
         while pair is not None and self._admit(*pair):
             pair = reader.next()
-        self._count(0 if self._ended else reader.buffered)
+        size = 0 if self._ended else reader.buffered
+        if size != self._counted:
+            self._count(size)
 
     def _count(self, size: int) -> None:
         self._channel.buffered += size - self._counted
         self._counted = size
 
-    def _admit(self, header: dict[str, Any], body: Any) -> bool:
+    def _admit(self, header: dict[str, Any], body: Body) -> bool:
         """Serve a request, or delay it if the server is overloaded.
 
         Return whether the next request can be served now.
@@ -198,13 +211,13 @@ class RpcDispatcher:
         requests.delay(self._serve_delayed, header, body)
         return False
 
-    def _serve_delayed(self, header: dict[str, Any], body: Any) -> None:
+    def _serve_delayed(self, header: dict[str, Any], body: Body) -> None:
         self._delayed = False
         self._service.running -= 1
         if not self._ended:
             self._continue((header, body))
 
-    def _serve(self, header: dict[str, Any], body: Any) -> bool:
+    def _serve(self, header: dict[str, Any], body: Body) -> bool:
         """Start one RPC request, and return whether the next can be served now.
 
         The result is false, for example, if the call is still running or the request
@@ -218,8 +231,12 @@ class RpcDispatcher:
         if method is None:
             self._reject(name, seq, service.unknown(name))
             return False
+        key = body if type(body) is bytes and len(body) <= MAX_REQUEST else b""
+        cached = service.cache.find(name, key)
+        if isinstance(cached, bytes):
+            return self._write(_header(name, seq) + cached)
         try:
-            args = method.args_from_plain(body)
+            args = method.decode_args(body)
         except ConsulError as error:
             self._reject(name, seq, f"{UNREADABLE}{error}")
             return False
@@ -228,18 +245,18 @@ class RpcDispatcher:
             self._reject(name, seq, f"{UNREADABLE}{type(error).__name__}")
             return False
         try:
-            outcome = service.caller.call(name, args)
+            outcome = cached or service.caller.call(name, args)
         except Exception as error:
             return self._write_error(name, seq, error)
         if isinstance(outcome, Reply):
-            return self._write_reply(name, seq, method, args, outcome)
+            return self._write_reply(name, seq, method, args, outcome, key)
         self._waiting = outcome
         service.running += 1
         on_done = partial(self._on_call_done, name, seq, method, args)
         if service.requests is not None:
             # One write can complete thousands of blocking queries.
             on_done = partial(service.requests.run, on_done)
-        outcome.add_done_callback(on_done)
+        when_done(outcome, on_done)
         return False
 
     def _on_call_done(
@@ -265,7 +282,7 @@ class RpcDispatcher:
         if done:
             self._continue()
 
-    def _continue(self, first: tuple[dict[str, Any], Any] | None = None) -> None:
+    def _continue(self, first: tuple[dict[str, Any], Body] | None = None) -> None:
         try:
             if first is None or self._serve(*first):
                 self._serve_buffered()
@@ -275,41 +292,53 @@ class RpcDispatcher:
             self.cancel()
 
     def _write_reply(
-        self, name: str, seq: int, method: RpcMethod, args: Any, reply: Reply
+        self,
+        name: str,
+        seq: int,
+        method: RpcMethod,
+        args: Any,
+        reply: Reply,
+        cache_key: bytes = b"",
     ) -> bool:
-        header = {"Error": "", "Seq": seq, "ServiceMethod": name}
-        if is_large(method, reply.value):
-            chunks = run_sliced(encode_large(header, method, reply, args))
-            if isinstance(chunks, asyncio.Future):
-                self._encoding = chunks
-                self._service.running += 1
-                chunks.add_done_callback(partial(self._on_encoded, name, seq))
-                return False
-            return self._write_all(chunks)
+        """Send a reply, and offer it to the cache if ``cache_key`` is given."""
+        service = self._service
         try:
-            encoded = encode_pair(header, method.reply_to_plain(reply, args))
+            body = service.encoder.encode(method, reply, args)
         except Exception as error:
             return self._write_error(name, seq, error)
-        return self._write(encoded)
+        header = _header(name, seq)
+        if isinstance(body, bytes):
+            if cache_key:
+                service.cache.offer(name, cache_key, args, reply, body)
+            return self._write(header + body)
+        sent = then(body, lambda chunks: run_sliced(self._send_large(header, chunks)))
+        if sent is None:
+            return not self._blocked
+        self._encoding = sent
+        service.running += 1
+        sent.add_done_callback(partial(self._on_sent, name, seq))
+        return False
 
-    def _on_encoded(
-        self, name: str, seq: int, chunks: asyncio.Future[list[bytes]]
-    ) -> None:
-        """Send a large RPC reply after its incremental encoding has finished.
+    def _send_large(self, header: bytes, chunks: Chunks) -> SlicedWork[None]:
+        """Send a large reply within a time slice.
 
-        ``chunks`` is the future of the encoded bytes. If encoding failed, send the
-        error instead.
+        Encrypting one shared reply for thousands of clients would otherwise block the
+        event loop.
         """
-        if self._encoding is not chunks:
+        yield
+        for chunk in (header + chunks[0], *chunks[1:]):
+            self._write(chunk)
+        self._channel.flush()
+
+    def _on_sent(self, name: str, seq: int, sent: asyncio.Future[None]) -> None:
+        """Continue after a large reply, or send the error if its encoding failed."""
+        if self._encoding is not sent:
             return
         self._encoding = None
         self._service.running -= 1
-        error = chunks.exception()
-        if error is not None:
-            done = self._write_error(name, seq, error)
-        else:
-            done = self._write_all(chunks.result())
-        if done:
+        if (error := sent.exception()) is not None:
+            self._write_error(name, seq, error)
+        if not self._blocked:
             self._continue()
 
     def _write_error(self, name: str, seq: int, error: BaseException) -> bool:
@@ -333,11 +362,11 @@ class RpcDispatcher:
         self._channel.finish(self._stream)
         self._ended = True
 
-    def _write_all(self, pieces: list[bytes]) -> bool:
-        for piece in pieces:
-            self._write(piece)
-        return not self._blocked
-
     def _write(self, data: bytes) -> bool:
         self._blocked = not self._channel.write(self._stream, data)
         return not self._blocked
+
+
+def _header(name: str, seq: int) -> bytes:
+    """Return the header of a successful reply."""
+    return encode_value({"Error": "", "Seq": seq, "ServiceMethod": name})

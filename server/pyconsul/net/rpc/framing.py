@@ -1,7 +1,8 @@
 """The framing of net/rpc over msgpack, shared by clients and servers.
 
 Each request and response is two msgpack values, a header and a body, with no length
-prefix. ``PairReader`` splits a stream into such pairs and ``encode_pair`` encodes them.
+prefix. ``MessageReader`` splits a stream into such pairs without decoding the bodies,
+so that a body can be a cache key or be decoded directly into its type.
 """
 
 from __future__ import annotations
@@ -9,13 +10,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol, cast
 
+import msgspec
+
+from pyconsul.net.rpc.codec.bodies import MALFORMED, MAX_ITEMS, Body, decode_value
+from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import msgpack
+from pyconsul.types.gomsgpack import MsgpackError, msgpack
 from pyconsul.types.messages import Reply
 
 MIB = 1 << 20
-MAX_ITEMS = 1 << 22  # Per array or map, because a declared length allocates memory.
 _KEEP = MIB  # The encoder's buffer is released after a larger message.
+_SMALL = 64 << 10  # Messages up to this size are copied freely.
 
 
 class RpcMethod(Protocol):
@@ -26,12 +31,17 @@ class RpcMethod(Protocol):
         """The name of the reply field that holds a possibly large list, or ``""``."""
         ...
 
-    def args_to_plain(self, args: Any, /) -> Any:
-        """Convert the request arguments to plain msgpack values."""
+    @property
+    def rows(self) -> RowFormat | None:
+        """The format of the items in the field ``many``, if they are rows."""
         ...
 
-    def args_from_plain(self, plain: Any, /) -> Any:
+    def decode_args(self, body: Body, /) -> Any:
         """Decode the request arguments; raise ``ConsulError`` if they are malformed."""
+        ...
+
+    def args_to_plain(self, args: Any, /) -> Any:
+        """Convert the request arguments to plain msgpack values."""
         ...
 
     def reply_to_plain(self, reply: Reply, args: Any, /) -> Any:
@@ -40,6 +50,10 @@ class RpcMethod(Protocol):
 
     def reply_from_plain(self, plain: Any, args: Any, /) -> Reply:
         """Decode a reply; raise ``ConsulError`` if it is malformed."""
+        ...
+
+    def decode_reply(self, body: Body, args: Any, /) -> Reply:
+        """Decode a reply in one step; raise ``ConsulError`` if it is malformed."""
         ...
 
     def absent_reply(self, error: str, /) -> Reply | None:
@@ -64,95 +78,135 @@ def known_methods() -> Methods:
     return METHODS
 
 
-def new_unpacker(limit: int) -> Any:
+def new_unpacker(limit: int, source: object = None) -> Any:
     """Return a streaming decoder for Go's msgpack format.
 
-    The decoder accepts values of at most ``limit`` bytes.
+    The decoder accepts values of at most ``limit`` bytes. It reads from the file-like
+    object ``source`` if that is given, and must otherwise be fed.
     """
     return msgpack.Unpacker(
+        source,
         raw=False,
         unicode_errors="surrogateescape",
         strict_map_key=False,
         max_buffer_size=limit,
-        read_size=min(limit, 4096),
+        read_size=min(limit, 4096 if source is None else _SMALL),
         max_array_len=MAX_ITEMS,
         max_map_len=MAX_ITEMS,
     )
 
 
 _OutOfData: type[Exception] = msgpack.OutOfData
-# TypeError is raised for an unhashable map key, such as a list.
-MALFORMED: tuple[type[Exception], ...] = (
-    ValueError,
-    TypeError,
-    OverflowError,
-    msgpack.exceptions.UnpackException,
-)
 
 
-class PairReader:
-    """Splits an RPC stream into (header, body) pairs of at most ``limit`` bytes each.
+_split_pair = msgspec.msgpack.Decoder(tuple[dict[str, Any], msgspec.Raw]).decode
+
+
+class MessageReader:
+    """Splits an RPC stream into messages of at most ``limit`` bytes each.
 
     A msgpack decoder uses 44 kB but takes only a microsecond to create. The reader
-    therefore keeps a decoder only while a pair is incomplete, so that thousands of
+    therefore keeps a decoder only while a message is incomplete, so that thousands of
     waiting streams use little memory.
     """
 
-    __slots__ = ("_fed", "_header", "_limit", "_seen", "_unpacker")
+    __slots__ = ("_body_at", "_buffer", "_header", "_limit", "_offset", "_unpacker")
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._unpacker: Any = None
         self._header: dict[str, Any] | None = None
-        self._fed: int = 0
-        self._seen: int = 0  # The offset in _fed where the last pair ended.
+        self._buffer = bytearray()
+        self._offset = 0  # The unpacker's position at the start of the buffer.
+        self._body_at = 0
 
     @property
     def buffered(self) -> int:
         """The number of buffered bytes that are not part of a returned message yet."""
-        return self._fed - self._seen
+        return len(self._buffer)
 
-    def feed(self, data: bytes) -> tuple[dict[str, Any], Any] | None:
+    def feed(self, data: bytes) -> tuple[dict[str, Any], Body] | None:
         """Buffer received bytes and return the first complete ``(header, body)`` pair.
 
         Return ``None`` if no message is complete. Raises ``FramingError``.
         """
-        self._fed += len(data)
-        if self._fed - self._seen > self._limit:
+        if len(self._buffer) + len(data) > self._limit:
             raise FramingError(f"message exceeds {self._limit} bytes")
         if self._unpacker is None:
-            self._unpacker = new_unpacker(self._limit)
+            if len(data) <= _SMALL:
+                # The data is usually one whole message, which is a two-item array.
+                try:
+                    header, body = _split_pair(b"\x92" + data)
+                    return header, bytes(body)
+                except (ValueError, RecursionError, msgspec.MsgspecError):
+                    pass
+            self._unpacker, self._offset = new_unpacker(self._limit), 0
         try:
             self._unpacker.feed(data)
         except MALFORMED as error:
             raise FramingError(f"cannot buffer the message: {error}") from error
+        self._buffer += data
         return self.next()
 
-    def next(self) -> tuple[dict[str, Any], Any] | None:
+    def next(self) -> tuple[dict[str, Any], Body] | None:
         """Return the next complete ``(header, body)`` pair, or ``None``."""
-        if self._fed == self._seen:
+        buffer, unpacker = self._buffer, self._unpacker
+        if not buffer:
             return None
-        unpack = self._unpacker.unpack
         try:
             header = self._header
             if header is None:
-                header = unpack()
+                header = unpacker.unpack()
                 if header.__class__ is not dict:
                     raise FramingError("header is not a map")
                 self._header = cast(dict[str, Any], header)
-            body = unpack()
+                self._body_at = unpacker.tell() - self._offset
+            unpacker.skip()
         except _OutOfData:
             return None
         except MALFORMED as error:
             raise FramingError(f"malformed message: {error}") from error
+        end = cast(int, unpacker.tell()) - self._offset
         self._header = None
-        end = cast(int, self._unpacker.tell())
-        if end == self._fed:
+        self._offset += end
+        if end == len(buffer):
             self._unpacker = None
-            self._fed = self._seen = 0
+        if end <= _SMALL:
+            body = bytes(buffer[self._body_at : end])
+            del buffer[:end]
         else:
-            self._seen = end
+            body = memoryview(buffer)[self._body_at : end]
+            self._buffer = buffer[end:]
         return cast(dict[str, Any], header), body
+
+
+class PairReader:
+    """A ``MessageReader`` that also decodes each body to plain values."""
+
+    def __init__(self, limit: int) -> None:
+        self._reader = MessageReader(limit)
+
+    @property
+    def buffered(self) -> int:
+        """The number of buffered bytes that are not part of a returned message yet."""
+        return self._reader.buffered
+
+    def feed(self, data: bytes) -> tuple[dict[str, Any], Any] | None:
+        """Buffer received bytes and return the first complete pair, or ``None``."""
+        return _decoded(self._reader.feed(data))
+
+    def next(self) -> tuple[dict[str, Any], Any] | None:
+        """Return the next complete pair, or ``None``."""
+        return _decoded(self._reader.next())
+
+
+def _decoded(
+    pair: tuple[dict[str, Any], Body] | None,
+) -> tuple[dict[str, Any], Any] | None:
+    try:
+        return pair and (pair[0], decode_value(pair[1]))
+    except MsgpackError as error:
+        raise FramingError(f"malformed message: {error}") from error
 
 
 class _Encoder:
@@ -176,15 +230,29 @@ class _Encoder:
 _encoder = _Encoder()
 
 
-def encode_pair(header: Mapping[str, Any], body: Any) -> bytes:
-    """Encode a header and a body as msgpack.
+def encode_value(value: Any) -> bytes:
+    """Encode a header or a body as msgpack.
 
     Raises ``ConsulError`` for values that msgpack cannot represent.
     """
     try:
-        encoded = cast(bytes, _encoder.pack(header) + _encoder.pack(body))
+        encoded = cast(bytes, _encoder.pack(value))
     except (TypeError, ValueError, OverflowError) as error:
         raise ConsulError(f"msgpack encode error: {error}") from error
     if len(encoded) > _KEEP:
         _encoder.renew()
     return encoded
+
+
+def encode_pair(header: Mapping[str, Any], body: Any) -> bytes:
+    """Encode a header and a body as msgpack; raises ``ConsulError``."""
+    return encode_value(header) + encode_value(body)
+
+
+def array_header(count: int) -> bytes:
+    """Return the msgpack that precedes the items of an array."""
+    if count < 16:
+        return bytes((0x90 | count,))
+    return (
+        b"\xdc" + count.to_bytes(2) if count < 1 << 16 else b"\xdd" + count.to_bytes(4)
+    )

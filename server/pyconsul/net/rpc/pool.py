@@ -16,8 +16,8 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul.lib.futures import link_futures, succeed
-from pyconsul.lib.timeslice import run_sliced
+from pyconsul.lib.futures import EagerFuture, link_futures, succeed
+from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul.net.rpc.errors import (
     STREAM_CLOSING_ERRORS,
     UNKNOWN_METHOD_PREFIX,
@@ -29,13 +29,13 @@ from pyconsul.net.rpc.errors import (
 from pyconsul.net.rpc.framing import (
     MIB,
     FramingError,
+    MessageReader,
     Methods,
-    PairReader,
     RpcMethod,
     encode_pair,
     known_methods,
 )
-from pyconsul.net.rpc.large_replies import decode_large, is_large
+from pyconsul.net.rpc.reply_decoder import ReplyDecoder
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.net.tls import OutgoingTls, connect
 from pyconsul.types.errors import ConsulError, NotFoundError
@@ -78,12 +78,14 @@ class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     yamux: YamuxSettings = YamuxSettings()
 
 
-class _Call(asyncio.Future[Reply]):
+class _Call(EagerFuture):
     """The future of an RPC in flight, along with its connection and stream.
 
     ``cancel`` is overridden because a done callback would cost every call an extra
     event loop iteration.
     """
+
+    __slots__ = ("args", "deadline", "link", "method", "name", "request", "stream")
 
     def __init__(
         self,
@@ -93,7 +95,7 @@ class _Call(asyncio.Future[Reply]):
         args: Any,
         deadline: float,
     ) -> None:
-        super().__init__(loop=loop)
+        EagerFuture.__init__(self, loop=loop)
         self.name = name
         self.method = method
         self.args = args
@@ -124,7 +126,7 @@ class _Stream:
 
     def __init__(self, limit: int) -> None:
         self.call: _Call | None = None
-        self.reader = PairReader(limit)
+        self.reader = MessageReader(limit)
 
 
 class RpcPool:
@@ -152,6 +154,7 @@ class RpcPool:
         The calls in flight to that server are not cancelled.
         """
         self._methods = known_methods() if methods is None else methods
+        self.decoder = ReplyDecoder()
         self._by_address: dict[str, _ClientLink] = {}
         self._links: set[_ClientLink] = set()  # Includes draining connections.
         self._dials: set[asyncio.Task[None]] = set()
@@ -252,6 +255,7 @@ class RpcPool:
             return
         for link in list(self._links):
             link.tick(now)
+        self.decoder.tick(now)
         self._timer = None
         if self._links:
             self._tick_in(loop, self.limits.tick_s)
@@ -443,12 +447,13 @@ class _ClientLink(YamuxLink):
     # Events of the session.
 
     def on_event(self, event: Event) -> None:
+        if type(event) is StreamData:  # A class pattern costs ten times as much.
+            self.session.consumed(event.stream, len(event.data))
+            stream = self._streams.get(event.stream)
+            if stream is not None:
+                self._on_data(event.stream, stream, event.data)
+            return
         match event:
-            case StreamData(ident, data):
-                self.session.consumed(ident, len(data))
-                stream = self._streams.get(ident)
-                if stream is not None:
-                    self._on_data(ident, stream, data)
             case StreamEnded(ident):
                 self.session.finish(ident)
                 self._on_end(ident, sent=True)
@@ -486,7 +491,7 @@ class _ClientLink(YamuxLink):
         stream: _Stream,
         call: _Call,
         header: dict[str, Any],
-        body: Any,
+        body: Body,
     ) -> None:
         stream.call = None
         call.link = None
@@ -512,12 +517,7 @@ class _ClientLink(YamuxLink):
                 call.set_exception(error)
             return
         try:
-            if isinstance(body, dict) and is_large(
-                call.method, cast("dict[str, Any]", body).get(call.method.many)
-            ):
-                reply = run_sliced(decode_large(call.method, body, call.args))
-            else:
-                reply = call.method.reply_from_plain(body, call.args)
+            reply = self._pool.decoder.decode(call.method, body, call.args)
         except ConsulError as error:
             call.set_exception(error)
         except Exception as error:

@@ -16,8 +16,9 @@ from typing import Any, BinaryIO, cast
 from msgspec.structs import replace
 
 from pyconsul.lib.tempfiles import dispose, scratch
+from pyconsul.net.rpc.codec.bodies import MALFORMED
 from pyconsul.net.rpc.errors import RpcConnectionError, error_from_text
-from pyconsul.net.rpc.framing import MALFORMED, new_unpacker
+from pyconsul.net.rpc.framing import new_unpacker
 from pyconsul.net.tls import OutgoingTls, connect_streams
 from pyconsul.state.snapshot_archive import STATE_LIMIT
 from pyconsul.types.errors import ConsulError

@@ -14,9 +14,12 @@ from typing import Any
 
 from pyconsul.calls import methods
 from pyconsul.calls.method_spec import Method
+from pyconsul.net.rpc.codec.bodies import Body, decode_value
 from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.codec.reply_formats import QUERY_NOT_FOUND
 from pyconsul.net.rpc.codec.requests import argument_codec
+from pyconsul.net.rpc.codec.row_format import RowFormat
+from pyconsul.types.gomsgpack import try_decode
 from pyconsul.types.messages import Reply
 
 
@@ -36,10 +39,20 @@ class RpcMethod:
     kind: type[Any]
     args_to_plain: Callable[[Any], Any]
     args_from_plain: Callable[[Any], Any]
+    decode_args: Callable[[Body], Any]
     reply_to_plain: Callable[[Reply, Any], Any]
     reply_from_plain: Callable[[Any, Any], Reply]
     absent: Callable[[], Any] | None = None
     many: str = ""
+    rows: RowFormat | None = None
+    reply_kind: type[Any] | None = None
+
+    def decode_reply(self, body: Body, args: Any) -> Reply:
+        """Decode the msgpack of a whole reply; raises ``BadRequestError``."""
+        kind = self.reply_kind
+        if kind is not None and (value := try_decode(body, kind)) is not None:
+            return Reply(value)
+        return self.reply_from_plain(decode_value(body), args)
 
     def absent_reply(self, error: str) -> Reply | None:
         """Convert a "Query not found" error message to an empty reply.
@@ -58,10 +71,13 @@ def _codecs(method: Method) -> RpcMethod:
         kind=method.args,
         args_to_plain=arguments.write,
         args_from_plain=arguments.read,
+        decode_args=arguments.decode,
         reply_to_plain=reply.write,
         reply_from_plain=reply.read,
         absent=reply.absent,
         many=reply.many,
+        rows=reply.rows,
+        reply_kind=reply.kind,
     )
 
 

@@ -29,10 +29,11 @@ from pyconsul.net.rpc.codec.reply_formats import (
     record_list,
     record_rows,
     reply_from_meta,
+    row_list,
     with_meta,
 )
+from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.net.rpc.codec.values import (
-    RowCache,
     as_bool,
     as_list,
     as_map,
@@ -40,7 +41,6 @@ from pyconsul.net.rpc.codec.values import (
     as_uint,
     check_service_node_from_plain,
     check_service_node_to_plain,
-    checks_from_plain,
     config_entry_from_plain,
     gateway_service_from_plain,
     gateway_service_to_plain,
@@ -53,6 +53,7 @@ from pyconsul.net.rpc.codec.values import (
     plain_rows,
     raw_parts,
     records,
+    row_decoder,
     rows,
     services_by_id,
     services_listed,
@@ -83,7 +84,13 @@ from pyconsul.types.operator import (
     ServerState,
 )
 from pyconsul.types.prepared_queries import PreparedQuery, QueryDns, QueryResult
-from pyconsul.types.records import HealthCheck, Node, Session
+from pyconsul.types.records import (
+    CheckServiceNode,
+    DirEntry,
+    HealthCheck,
+    Node,
+    Session,
+)
 
 # -- key-value
 
@@ -112,37 +119,35 @@ def _read_one_entry(value: Any) -> Row | None:
     return Row(entry_from_plain(found[0])) if found else None
 
 
-def _entries(value: list[Row]) -> list[Plain] | None:
-    return [entry_to_plain(row.record) for row in value] or None
-
-
 # -- health
 
 
+_instances = row_list(
+    "Nodes", check_service_node_to_plain, check_service_node_from_plain
+)
+_decode_instance = row_decoder(check_service_node_from_plain, CheckServiceNode)
+
+
 def _healthy_from_plain(plain: Any, args: Any) -> Reply:
-    held = as_map(plain, "reply")
-    found = _read_healthy(held.get("Nodes"))
+    reply = _instances.read(plain, args)
     if args.passing_only:
-        found = [row for row in found if _passes(row.record.checks)]
-    return reply_from_meta(found, held, args)
+        reply.value = [row for row in reply.value if _passes(row)]
+    return reply
 
 
-def _passes(checks: list[HealthCheck]) -> bool:
-    return all(check.status == "passing" for check in checks)
+def _passes(row: Row) -> bool:
+    return all(check.status == "passing" for check in row.record.checks)
 
 
-def _health_key(plain: Plain) -> object:
-    return plain["Node"]["Node"], plain["Service"]["ID"]
-
-
-def _instance_key(plain: Plain) -> object:
-    return plain["Node"], plain["ServiceID"]
-
-
-_read_healthy = RowCache(check_service_node_from_plain, _health_key).rows
-_read_instances = RowCache(instance_from_plain, _instance_key).rows
-_healthy = indexed(
-    "Nodes", lambda v: plain_rows(v, check_service_node_to_plain), _read_healthy
+_healthy = ReplyFormat(
+    _instances.write,
+    _healthy_from_plain,
+    many="Nodes",
+    rows=RowFormat(
+        check_service_node_to_plain,
+        _decode_instance,
+        filter_for=lambda args: _passes if args.passing_only else None,
+    ),
 )
 
 
@@ -158,10 +163,23 @@ def _dump_to_plain(reply: Reply, args: Any) -> Plain:
 def _dump_from_plain(plain: Any, args: Any) -> Reply:
     held = as_map(plain, "reply")
     dump = ServiceDump(
-        _read_healthy(held.get("Nodes")),
+        rows("Nodes", check_service_node_from_plain)(held.get("Nodes")),
         items(held.get("Gateways"), "Gateways", gateway_service_from_plain),
     )
     return reply_from_meta(dump, held, args)
+
+
+_dump = ReplyFormat(
+    _dump_to_plain,
+    _dump_from_plain,
+    many="Nodes",
+    rows=RowFormat(
+        check_service_node_to_plain,
+        _decode_instance,
+        rows_of=lambda dump: dump.rows,
+        with_rows=lambda dump, rows: ServiceDump(rows, dump.gateways),
+    ),
+)
 
 
 # -- sessions
@@ -418,11 +436,7 @@ def _bare_list(kind: type[Any]) -> ReplyFormat:
 # -- the table
 
 
-_checks = indexed(
-    "HealthChecks",
-    lambda value: plain_rows(value, to_plain),
-    lambda value: [Row(check) for check in checks_from_plain(value)],
-)
+_checks = record_rows("HealthChecks", HealthCheck)
 _sessions = record_list("Sessions", Session)
 _coordinates = record_list("Coordinates", Coordinate)
 _infos = record_list("Dump", NodeInfo)
@@ -450,10 +464,8 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
         "NodeServices", services_by_id, node_services_from_plain
     ),
     "Catalog.Register": DONE,
-    "Catalog.ServiceNodes": indexed(
-        "ServiceNodes",
-        lambda value: plain_rows(value, instance_to_plain),
-        _read_instances,
+    "Catalog.ServiceNodes": row_list(
+        "ServiceNodes", instance_to_plain, instance_from_plain
     ),
     "ConfigEntry.Apply": BOOLEAN,
     "ConfigEntry.Delete": DONE,
@@ -467,18 +479,16 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     "Health.ChecksInState": _checks,
     "Health.NodeChecks": _checks,
     "Health.ServiceChecks": _checks,
-    "Health.ServiceNodes": ReplyFormat(
-        _healthy.write, _healthy_from_plain, many="Nodes"
-    ),
+    "Health.ServiceNodes": _healthy,
     "Internal.Changes": meta_record(Changes),
     "Internal.EventFire": ReplyFormat(_fired_to_plain, _fired_from_plain),
     "Internal.KeyringOperation": ReplyFormat(_keyring_to_plain, _keyring.read),
     "Internal.NodeDump": _infos,
     "Internal.NodeInfo": _infos,
-    "Internal.ServiceDump": ReplyFormat(_dump_to_plain, _dump_from_plain),
+    "Internal.ServiceDump": _dump,
     "KVS.Apply": ReplyFormat(_applied_to_plain, _applied_from_plain),
     "KVS.Get": indexed("Entries", _one_entry, _read_one_entry),
-    "KVS.List": indexed("Entries", _entries, rows("Entries", entry_from_plain)),
+    "KVS.List": row_list("Entries", entry_to_plain, entry_from_plain, DirEntry),
     "KVS.ListKeys": indexed(
         "Keys", lambda value: value or None, lambda value: texts(value, "Keys")
     ),
@@ -523,7 +533,9 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     "Status.Ping": DONE,
     "Status.RaftStats": record(RaftStats),
     "Txn.Apply": ReplyFormat(
-        lambda reply, args: _txn_to_plain(reply.value), record(TxnResponse).read
+        lambda reply, args: _txn_to_plain(reply.value),
+        record(TxnResponse).read,
+        kind=TxnResponse,
     ),
     "Txn.Read": ReplyFormat(_txn_read_to_plain, _txn_read_from_plain),
 }

@@ -7,9 +7,10 @@ a bare value or an empty map.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.net.rpc.codec.values import (
     as_bool,
     as_map,
@@ -18,6 +19,7 @@ from pyconsul.net.rpc.codec.values import (
     plain_list,
     plain_rows,
     records,
+    row_decoder,
     rows,
     texts,
 )
@@ -43,13 +45,16 @@ class ReplyFormat:
 
     ``absent`` creates the empty value that a client returns when the server responds
     with the error ``QUERY_NOT_FOUND``. If the reply is a list, ``many`` is the name of
-    the field that holds its items.
+    the field that holds its items, and ``rows`` is their format if they are rows. If
+    the reply is just one record, ``kind`` is its type, which enables the typed decoder.
     """
 
     write: ToPlain
     read: FromPlain
     absent: Callable[[], Any] | None = None
     many: str = ""
+    rows: RowFormat | None = None
+    kind: type[Any] | None = None
 
 
 # -- replies to reads: one field plus QueryMeta
@@ -136,17 +141,24 @@ def indexed(
     return ReplyFormat(to_wire, from_wire, many=member)
 
 
-def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the wire format of a reply whose field ``member`` is a list of records.
+def row_list(
+    member: str,
+    write: Callable[[Any], Any],
+    read: Callable[[Any], Any],
+    kind: type[Any] | None = None,
+) -> ReplyFormat:
+    """Return the wire format of a reply whose field ``member`` is a list of rows.
 
-    Each record has the type ``kind`` and is wrapped in a ``Row``, which caches its
-    encoding.
+    ``write`` and ``read`` convert one row's record. ``kind`` is the record's type, if
+    the wire has the same fields as that type.
     """
-    return indexed(
-        member,
-        lambda value: plain_rows(value, to_plain),
-        rows(member, lambda one: from_plain(one, kind)),
-    )
+    plain = indexed(member, lambda value: plain_rows(value, write), rows(member, read))
+    return replace(plain, rows=RowFormat(write, row_decoder(read, kind)))
+
+
+def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
+    """Return the wire format of a reply that lists rows of the record type ``kind``."""
+    return row_list(member, to_plain, lambda one: from_plain(one, kind), kind)
 
 
 def record_list(member: str, kind: type[Any]) -> ReplyFormat:

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.calls.method_spec import Method
+from pyconsul.net.rpc.codec.bodies import Body, decode_value
 from pyconsul.net.rpc.codec.values import (
     as_list,
     as_map,
@@ -25,7 +26,7 @@ from pyconsul.net.rpc.codec.values import (
 from pyconsul.state.tables.config_entries import decode_record, wire_entry
 from pyconsul.types.config_entries import ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
 from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
 from pyconsul.types.messages import (
     DCSpecificRequest,
@@ -49,6 +50,22 @@ class Arguments:
     kind: type[Any]
     write: Write
     read: Callable[[Any], Any]
+    is_regular: Callable[[Any], bool] | None = None
+    """Tests whether a request that the typed decoder has returned equals the result of
+    ``read``. If this is ``None``, every request goes through ``read``.
+    """
+
+    def decode(self, body: Body) -> Any:
+        """Decode the msgpack of a request; raises ``BadRequestError``."""
+        if self.is_regular is not None:
+            args = try_decode(body, self.kind)
+            if args is not None and self.is_regular(args):
+                return args
+        return self.read(decode_value(body))
+
+
+def _always(args: Any) -> bool:
+    return True
 
 
 # Fields that exist only in pyconsul and are never sent.
@@ -174,6 +191,10 @@ def _operations(plain: Any, what: str) -> Plain:
     return held
 
 
+def _has_no_intention(args: TxnRequest | TxnReadRequest) -> bool:
+    return all(operation.intention is None for operation in args.ops)
+
+
 def _txn_from_plain(plain: Any) -> TxnRequest:
     return from_plain(_operations(plain, "TxnRequest"), TxnRequest)
 
@@ -234,8 +255,8 @@ _BY_TYPE = {
             _service_from_plain,
         ),
         Arguments(SessionSpecificRequest, _session_to_plain, _session_from_plain),
-        Arguments(TxnReadRequest, to_plain, _txn_read_from_plain),
-        Arguments(TxnRequest, to_plain, _txn_from_plain),
+        Arguments(TxnReadRequest, to_plain, _txn_read_from_plain, _has_no_intention),
+        Arguments(TxnRequest, to_plain, _txn_from_plain, _has_no_intention),
     )
 }
 _NO_ARGUMENTS = Arguments(EmptyRequest, _nothing, _empty_from_plain)
@@ -257,4 +278,4 @@ def argument_codec(method: Method) -> Arguments:
     if special is not None:
         return special
     write = _set_fields(kind) if issubclass(kind, QueryOptions) else to_plain
-    return Arguments(kind, write, _reader(kind))
+    return Arguments(kind, write, _reader(kind), _always)

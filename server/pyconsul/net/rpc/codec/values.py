@@ -21,6 +21,7 @@ from pyconsul.types.gomsgpack import (
     pack,
     raw_bytes,
     to_plain,
+    try_decode,
     unpack,
     unpack_stream,
 )
@@ -166,47 +167,18 @@ def rows(what: str, read: Read) -> Callable[[Any], list[Row]]:
     ]
 
 
-class RowCache:
-    """A cache that avoids decoding unchanged service instances in successive replies.
+def row_decoder(read: Read, kind: type[Any] | None) -> Callable[[bytes], Any]:
+    """Return a function that decodes the msgpack of one row's record.
 
-    Each instance is cached as a ``Row``, keyed by node and service. The row, including
-    its cached JSON, is reused if the received msgpack map equals the map that the row
-    was decoded from. At most ``limit`` rows are kept.
+    ``read`` converts the record's plain form. If that form is the regular encoding of
+    the struct type ``kind``, the faster typed decoder is tried first.
     """
 
-    __slots__ = ("_limit", "_read", "_rows", "_where")
+    def decode(data: bytes) -> Any:
+        found = None if kind is None else try_decode(data, kind)
+        return read(unpack(data)) if found is None else found
 
-    def __init__(
-        self, read: Read, where: Callable[[Plain], object], limit: int = 1024
-    ) -> None:
-        self._read = read
-        self._where = where
-        self._limit = limit
-        self._rows: dict[object, tuple[Plain, Row]] = {}
-
-    def row(self, plain: Any) -> Row:
-        """Decode one service instance, reusing its cached ``Row`` if it is unchanged.
-
-        Raises ``MsgpackError`` for invalid input.
-        """
-        held = as_map(plain, "Nodes")
-        try:
-            where = self._where(held)
-            known = self._rows.get(where)
-        except (KeyError, TypeError):  # Malformed; let the decoder report it.
-            return Row(self._read(held))
-        if known is not None and known[0] == held:
-            return known[1]
-        row = Row(self._read(held), held)
-        if len(self._rows) >= self._limit:
-            self._rows.clear()
-        self._rows[where] = (held, row)
-        return row
-
-    def rows(self, value: Any) -> list[Row]:
-        """Decode a list of service instances, reusing unchanged cached rows."""
-        row = self.row
-        return [row(one) for one in as_list(value, "Nodes") if one is not None]
+    return decode
 
 
 def plain_list(values: list[Any], write: Callable[[Any], Any]) -> list[Any] | None:
@@ -215,11 +187,8 @@ def plain_list(values: list[Any], write: Callable[[Any], Any]) -> list[Any] | No
 
 
 def plain_rows(values: list[Row], write: Callable[[Any], Any]) -> list[Any] | None:
-    """Encode each row's record with ``write``, reusing the row's cached encoding.
-
-    An empty list becomes nil, as in Go.
-    """
-    return [row.plain(write) for row in values] or None
+    """Encode each row's record with ``write``; an empty list becomes nil."""
+    return [write(row.record) for row in values] or None
 
 
 # -- services with their nodes

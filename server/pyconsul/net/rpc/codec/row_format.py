@@ -1,0 +1,34 @@
+"""The description of an RPC reply that lists rows of the state store.
+
+Such a reply is encoded and decoded one row at a time, so that unchanged rows are
+reused (``reply_encoder.py`` and ``reply_decoder.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from pyconsul.types.messages import Row
+
+RowFilter = Callable[[Row], bool]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RowFormat:
+    """The wire format of the rows in a reply."""
+
+    write: Callable[[Any], Any]
+    """Converts a row's record to plain msgpack values."""
+    decode: Callable[[bytes], Any]
+    """Decodes the msgpack of one row to its record; raises ``MsgpackError``."""
+    filter_for: Callable[[Any], RowFilter | None] = lambda args: None
+    """Returns the filter that the receiver applies for the request ``args``.
+
+    Cached replies are keyed by the filter, so it must not be a new function each time.
+    """
+    rows_of: Callable[[Any], list[Row]] = lambda value: value
+    """Returns the rows in a reply's value."""
+    with_rows: Callable[[Any, list[Row]], Any] = lambda value, rows: rows
+    """Returns a reply's value with other rows."""

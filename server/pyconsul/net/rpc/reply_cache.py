@@ -1,0 +1,99 @@
+"""The cache of encoded RPC replies on a server.
+
+The cache maps the bytes of a request's arguments, which include its token, to the body
+of its reply. It follows the same rules as the HTTP response cache: ``calls/cache.py``
+removes a reply when its data or token changes, and a read in the default consistency
+mode is served only under the leader lease. A hit therefore equals a new evaluation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Any
+
+from pyconsul.calls.cache import Cache, CacheEntry
+from pyconsul.calls.repeats import RepeatFilter
+from pyconsul.types.messages import Reply
+from pyconsul_client.limits import Limit
+
+CACHED_REPLIES_BYTES = Limit(32 << 20, "rpc_cached_replies_bytes")
+"""Encoded RPC replies that a server caches; the oldest reply is evicted."""
+MAX_REQUEST = 2048
+"""Size in bytes above which a request bypasses the cache."""
+MAX_REPLY = 256 << 10
+"""Size in bytes above which a reply is not cached."""
+
+_CACHED_METHODS = ("KVS.", "Catalog.", "Health.")
+"""Prefixes of the RPC methods whose watch cells cover all inputs of their replies."""
+_OVERHEAD = 700  # Estimated bytes of Python objects per entry.
+
+
+class _CachedReply(CacheEntry):
+    """An encoded reply. ``stale_reply`` is set only for a stale read."""
+
+    __slots__ = ("body", "stale_reply")
+
+    def __init__(
+        self, key: Hashable, size: int, body: bytes, stale_reply: Reply | None
+    ) -> None:
+        super().__init__(key, size)
+        self.body = body
+        self.stale_reply = stale_reply
+
+
+class ReplyCache(Cache[_CachedReply]):
+    """A size-limited cache of replies. A reply is cached when its request repeats."""
+
+    def __init__(self) -> None:
+        super().__init__(max_bytes=CACHED_REPLIES_BYTES)
+        self.has_lease: Callable[[], bool] = lambda: False
+        """Returns whether reads in the default consistency mode can use the cache."""
+        self.contact_ms: Callable[[], int] = lambda: -1
+        """Returns the milliseconds since the last contact with the leader, or -1 if
+        stale reads cannot use the cache.
+        """
+        self._repeats = RepeatFilter()
+
+    def find(self, method: str, request: bytes) -> bytes | Reply | None:
+        """Return the cached body of the reply to ``request``, if it can be served now.
+
+        If the body of a stale read has an outdated ``LastContact``, return the updated
+        reply instead, which the caller must encode.
+        """
+        entry = self.entries.get((method, request))
+        if entry is None:
+            return None
+        reply = entry.stale_reply
+        if reply is None:
+            return entry.body if self.has_lease() else None
+        contact_ms = self.contact_ms()
+        if contact_ms < 0:
+            return None
+        if contact_ms == reply.last_contact_ms:
+            return entry.body
+        return Reply(
+            reply.value,
+            reply.index,
+            last_contact_ms=contact_ms,
+            filtered=reply.filtered,
+        )
+
+    def offer(
+        self, method: str, request: bytes, args: Any, reply: Reply, body: bytes
+    ) -> None:
+        """Cache a reply that was read from the state store in this loop iteration."""
+        key = method, request
+        if (
+            reply.cells
+            and reply.cacheable
+            and reply.known_leader
+            and method.startswith(_CACHED_METHODS)
+            and not args.min_query_index
+            and not args.require_consistent
+            and len(body) <= MAX_REPLY
+            and self._repeats.is_repeat(key)
+        ):
+            size = len(request) + len(body) + _OVERHEAD
+            CACHED_REPLIES_BYTES.is_below(self.size_bytes + size)
+            stale_reply = reply if args.allow_stale else None
+            self.add(_CachedReply(key, size, body, stale_reply), reply.cells)

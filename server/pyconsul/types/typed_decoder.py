@@ -1,0 +1,158 @@
+"""Decode Go's msgpack directly into records with msgspec, without an interim dict.
+
+msgspec cannot decode into a record class itself, because Go sends nil for an empty list
+and a string for bytes. A *wire struct* is therefore derived from each record class. It
+declares the fields that msgspec can check, and holds every other field as raw msgpack
+for the general decoder in ``gomsgpack.py``.
+
+A wire struct accepts only input for which the general decoder has the same result. The
+caller passes all other input to the general decoder, which also produces the errors.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable, Container
+from functools import partial
+from typing import (
+    Annotated,
+    Any,
+    NamedTuple,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgspec
+from msgspec.structs import FieldInfo, asdict
+
+Convert = Callable[[Any], Any]
+
+_NIL = b"\xc0"
+_SIGNED = Annotated[int, msgspec.Meta(le=(1 << 63) - 1)]
+_UNSIGNED = Annotated[int, msgspec.Meta(ge=0)]
+_STRING_COLLECTIONS = (list[str] | None, dict[str, str] | None)
+_STRING_HEADER_BYTES = dict.fromkeys(range(0xA0, 0xC0), 1) | {0xDA: 3, 0xDB: 5}
+_MAX_ZERO_ENCODINGS = 8  # Each Consul version has its own encoding of a zero struct.
+_MAX_ZERO_BYTES = 1024
+
+
+class _WireStruct(NamedTuple):
+    type: Any
+    to_record: Convert
+
+
+class TypedDecoders(dict[type, Callable[[Any], Any]]):
+    """Maps each record class to its decoder, which is created on first use.
+
+    A decoder returns ``None`` for input that the general decoder must handle.
+
+    - ``field_decoder(kind, field)`` returns the general decoder of one field's msgpack.
+    - ``unsigned`` holds the wire names of the unsigned integers.
+    - ``irregular`` holds the record classes that are not decoded field by field.
+    - ``invalid`` is the error that the general decoder raises.
+    """
+
+    def __init__(
+        self,
+        field_decoder: Callable[[type, FieldInfo], Callable[[bytes], Any]],
+        unsigned: Container[str],
+        irregular: Container[type],
+        invalid: type[Exception],
+    ) -> None:
+        self._field_decoder = field_decoder
+        self._unsigned = unsigned
+        self._irregular = irregular
+        self._errors = (msgspec.MsgspecError, ValueError, RecursionError, invalid)
+
+    def __missing__(self, kind: type) -> Callable[[Any], Any]:
+        if kind in self._irregular:
+            return lambda data: None
+        wire_type, to_record = self._wire_struct(kind)
+        decode_wire, errors = msgspec.msgpack.Decoder(wire_type).decode, self._errors
+
+        def decode(data: Any) -> Any:
+            try:
+                return to_record(decode_wire(data))
+            except errors:
+                return None
+
+        self[kind] = decode
+        return decode
+
+    def _wire_struct(self, kind: type) -> _WireStruct:
+        hints = get_type_hints(kind)
+        declared: list[tuple[str, Any, Any]] = []
+        converted: list[tuple[str, Convert]] = []
+        for field in msgspec.structs.fields(kind):
+            hint, name = hints[field.name], field.encode_name
+            if (checked := self._checked_type(hint, field)) is not None:
+                default = field.default
+            elif (nested := self._nested(hint)) is not None:
+                checked, default = nested.type | None, None
+                converted.append((field.name, nested.to_record))
+            else:
+                checked, default = msgspec.Raw, None
+                converted.append((field.name, self._raw_converter(kind, field, hint)))
+            declared.append(
+                (field.name, checked, msgspec.field(name=name, default=default))
+            )
+
+        def to_record(wire: Any) -> Any:
+            values = asdict(wire)
+            for name, convert in converted:
+                value = values[name]
+                if value is None or (value := convert(value)) is None:
+                    del values[name]  # Nil selects the field's default.
+                else:
+                    values[name] = value
+            return kind(**values)
+
+        wire_type = msgspec.defstruct(kind.__name__, declared, kw_only=True, gc=False)
+        return _WireStruct(wire_type, to_record)
+
+    def _checked_type(self, hint: Any, field: FieldInfo) -> Any:
+        """Return the type of a field that needs no conversion, or ``None``."""
+        if hint is int:
+            return _UNSIGNED if field.encode_name in self._unsigned else _SIGNED
+        if hint in (str, bool):
+            return hint
+        return hint if hint in _STRING_COLLECTIONS and field.default is None else None
+
+    def _nested(self, hint: Any) -> _WireStruct | None:
+        """Return the wire type of a record or a list of records, or ``None``."""
+        if get_origin(hint) is types.UnionType:
+            hint = get_args(hint)[0]
+        if get_origin(hint) is list:
+            item = self._nested(get_args(hint)[0])
+            return item and _WireStruct(list[item.type], partial(_each, item.to_record))
+        is_record = isinstance(hint, type) and issubclass(hint, msgspec.Struct)
+        if is_record and hint not in self._irregular:
+            return self._wire_struct(cast("type[Any]", hint))
+        return None
+
+    def _raw_converter(self, kind: type, field: FieldInfo, hint: Any) -> Convert:
+        decode, default = self._field_decoder(kind, field), field.default
+        # Most services and checks have large structs in which nothing is set.
+        zero_encodings = {_NIL}
+        is_record = isinstance(default, msgspec.Struct)
+
+        def convert(raw: msgspec.Raw) -> Any:
+            data = bytes(raw)
+            if hint is bytes and (start := _STRING_HEADER_BYTES.get(data[0])):
+                return data[start:]
+            if data in zero_encodings:
+                return None
+            value = decode(data)
+            has_room = len(zero_encodings) < _MAX_ZERO_ENCODINGS
+            is_zero = value is None or (is_record and value == default)
+            if is_zero and has_room and len(data) <= _MAX_ZERO_BYTES:
+                zero_encodings.add(data)
+            return None if is_zero else value
+
+        return convert
+
+
+def _each(convert: Convert, items: list[Any]) -> list[Any]:
+    return list(map(convert, items))
