@@ -56,6 +56,8 @@ async def test_a_terminating_gateway_uses_the_healthy_hosts(servers):
 @simulated
 async def test_a_terminating_gateway_drops_only_the_service_that_is_denied(servers):
     class OnlyApi:
+        last_denied = None
+
         def service_write(self, name):
             return name == "api"
 
