@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command
@@ -11,8 +12,8 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, FILE, INT, SERVICE, Flag
 
-from .envoy_bootstrap import BootstrapInputs, bootstrap, host_port
-from .envoy_xds_address import find_xds_endpoint
+from .envoy_bootstrap import BootstrapInputs, bootstrap, host_port, server_tls
+from .envoy_xds_address import find_xds_endpoint, read_ca
 from .proxy_lookup import gateway_of, object_field, proxy, sidecar_of, text
 
 TYPE_CHECKING = False
@@ -28,6 +29,7 @@ _KINDS = {
     "ingress": "ingress-gateway",
 }
 _GATEWAY_PORT = 8443
+_PORT_MAX = 65535
 _DRAIN = "--drain-time-s"
 _DRAIN_S = 15
 """Seconds for which Envoy drains existing connections after an intention denies them.
@@ -41,6 +43,7 @@ _READ_S = 30
 def _envoy(flags: Flags) -> int:
     client = AgentClient(flags)
     proxy_id = _proxy_id(client, flags)
+    _log_step(flags, f"selected the proxy {proxy_id}")
     found = proxy(client, proxy_id, _FAILING)
     settings = object_field(found, "Proxy")
     config = (
@@ -53,7 +56,9 @@ def _envoy(flags: Flags) -> int:
             "it with -no-central-config -bootstrap, edit it, and run 'envoy "
             "--config-path'.",
         )
+    _log_step(flags, f"read the proxy's settings: {', '.join(config) or 'none'}")
     target = find_xds_endpoint(lambda: _ports(client), flags)
+    _log_step(flags, f"found the agent's xDS address: {target.address}")
     start = BootstrapInputs(
         proxy=proxy_id,
         service=text(settings, "DestinationServiceName") or text(found, "Service"),
@@ -75,7 +80,11 @@ def _envoy(flags: Flags) -> int:
         host = text(lan, "Address") or text(found, "Address") or "127.0.0.1"
         if flags.text("gateway") and isinstance(port, int):
             start.ready = (host, port)
+    start.ready = _ready_address(flags) or start.ready
+    start.prometheus_tls = _prometheus_tls(flags)
+    start.node_name = _node_name(client, flags)
     bootstrap_json = json.dumps(bootstrap(start), indent=2)
+    _log_step(flags, "generated the bootstrap configuration")
     if flags.switch("bootstrap"):
         line(bootstrap_json)
         return 0
@@ -93,6 +102,53 @@ def _ports(client: AgentClient) -> Record:
     except CommandError:
         return {}
     return object_field(about, "DebugConfig")
+
+
+def _log_step(flags: Flags, step: str) -> None:
+    if flags.switch("enable-config-gen-logging"):
+        print(f"[DEBUG] {step}", file=sys.stderr)
+
+
+def _ready_address(flags: Flags) -> tuple[str, int] | None:
+    host = flags.text("envoy-ready-bind-address")
+    port = flags.number("envoy-ready-bind-port")
+    if not host and not port:
+        return None
+    if not host or not 0 < port <= _PORT_MAX:
+        raise CommandError(
+            "Must specify both -envoy-ready-bind-address and an "
+            f"-envoy-ready-bind-port from 1 to {_PORT_MAX}"
+        )
+    return host_port(f"{host}:{port}", "-envoy-ready-bind-address")
+
+
+def _prometheus_tls(flags: Flags) -> Record | None:
+    """Return the TLS transport socket that the ``-prometheus-*`` flags configure."""
+    ca_file, ca_path, cert_file, key_file = (
+        flags.text(f"prometheus-{name}")
+        for name in ("ca-file", "ca-path", "cert-file", "key-file")
+    )
+    if not (ca_file or ca_path or cert_file or key_file):
+        return None
+    if not ((ca_file or ca_path) and cert_file and key_file):
+        raise CommandError(
+            "Must specify -prometheus-cert-file, -prometheus-key-file and either "
+            "-prometheus-ca-file or -prometheus-ca-path to serve metrics over TLS"
+        )
+    return server_tls(cert_file, key_file, read_ca(ca_file, ca_path))
+
+
+def _node_name(client: AgentClient, flags: Flags) -> str:
+    """Return ``-node-name``, and reject the name of another agent's node."""
+    wanted = flags.text("node-name")
+    own = text(_ports(client), "NodeName") if wanted else ""
+    if own and own.lower() != wanted.lower():
+        raise CommandError(
+            f'-node-name is "{wanted}", but the agent runs on the node "{own}"',
+            "pyconsul does not support proxies without an agent (consul-dataplane). "
+            "Use the agent on which the proxy is registered.",
+        )
+    return wanted
 
 
 def _proxy_id(client: AgentClient, flags: Flags) -> str:
@@ -260,10 +316,21 @@ ENVOY = Command(
             default="6h",
         ),
         Flag(
+            "enable-config-gen-logging",
+            "Log the steps of generating the bootstrap configuration to standard "
+            "error.",
+            BOOL,
+        ),
+        Flag(
             "envoy-binary",
             "Path of the Envoy binary. By default, envoy is looked up in PATH.",
             FILE,
         ),
+        Flag(
+            "envoy-ready-bind-address",
+            "IP address of a listener that serves Envoy's /ready endpoint.",
+        ),
+        Flag("envoy-ready-bind-port", "Port of the listener for /ready.", INT),
         Flag(
             "envoy-version",
             "Envoy version to put in the bootstrap metadata.",
@@ -287,11 +354,20 @@ ENVOY = Command(
             "also be set with CONSUL_GRPC_CAPATH.",
             FILE,
         ),
+        Flag(
+            "ignore-envoy-compatibility",
+            "Has no effect, because this command does not check Envoy's version.",
+            BOOL,
+        ),
         Flag("mesh-gateway", "Same as -gateway=mesh.", BOOL),
         Flag(
             "no-central-config",
             "Ignore the bootstrap settings in the proxy's Config.",
             BOOL,
+        ),
+        Flag(
+            "node-name",
+            "Node on which the proxy is registered. It must be the agent's node.",
         ),
         Flag(
             "omit-deprecated-tags",
@@ -304,6 +380,22 @@ ENVOY = Command(
             "/stats/prometheus, instead of serving Envoy's own metrics.",
             INT,
         ),
+        Flag(
+            "prometheus-ca-file",
+            "CA file for verifying the certificates of Prometheus clients.",
+            FILE,
+        ),
+        Flag(
+            "prometheus-ca-path",
+            "Directory of CA files, instead of -prometheus-ca-file.",
+            FILE,
+        ),
+        Flag(
+            "prometheus-cert-file",
+            "Certificate file for serving Prometheus metrics over TLS.",
+            FILE,
+        ),
+        Flag("prometheus-key-file", "Private key of -prometheus-cert-file.", FILE),
         Flag(
             "prometheus-scrape-path",
             "URL path at which Prometheus metrics are served.",

@@ -95,7 +95,10 @@ class BootstrapInputs:
         self.agent_tls: Record | None = None
         """Envoy's TLS transport socket for the agent connection, if TLS is used."""
         self.ready: tuple[str, int] | None = None
-        """The address of an ingress gateway's ``/ready`` listener."""
+        """The address of the ``/ready`` listener."""
+        self.node_name = ""
+        self.prometheus_tls: Record | None = None
+        """The TLS transport socket of the Prometheus listener, if TLS is used."""
         self.deprecated_tags = True
         self.scrape_path = "/metrics"
         self.backend_port = 0
@@ -130,6 +133,9 @@ def bootstrap(start: BootstrapInputs) -> Record:
     static: Record = {"clusters": clusters}
     if listeners or own:
         static["listeners"] = [*listeners, *own]
+    metadata = {"namespace": "default", "envoy_version": start.version}
+    if start.node_name:
+        metadata["node_name"] = start.node_name
     found: Record = {
         "admin": {
             "access_log_path": start.admin_log,
@@ -138,7 +144,7 @@ def bootstrap(start: BootstrapInputs) -> Record:
         "node": {
             "cluster": start.service,
             "id": start.proxy,
-            "metadata": {"namespace": "default", "envoy_version": start.version},
+            "metadata": metadata,
         },
         "static_resources": static,
     }
@@ -195,6 +201,7 @@ def _static_listeners(start: BootstrapInputs) -> Iterator[Record]:
             "envoy_prometheus_metrics",
             host_port(endpoint_address, "envoy_prometheus_bind_addr"),
             {"match": {"path": start.scrape_path}, "route": to},
+            start.prometheus_tls,
         )
     if endpoint_address := _text(config, "envoy_stats_bind_addr"):
         to = {"cluster": _ADMIN, "prefix_rewrite": "/stats"}
@@ -211,7 +218,11 @@ def _static_listeners(start: BootstrapInputs) -> Iterator[Record]:
 
 
 def _listener(
-    name: str, statistics: str, endpoint_address: tuple[str, int], route: Record
+    name: str,
+    statistics: str,
+    endpoint_address: tuple[str, int],
+    route: Record,
+    tls: Record | None = None,
 ) -> Record:
     missing: Record = {"match": {"prefix": "/"}, "direct_response": {"status": 404}}
     hosts = [{"name": _ADMIN, "domains": ["*"], "routes": [route, missing]}]
@@ -231,11 +242,33 @@ def _listener(
         "name": "envoy.filters.network.http_connection_manager",
         "typedConfig": manager,
     }
+    chain: Record = {"filters": [only]}
+    if tls is not None:
+        chain["transport_socket"] = tls
     return {
         "name": name,
         "address": _address(endpoint_address),
-        "filter_chains": [{"filters": [only]}],
+        "filter_chains": [chain],
     }
+
+
+def server_tls(cert_file: str, key_file: str, trusted_pem: str) -> Record:
+    """Return a listener's TLS transport socket.
+
+    A client certificate is optional. If a client presents one, it must be
+    signed by a CA in ``trusted_pem``.
+    """
+    certificate = {
+        "certificate_chain": {"filename": cert_file},
+        "private_key": {"filename": key_file},
+    }
+    context = {
+        "tls_certificates": [certificate],
+        "validation_context": {"trusted_ca": {"inline_string": trusted_pem}},
+    }
+    message = _TYPES + "extensions.transport_sockets.tls.v3.DownstreamTlsContext"
+    typed = {"@type": message, "common_tls_context": context}
+    return {"name": "tls", "typed_config": typed}
 
 
 def _cluster(name: str, endpoint_address: tuple[str, int]) -> Record:

@@ -176,7 +176,7 @@ def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEnd
         import ssl
 
         file = ssl.get_default_verify_paths().cafile or ""
-    ca = _read_ca(file, path) if options.verify else ""
+    ca = read_ca(file, path) if options.verify else ""
     if options.verify and not ca:
         raise CommandError(
             "The agent's gRPC port uses TLS: specify its CA certificate with "
@@ -187,7 +187,8 @@ def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEnd
     return target
 
 
-def _read_ca(file: str, path: str) -> str:
+def read_ca(file: str, path: str) -> str:
+    """Return the PEM certificates of a CA file or, without one, of a directory."""
     try:
         if not file:
             return read_ca_directory(path) if path else ""
