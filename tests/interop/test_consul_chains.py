@@ -63,6 +63,8 @@ def chain(entries: Entries, name: str) -> dict[str, Any]:
     shown = json.loads(json.dumps(chain_view(found.compiled)))
     for target in shown["Targets"].values():
         del target["ConnectTimeout"]  # not there before 1.8
+    for newer in ("Default", "Partition"):  # not there before 1.11
+        shown.pop(newer, None)
     return shown
 
 

@@ -57,6 +57,7 @@ def envoys(directory: Path, http_address: str) -> Generator[Callable[..., None]]
         argv += [f"-admin-bind=127.0.0.1:{free_port()}", f"-envoy-binary={ENVOY}"]
         # Existing connections keep the old intentions until they are drained.
         argv += [*flags, "--", "--concurrency", "1", "--drain-time-s", "1"]
+        argv += ["--file-flush-interval-msec", "50"]
         with open(directory / f"envoy{len(running)}.log", "wb") as log:
             running.append(subprocess.Popen(argv, stdout=log, stderr=log))
 

@@ -70,9 +70,7 @@ class DefaultPolicy:
         """Return whether a connection that matches no intention is allowed, and why."""
         if self.is_explicit:
             return self.allows, BY_DEFAULT_POLICY
-        if self.has_acls:
-            return self.allows, BY_ACLS
-        return True, "ACLs disabled, access is allowed by default"
+        return self.allows or not self.has_acls, BY_ACLS
 
 
 @dataclass(frozen=True, slots=True)

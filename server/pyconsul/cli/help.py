@@ -159,6 +159,17 @@ SUGGESTIONS = {
 }
 """Commands that users often guess, mapped to the real command to suggest."""
 
+_NO_PEERING = "cluster peering; use WAN federation to connect datacenters"
+UNSUPPORTED = {
+    "peering": _NO_PEERING,
+    "resource": "the experimental resource API",
+    "services export": _NO_PEERING,
+    "services exported-services": _NO_PEERING,
+    "troubleshoot": "Consul's troubleshooting commands; use 'pyconsul health', "
+    "'pyconsul intention check' and Envoy's admin interface",
+}
+"""Consul commands that pyconsul lacks, mapped to the feature and its alternative."""
+
 
 def synopsis(name: str) -> str:
     """Return the one-line description of a command or command group."""

@@ -194,8 +194,11 @@ class Commands(Group):
         """Print the command list and a suggestion for an unknown ``word``, then
         exit.
         """
-        from .help import SUGGESTIONS
+        from .help import SUGGESTIONS, UNSUPPORTED
 
+        if feature := UNSUPPORTED.get(self.full_name(word)):
+            text = f"{self.full_name(word)}: pyconsul does not support {feature}."
+            self._exit_with(ctx, text, status)
         text = self.get_help(ctx)
         if word:
             known: dict[str, str] = {}

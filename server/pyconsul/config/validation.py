@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul.config.definitions import dns_name_error, validate_meta
 from pyconsul.config.model import Ports, Segment
 from pyconsul.config.tls import tls_errors, tls_settings
-from pyconsul.types.config_entries import KINDS
+from pyconsul.types.config_entry_kinds import KINDS, invalid_kind_error
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError
 from pyconsul_client.formats.gobase64 import decode
@@ -161,7 +161,7 @@ def _cluster(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     for at, entry in enumerate(raw.get("config_entries", {}).get("bootstrap", ())):
         kind = _get_ignoring_case(entry, "kind")
         if kind not in KINDS:
-            yield f"config_entries.bootstrap[{at}]: invalid config entry kind: {kind}"
+            yield f"config_entries.bootstrap[{at}]: {invalid_kind_error(kind)}"
 
 
 def _segments(fields: Fields) -> Iterator[str]:
@@ -411,6 +411,12 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     """
     if fields.get("bootstrap") and not fields["dev_mode"]:
         yield "bootstrap = true: do not enable unless necessary"
+    if raw.get("connect", {}).get("ca_provider") == "aws-pca":
+        yield (
+            'connect.ca_provider = "aws-pca": pyconsul does not support the AWS '
+            'Private CA, so a new cluster cannot issue certificates; use "consul" or '
+            '"vault"'
+        )
     if expect > 1:
         yield f"bootstrap_expect > 0: expecting {expect} servers"
     if expect == 2:

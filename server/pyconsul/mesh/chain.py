@@ -19,7 +19,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from pyconsul.mesh.entries import HTTP_FAMILY, NAMESPACE, Entries, Fields, Find
+from pyconsul.mesh.entries import (
+    HTTP_FAMILY,
+    NAMESPACE,
+    Entries,
+    Fields,
+    Find,
+    failover_targets,
+)
 from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryFailover,
@@ -34,6 +41,7 @@ from pyconsul.types.discovery_chain import (
     ServiceRouteDestination,
     ServiceRouteHTTPMatch,
     ServiceRouteMatch,
+    ServiceSplit,
 )
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
@@ -150,8 +158,12 @@ class _Compiler:
             wanted != own or (not routes and self._has_router_or_splitter(name))
         ):
             self._overridden["protocol"] = wanted
+        is_routed = self._entries.find("service-resolver", name) is not None
+        defaults = self._entries.find("service-defaults", name) or {}
         return CompiledDiscoveryChain(
             service_name=name,
+            default=not (is_routed or self._has_router_or_splitter(name)),
+            service_meta=defaults.get("Meta"),
             namespace=NAMESPACE,
             datacenter=request.datacenter,
             customization_hash=_customization(self._overridden),
@@ -243,7 +255,7 @@ class _Compiler:
         Nested weights are rounded from the outermost splitter inward, as in Consul.
         """
         found: list[DiscoverySplit] = []
-        path = {service: _Splitting(_ALL, iter(self._splits(service)))}
+        path = {service: _Splitting(_ALL, iter(self._splits(service)), {})}
         while path:
             current = next(reversed(path))
             split = next(path[current].left, None)
@@ -258,16 +270,22 @@ class _Compiler:
                 )
             own = round(split["Weight"] * _PERCENT)
             share = (path[current].share * own + _ALL // 2) // _ALL
+            headers = _merged_headers(path[current].headers, split)
             further = self._nested_splitter(current, split)
             if further in path:
                 names = (f"splitter:{name}.{NAMESPACE}" for name in (*path, further))
                 raise ChainError(f"detected circular reference: [{' -> '.join(names)}]")
             if further:
-                path[further] = _Splitting(share, iter(self._splits(further)))
+                path[further] = _Splitting(share, iter(self._splits(further)), headers)
                 continue
             target = split["Service"] or current, split["ServiceSubset"]
             node = self._resolver(self._target(*target))
-            found.append(DiscoverySplit(weight=share / _PERCENT, next_node=node))
+            definition = from_plain(split | headers, ServiceSplit) if headers else None
+            found.append(
+                DiscoverySplit(
+                    definition=definition, weight=share / _PERCENT, next_node=node
+                )
+            )
         return found
 
     def _nested_splitter(self, service: str, split: Fields) -> str:
@@ -302,6 +320,7 @@ class _Compiler:
             resolver=DiscoveryResolver(
                 default=not (resolver and _has_settings(resolver)),
                 connect_timeout=timeout,
+                request_timeout=(resolver or {}).get("RequestTimeout", 0),
                 target=target.id,
                 failover=DiscoveryFailover(targets=others) if others else None,
             ),
@@ -376,8 +395,8 @@ class _Compiler:
         if not plan:
             return []
         found: list[str] = []
-        for datacenter in plan["Datacenters"] or (target.datacenter,):
-            other = _redirected(target, {**plan, "Datacenter": datacenter})
+        for onward in failover_targets(plan):
+            other = _redirected(target, onward)
             if other != target:
                 other, its_resolver = self._follow_redirects(other)
                 self._add_target(other, its_resolver)
@@ -444,17 +463,34 @@ class _Splitting(NamedTuple):
 
     The ``share`` field is the share of all traffic that reaches this splitter. The
     ``left`` field is an iterator over the splits that have not been processed yet.
+    The ``headers`` field holds the header modifications of the enclosing splits.
     """
 
     share: int
     left: Iterator[Fields]
+    headers: Fields
+
+
+def _merged_headers(outer: Fields, split: Fields) -> Fields:
+    """Add a split's header modifications to those of its enclosing splits."""
+    merged = dict(outer)
+    for name in ("RequestHeaders", "ResponseHeaders"):
+        own: Fields = split.get(name) or {}
+        if any(own.values()):
+            inherited: Fields = outer.get(name, {})
+            merged[name] = {
+                "Add": {**inherited.get("Add", {}), **(own.get("Add") or {})},
+                "Set": {**inherited.get("Set", {}), **(own.get("Set") or {})},
+                "Remove": [*inherited.get("Remove", ()), *(own.get("Remove") or ())],
+            }
+    return merged
 
 
 def _has_settings(resolver: Fields) -> bool:
     return any(
         value
         for name, value in resolver.items()
-        if name not in ("Kind", "Name", "Meta")
+        if name not in ("Kind", "Name", "Meta", "Hash", "PrioritizeByLocality")
     )
 
 

@@ -52,3 +52,19 @@ class Entries:
             if found and found["MeshGateway"]["Mode"]:
                 return found["MeshGateway"]["Mode"]
         return ""
+
+
+def failover_targets(failover: Fields) -> list[Fields]:
+    """Return the destinations of one ``Failover`` item of a resolver, in order.
+
+    Each has the keys ``Service``, ``ServiceSubset`` and ``Datacenter``. Destinations in
+    peer clusters are omitted, so that a local service never takes their place.
+    """
+    listed: list[Fields] = failover.get("Targets") or [
+        {**failover, "Datacenter": name} for name in failover["Datacenters"] or ("",)
+    ]
+    return [
+        {key: one.get(key, "") for key in ("Service", "ServiceSubset", "Datacenter")}
+        for one in listed
+        if not one.get("Peer")
+    ]

@@ -7,7 +7,7 @@ chain, the caller must use ``compile_chain``.
 
 from __future__ import annotations
 
-from pyconsul.mesh.entries import HTTP_FAMILY, Entries, Fields, Find
+from pyconsul.mesh.entries import HTTP_FAMILY, Entries, Fields, Find, failover_targets
 
 _UNSURE = ""
 _SPLITS_MAX = 1000
@@ -134,7 +134,10 @@ class Protocols:
             resolver = self._find("service-resolver", end[0]) or {}
             plans: Fields = resolver.get("Failover") or {}
             plan: Fields = plans.get(end[1]) or plans.get("*") or {}
-            if plan and self._follow(_redirected(end, plan))[0] != found:
+            if plan and any(
+                self._follow(_redirected(end, one))[0] != found
+                for one in failover_targets(plan)
+            ):
                 found = _UNSURE
         self._target_protocols[key] = found
         return found

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.types.config_entries import is_zero
 from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.mesh import (
     MeshGatewayConfig,
@@ -57,6 +58,9 @@ def configured(service: NodeService, config: ServiceConfig) -> NodeService:
     proxy: Plain = dict(service.proxy or {})
     proxy["Config"] = {**(config.proxy_config or {}), **(proxy.get("Config") or {})}
     proxy["Mode"] = proxy.get("Mode") or config.mode
+    proxy["MutualTLSMode"] = proxy.get("MutualTLSMode") or config.mutual_tls_mode
+    if config.access_logs is not None and is_zero(proxy.get("AccessLogs")):
+        proxy["AccessLogs"] = to_plain(config.access_logs)
     for name, central in (
         ("MeshGateway", config.mesh_gateway),
         ("Expose", config.expose),

@@ -58,7 +58,11 @@ _OTHER_NAMES = (
 _KNOWN = _BY_PLAIN_NAME | {name.lower(): name for name in _OTHER_NAMES}
 _WORD_ENDS = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _SECRETS = ("privatekey", "token")
-_DEFAULTS = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
+_DEFAULTS = {
+    "IntermediateCertTTL": "8760h",
+    "LeafCertTTL": "72h",
+    "RootCertTTL": "87600h",
+}
 
 
 class SettingsError(ValueError):

@@ -1,19 +1,10 @@
-"""Config entry records, and the definitions of the fields of each entry kind.
-
-The ``KINDS`` table in this module lists the fields of each kind. Three formats are
-derived from that table:
-
-- RPC messages and Raft commands have all fields, sorted by name.
-- HTTP request bodies can use any spelling of the field names.
-- JSON responses list the fields in the table's order. An empty field is left out if its
-  ``Field.omit`` flag is set, as with Go's ``omitempty``.
-"""
+"""Config entry records, and the ``Field`` type that describes their contents."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -37,6 +28,8 @@ class Field:
       (``pointer``), a ``list``, or a ``map`` with string keys.
     - ``optional`` marks a field that is newer than Consul 1.10. Such a field is stored
       only if it is set, so that the encoding of entries without it stays the same.
+    - ``unsupported`` names the missing feature that the field configures. Such a field
+      is stored and shown, but a write cannot give it a new non-zero value.
     """
 
     name: str
@@ -44,6 +37,7 @@ class Field:
     form: Literal["value", "pointer", "list", "map"] = "value"
     omit: bool = True
     optional: bool = False
+    unsupported: str = ""
 
     @property
     def zero(self) -> Any:
@@ -55,7 +49,10 @@ class Field:
         return _ZERO[self.of]
 
 
-_TENANCY = ("Namespace", "Partition")
+TENANCY = ("Namespace", "Partition")
+_DEFAULT_TENANCY = [(name, "default") for name in TENANCY]
+_HASH = "Hash"
+"""The checksum that newer Consul servers store in an entry. It is not a setting."""
 _ZERO: dict[str, Any] = {
     "str": "",
     "int": 0,
@@ -90,22 +87,52 @@ def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
     return dict(sorted(result.items()))
 
 
-def unknown_fields(fields: tuple[Field, ...], stored: Plain) -> Iterator[str]:
-    """Yield the names of the fields that are set in ``stored`` but not defined in
-    ``fields``.
+class NewerField(NamedTuple):
+    """A field of a config entry that Consul 1.10 lacks, with its non-zero value."""
 
-    Such fields come from config entries that a newer Consul version wrote.
+    path: str
+    """The field's location, such as ``Sources[0].Peer``."""
+    name: str
+    value: Any
+    definition: Field | None
+    """The field's definition, or ``None`` if pyconsul does not know the field."""
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether pyconsul implements the field."""
+        return self.definition is not None and not self.definition.unsupported
+
+
+def newer_fields(
+    fields: tuple[Field, ...], stored: Plain, where: str = ""
+) -> Iterator[NewerField]:
+    """Yield the fields that are set in ``stored`` and were added after Consul 1.10.
+
+    ``fields`` defines the fields of ``stored``. The members of a struct are yielded
+    after the struct, unless the whole struct is unsupported.
     """
     known = {field.name: field for field in fields}
     for name, value in stored.items():
-        field = known.get(name)
-        if field is None:
-            if value and (name not in _TENANCY or value != "default"):
-                yield name
-        elif isinstance(field.of, tuple) and value:
-            items: Any = value.values() if field.form == "map" else value
-            for item in items if field.form in ("list", "map") else [value]:
-                yield from unknown_fields(field.of, item)
+        if (name, value) in _DEFAULT_TENANCY or name == _HASH or is_zero(value):
+            continue
+        field, path = known.get(name), where + name
+        if field is None or field.optional:
+            yield NewerField(path, name, value, field)
+        if field is None or field.unsupported or not isinstance(field.of, tuple):
+            continue
+        if field.form in ("list", "map"):
+            items: Any = value.items() if field.form == "map" else enumerate(value)
+            for key, item in items:
+                yield from newer_fields(field.of, item, f"{path}[{key}].")
+        else:
+            yield from newer_fields(field.of, value, f"{path}.")
+
+
+def is_zero(value: Any) -> bool:
+    """Return whether a value is a zero value, or a struct of only zero values."""
+    if isinstance(value, dict):
+        return all(map(is_zero, cast(Plain, value).values()))
+    return not value
 
 
 def _completed(field: Field, value: Any) -> Any:
@@ -157,286 +184,6 @@ def _has_type(of: Basic, value: Any) -> bool:
     return type(value) is type(_ZERO[of])
 
 
-def _string_fields(*names: str) -> tuple[Field, ...]:
-    return tuple(Field(name, "str") for name in names)
-
-
-def _string_list_field(name: str, *, omit: bool = True) -> Field:
-    return Field(name, "str", "list", omit)
-
-
-_META = Field("Meta", "str", "map")
-_HEAD = (Field("Kind", "str", omit=False), Field("Name", "str", omit=False))
-_MESH_GATEWAY = Field("MeshGateway", _string_fields("Mode"), omit=False)
-_TRANSPARENT = Field(
-    "TransparentProxy",
-    (Field("OutboundListenerPort", "int"), Field("DialedDirectly", "bool")),
-    omit=False,
-)
-_EXPOSE = Field(
-    "Expose",
-    (
-        Field("Checks", "bool"),
-        Field(
-            "Paths",
-            (
-                Field("ListenerPort", "int"),
-                Field("Path", "str"),
-                Field("LocalPathPort", "int"),
-                Field("Protocol", "str"),
-                Field("ParsedFromCheck", "bool"),
-            ),
-            "list",
-        ),
-    ),
-    omit=False,
-)
-_UPSTREAM = (
-    *_string_fields("Name", "EnvoyListenerJSON", "EnvoyClusterJSON", "Protocol"),
-    Field("ConnectTimeoutMs", "int"),
-    Field(
-        "Limits",
-        (
-            Field("MaxConnections", "int", "pointer"),
-            Field("MaxPendingRequests", "int", "pointer"),
-            Field("MaxConcurrentRequests", "int", "pointer"),
-        ),
-        "pointer",
-    ),
-    Field(
-        "PassiveHealthCheck",
-        (Field("Interval", "nanoseconds"), Field("MaxFailures", "uint32")),
-        "pointer",
-    ),
-    _MESH_GATEWAY,
-)
-_SERVICE_DEFAULTS = (
-    *_HEAD,
-    Field("Protocol", "str", omit=False),
-    Field("Mode", "str"),
-    _TRANSPARENT,
-    _MESH_GATEWAY,
-    _EXPOSE,
-    Field("ExternalSNI", "str"),
-    Field(
-        "UpstreamConfig",
-        (
-            Field("Overrides", _UPSTREAM, "list"),
-            Field("Defaults", _UPSTREAM, "pointer"),
-        ),
-        "pointer",
-    ),
-    _META,
-)
-_PROXY_DEFAULTS = (
-    *_HEAD,
-    Field("Config", "any", "map", omit=False),
-    Field("Mode", "str"),
-    _TRANSPARENT,
-    _MESH_GATEWAY,
-    _EXPOSE,
-    _META,
-)
-_HEADER = (
-    Field("Name", "str", omit=False),
-    Field("Present", "bool"),
-    *_string_fields("Exact", "Prefix", "Suffix", "Regex"),
-    Field("Invert", "bool"),
-)
-_ROUTE_MATCH = (
-    *_string_fields("PathExact", "PathPrefix", "PathRegex"),
-    Field("Header", _HEADER, "list"),
-    Field(
-        "QueryParam",
-        (
-            Field("Name", "str", omit=False),
-            Field("Present", "bool"),
-            *_string_fields("Exact", "Regex"),
-        ),
-        "list",
-    ),
-    _string_list_field("Methods"),
-)
-_INTENTION_MATCH = (
-    *_string_fields("PathExact", "PathPrefix", "PathRegex"),
-    Field("Header", _HEADER, "list"),
-    _string_list_field("Methods"),
-)
-ROUTE = (
-    Field("Match", (Field("HTTP", _ROUTE_MATCH, "pointer"),), "pointer"),
-    Field(
-        "Destination",
-        (
-            Field("RequestTimeout", "duration"),
-            *_string_fields("Service", "ServiceSubset", "Namespace", "PrefixRewrite"),
-            Field("NumRetries", "uint32"),
-            Field("RetryOnConnectFailure", "bool"),
-            Field("RetryOnStatusCodes", "uint32", "list"),
-        ),
-        "pointer",
-    ),
-)
-_SERVICE_ROUTER = (*_HEAD, Field("Routes", ROUTE, "list", omit=False), _META)
-_SERVICE_SPLITTER = (
-    *_HEAD,
-    Field(
-        "Splits",
-        (
-            Field("Weight", "float", omit=False),
-            *_string_fields("Service", "ServiceSubset", "Namespace"),
-        ),
-        "list",
-        omit=False,
-    ),
-    _META,
-)
-BALANCER = (
-    Field("Policy", "str"),
-    Field(
-        "RingHashConfig",
-        (Field("MinimumRingSize", "uint64"), Field("MaximumRingSize", "uint64")),
-        "pointer",
-    ),
-    Field("LeastRequestConfig", (Field("ChoiceCount", "uint32"),), "pointer"),
-    Field(
-        "HashPolicies",
-        (
-            *_string_fields("Field", "FieldValue"),
-            Field(
-                "CookieConfig",
-                (
-                    Field("Session", "bool"),
-                    Field("TTL", "nanoseconds"),
-                    Field("Path", "str"),
-                ),
-                "pointer",
-            ),
-            Field("SourceIP", "bool"),
-            Field("Terminal", "bool"),
-        ),
-        "list",
-    ),
-)
-SUBSET = (Field("Filter", "str"), Field("OnlyPassing", "bool"))
-_SERVICE_RESOLVER = (
-    Field("ConnectTimeout", "duration"),
-    *_HEAD,
-    Field("DefaultSubset", "str"),
-    Field("Subsets", SUBSET, "map"),
-    Field(
-        "Redirect",
-        _string_fields("Service", "ServiceSubset", "Namespace", "Datacenter"),
-        "pointer",
-    ),
-    Field(
-        "Failover",
-        (
-            *_string_fields("Service", "ServiceSubset", "Namespace"),
-            _string_list_field("Datacenters"),
-        ),
-        "map",
-    ),
-    Field("LoadBalancer", BALANCER, "pointer"),
-    _META,
-)
-_INGRESS_GATEWAY = (
-    *_HEAD,
-    Field("TLS", (Field("Enabled", "bool", omit=False),), omit=False),
-    Field(
-        "Listeners",
-        (
-            Field("Port", "int", omit=False),
-            Field("Protocol", "str", omit=False),
-            Field(
-                "Services",
-                (
-                    Field("Name", "str", omit=False),
-                    _string_list_field("Hosts", omit=False),
-                    _META,
-                ),
-                "list",
-                omit=False,
-            ),
-        ),
-        "list",
-        omit=False,
-    ),
-    _META,
-)
-_TERMINATING_GATEWAY = (
-    *_HEAD,
-    Field(
-        "Services",
-        (
-            Field("Name", "str", omit=False),
-            *_string_fields("CAFile", "CertFile", "KeyFile", "SNI"),
-        ),
-        "list",
-        omit=False,
-    ),
-    _META,
-)
-_REQUEST_NORMALIZATION = (
-    Field("InsecureDisablePathNormalization", "bool"),
-    Field("MergeSlashes", "bool"),
-    *_string_fields("PathWithEscapedSlashesAction", "HeadersWithUnderscoresAction"),
-)
-_MESH_INCOMING = (Field("RequestNormalization", _REQUEST_NORMALIZATION, "pointer"),)
-_MESH = (
-    Field(
-        "TransparentProxy",
-        (Field("MeshDestinationsOnly", "bool", omit=False),),
-        omit=False,
-    ),
-    Field(
-        "HTTP",
-        (Field("Incoming", _MESH_INCOMING, "pointer"),),
-        "pointer",
-        optional=True,
-    ),
-    _META,
-)
-
-_SERVICE_INTENTIONS = (
-    *_HEAD,
-    Field(
-        "Sources",
-        (
-            Field("Name", "str", omit=False),
-            Field("Action", "str"),
-            Field(
-                "Permissions",
-                (
-                    Field("Action", "str", omit=False),
-                    Field("HTTP", _INTENTION_MATCH, "pointer"),
-                ),
-                "list",
-            ),
-            Field("Precedence", "int"),
-            *_string_fields("LegacyID", "Type", "Description"),
-            Field("LegacyMeta", "str", "map"),
-            Field("LegacyCreateTime", "time", "pointer"),
-            Field("LegacyUpdateTime", "time", "pointer"),
-        ),
-        "list",
-        omit=False,
-    ),
-    _META,
-)
-
-KINDS: dict[str, tuple[Field, ...]] = {
-    "service-defaults": _SERVICE_DEFAULTS,
-    "proxy-defaults": _PROXY_DEFAULTS,
-    "service-router": _SERVICE_ROUTER,
-    "service-splitter": _SERVICE_SPLITTER,
-    "service-resolver": _SERVICE_RESOLVER,
-    "ingress-gateway": _INGRESS_GATEWAY,
-    "terminating-gateway": _TERMINATING_GATEWAY,
-    "service-intentions": _SERVICE_INTENTIONS,
-    "mesh": _MESH,
-}
-"""The field definitions of each supported config entry kind."""
-
 FIXED_NAMES = {"proxy-defaults": "global", "mesh": "mesh"}
 """The kinds that have a single entry, mapped to that entry's required name."""
 
@@ -472,8 +219,9 @@ class GatewayService(Record, frozen=True, kw_only=True):
 class ConfigEntryRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``ConfigEntry.Apply`` and ``ConfigEntry.Delete``.
 
-    ``op`` is ``upsert``, ``upsert-cas`` or ``delete``. For ``upsert-cas``, the entry's
-    ``modify_index`` is the expected index, and 0 means that it must not exist.
+    ``op`` is ``upsert``, ``upsert-cas``, ``delete`` or ``delete-cas``. For a
+    check-and-set, the entry's ``modify_index`` is the expected index, and 0 means that
+    the entry must not exist.
     """
 
     op: str = "upsert"

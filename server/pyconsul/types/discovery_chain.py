@@ -6,8 +6,11 @@ Graph nodes refer to each other and to their targets by ID.
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.mesh import MeshGatewayConfig
 from pyconsul.types.messages import QueryOptions
 from pyconsul.types.records import Record
@@ -57,6 +60,7 @@ class ServiceRouteHTTPMatch(Record, frozen=True, kw_only=True):
     path_exact: str = ""
     path_prefix: str = ""
     path_regex: str = ""
+    case_insensitive: Annotated[bool, Trait.NEWER] = False
     header: list[ServiceRouteHTTPMatchHeader] | None = None
     query_param: list[ServiceRouteHTTPMatchQueryParam] | None = None
     methods: list[str] | None = None
@@ -66,6 +70,14 @@ class ServiceRouteMatch(Record, frozen=True, kw_only=True):
     """The criteria that select the requests for a route."""
 
     http: ServiceRouteHTTPMatch | None = msgspec.field(name="HTTP", default=None)
+
+
+class HTTPHeaderModifiers(Record, frozen=True, kw_only=True):
+    """The headers to append to, replace in and remove from a request or response."""
+
+    add: dict[str, str] | None = None
+    set: dict[str, str] | None = None
+    remove: list[str] | None = None
 
 
 class ServiceRouteDestination(Record, frozen=True, kw_only=True):
@@ -79,6 +91,10 @@ class ServiceRouteDestination(Record, frozen=True, kw_only=True):
     num_retries: int = 0
     retry_on_connect_failure: bool = False
     retry_on_status_codes: list[int] | None = None
+    retry_on: Annotated[list[str] | None, Trait.NEWER] = None
+    idle_timeout: Annotated[int, Trait.NEWER] = 0
+    request_headers: Annotated[HTTPHeaderModifiers | None, Trait.NEWER] = None
+    response_headers: Annotated[HTTPHeaderModifiers | None, Trait.NEWER] = None
 
 
 class ServiceRoute(Record, frozen=True, kw_only=True):
@@ -141,9 +157,25 @@ class LoadBalancer(Record, frozen=True, kw_only=True):
 # -- the chain
 
 
-class DiscoverySplit(Record, frozen=True, kw_only=True):
-    """One traffic split: a weight in percent and the ID of the next graph node."""
+class ServiceSplit(Record, frozen=True, kw_only=True):
+    """One split of a ``service-splitter`` config entry."""
 
+    weight: float = 0.0
+    service: str = ""
+    service_subset: str = ""
+    namespace: str = ""
+    request_headers: Annotated[HTTPHeaderModifiers | None, Trait.NEWER] = None
+    response_headers: Annotated[HTTPHeaderModifiers | None, Trait.NEWER] = None
+
+
+class DiscoverySplit(Record, frozen=True, kw_only=True):
+    """One traffic split: a weight in percent and the ID of the next graph node.
+
+    ``definition`` is set only if the split modifies headers. It includes the
+    modifications of the splits that enclose it.
+    """
+
+    definition: Annotated[ServiceSplit | None, Trait.NEWER] = None
     weight: float = 0.0
     next_node: str = ""
 
@@ -164,6 +196,7 @@ class DiscoveryResolver(Record, frozen=True, kw_only=True):
 
     default: bool = False
     connect_timeout: int = 0
+    request_timeout: Annotated[int, Trait.NEWER] = 0
     target: str = ""
     failover: DiscoveryFailover | None = None
 
@@ -206,9 +239,15 @@ class DiscoveryTarget(Record, frozen=True, kw_only=True):
 
 
 class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
-    """The compiled routing graph of a service, with its nodes and targets by ID."""
+    """The compiled routing graph of a service, with its nodes and targets by ID.
+
+    ``default`` is true if the service has no router, splitter or resolver entry.
+    ``service_meta`` is the ``Meta`` of its ``service-defaults`` entry.
+    """
 
     service_name: str = ""
+    default: Annotated[bool, Trait.NEWER] = False
+    service_meta: Annotated[dict[str, str] | None, Trait.NEWER] = None
     namespace: str = ""
     datacenter: str = ""
     customization_hash: str = ""

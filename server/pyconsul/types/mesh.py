@@ -7,11 +7,12 @@ them. Times are in nanoseconds since the Unix epoch.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from pyconsul.types.config_entries import GatewayService
+from pyconsul.types.field_table import Trait
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.records import (
@@ -184,6 +185,9 @@ class ServiceInfo(Record, frozen=True, kw_only=True):
 
 # -- proxy settings from config entries
 
+PERMISSIVE = "permissive"
+"""The ``MutualTLSMode`` in which a service also accepts connections without mTLS."""
+
 
 class ConfigEntryListAllRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for ``ConfigEntry.ListAll``; empty ``kinds`` lists all kinds."""
@@ -245,6 +249,17 @@ class TransparentProxyConfig(Record, frozen=True, kw_only=True):
     dialed_directly: bool = False
 
 
+class AccessLogsConfig(Record, frozen=True, kw_only=True):
+    """The destination and format of a proxy's access log."""
+
+    enabled: bool = False
+    disable_listener_logs: bool = False
+    type: str = ""
+    path: str = ""
+    json_format: str = msgspec.field(name="JSONFormat", default="")
+    text_format: str = ""
+
+
 class OpaqueUpstreamConfig(Record, frozen=True, kw_only=True):
     """The ID of one upstream service, with the proxy settings for that upstream.
 
@@ -273,3 +288,7 @@ class ServiceConfig(Record, frozen=True, kw_only=True):
     expose: ExposeConfig = ExposeConfig()
     transparent_proxy: TransparentProxyConfig = TransparentProxyConfig()
     mode: str = ""
+    mutual_tls_mode: Annotated[str, Trait.NEWER] = msgspec.field(
+        name="MutualTLSMode", default=""
+    )
+    access_logs: Annotated[AccessLogsConfig | None, Trait.NEWER] = None

@@ -23,11 +23,11 @@ from pyconsul.net.rpc.framing import PairReader, encode_pair
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
 from pyconsul.state.tables.config_entries import record_body
 from pyconsul.types.config_entries import (
-    KINDS,
     ConfigEntry,
     ConfigEntryRequest,
     fill_zero_values,
 )
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.gomsgpack import pack
 
 DATA = Path(__file__).parents[2] / "data" / "rpc" / "rpc.json"

@@ -8,12 +8,8 @@ from http_fakes import FakeCaller, ask, make_face
 
 from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
-from pyconsul.types.config_entries import (
-    KINDS,
-    ConfigEntry,
-    GatewayService,
-    fill_zero_values,
-)
+from pyconsul.types.config_entries import ConfigEntry, GatewayService, fill_zero_values
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.messages import Reply, Row
 
 
@@ -102,14 +98,14 @@ def test_bodies_that_are_no_entry_are_refused(given: bytes, text: str):
     assert str(caught.value) == text
 
 
-def test_what_a_newer_client_has_no_use_for_is_no_unknown_key():
-    service = {"Name": "api", "Hosts": None, "TLS": {}, "RequestHeaders": {}}
+def test_an_unknown_key_is_accepted_only_if_it_is_null_or_an_empty_struct():
+    service = {"Name": "api", "Hosts": None, "Future": {}, "Later": None}
     listeners = [{"Port": 80, "Protocol": "tcp", "Services": [service]}]
     given = body(Kind="ingress-gateway", Name="edge", Listeners=listeners)
     assert decode_entry(given).fields["Listeners"][0]["Services"] == [{"Name": "api"}]
-    service["RequestHeaders"] = {"Add": {"x": "1"}}
+    service["Future"] = {"Add": {"x": "1"}}
     given = body(Kind="ingress-gateway", Name="edge", Listeners=listeners)
-    with pytest.raises(DecodeError, match="RequestHeaders"):
+    with pytest.raises(DecodeError, match="Future"):
         decode_entry(given)
 
 

@@ -13,7 +13,8 @@ from pyconsul.http.routes.discovery_chain import chain_view
 from pyconsul.mesh import chain_cache
 from pyconsul.mesh.chain import Chain, ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.chain_cache import ChainCache
-from pyconsul.types.config_entries import KINDS, fill_zero_values
+from pyconsul.types.config_entries import fill_zero_values
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.durations import parse_duration
 
 DATA = Path(__file__).parents[2] / "data" / "mesh" / "chains.json"
@@ -63,6 +64,10 @@ def test_chains_are_those_of_consul(name: str):
         assert bool(shown.pop("CustomizationHash", "")) == one["customised"]
         for target in shown["Targets"].values():
             assert target.pop("ConnectTimeout")  # not there before 1.8
+        assert shown.pop("Partition") == "default"  # not there before 1.11
+        kinds = ("service-router", "service-splitter", "service-resolver")
+        is_routed = any((kind, one["name"]) in entries for kind in kinds)
+        assert shown.pop("Default", False) != is_routed
         assert shown == one["chain"]
 
 

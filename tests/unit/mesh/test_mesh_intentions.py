@@ -65,7 +65,7 @@ def test_without_an_intention_the_default_decides():
     assert may([], "web") == (False, "Default behavior configured by ACLs")
     assert may([], "web", DefaultPolicy()) == (
         True,
-        "ACLs disabled, access is allowed by default",
+        "Default behavior configured by ACLs",
     )
 
 

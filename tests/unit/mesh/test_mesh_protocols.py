@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from pyconsul.mesh.chain import ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.protocols import Protocols
-from pyconsul.types.config_entries import KINDS, fill_zero_values
+from pyconsul.types.config_entries import fill_zero_values
+from pyconsul.types.config_entry_kinds import KINDS
 
 NAMES = "abcd"
 names = st.sampled_from(["", *NAMES])

@@ -24,6 +24,7 @@ def test_a_new_cluster_keeps_what_files_say_beside_the_defaults() -> None:
         "IntermediateCertTTL": "8760h",
         "LeafCertTTL": "24h",
         "PrivateKeyBits": 384,
+        "RootCertTTL": "87600h",
         "cluster_id": "c",
     }
 

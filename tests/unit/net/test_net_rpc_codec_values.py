@@ -9,6 +9,7 @@ import pytest
 
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.types import config_entries, messages, operator, prepared_queries, records
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply, Row
@@ -205,7 +206,7 @@ def test_lists_of_entries_of_every_kind_cross():
             kind=kind,
             name=config_entries.FIXED_NAMES.get(kind, "n"),
             fields=config_entries.fill_zero_values(
-                config_entries.KINDS.get(kind, ()),
+                KINDS.get(kind, ()),
                 {} if kind == "mesh" else {"Kind": kind, "Name": "n"},
             ),
             create_index=4,

@@ -18,10 +18,10 @@ from pyconsul.agent.xds.streams import Proxies, Stream
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.mesh.chain import CompileRequest, compile_chain
 from pyconsul.mesh.envoy.inputs import Settings
-from pyconsul.types.config_entries import KINDS as ENTRY_KINDS
 from pyconsul.types.config_entries import fill_zero_values
+from pyconsul.types.config_entry_kinds import KINDS as ENTRY_KINDS
 from pyconsul.types.durations import HOUR, SECOND
-from pyconsul.types.errors import AclNotFoundError, NoLeaderError
+from pyconsul.types.errors import AclNotFoundError, ConsulError, NoLeaderError
 from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import CARoot, CARoots, IssuedCert, ServiceConfig
 from pyconsul.types.messages import Reply
@@ -64,6 +64,7 @@ class Servers:
     def __init__(self):
         self.failing = set()
         """The datacenters and the RPC methods that return errors."""
+        self.unknown_kinds = set()
         self.instances = {}
         self.gateway_services = []
         self.datacenters = ["dc1"]
@@ -131,6 +132,11 @@ class Servers:
                 )
                 found = compile_chain(lambda *key: self._entries.get(key), request)
                 return SimpleNamespace(chain=found.compiled)
+            case "ConfigEntry.Get":
+                if args.kind in self.unknown_kinds:
+                    raise ConsulError(f"invalid config entry kind: {args.kind}")
+                fields = self._entries.get((args.kind, args.name))
+                return fields and SimpleNamespace(fields=fields)
             case "PreparedQuery.Execute":
                 nodes = instances(args.query_id_or_name)
                 return QueryResult(
@@ -147,7 +153,6 @@ class Servers:
             "Catalog.GatewayServices": list(self.gateway_services),
             "Catalog.ListDatacenters": list(self.datacenters),
             "Catalog.ListServices": {},
-            "ConfigEntry.Get": None,
             "Intention.Match": [[]],
         }[method]
 

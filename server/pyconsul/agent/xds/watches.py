@@ -19,6 +19,7 @@ from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafDeniedError, LeafK
 from pyconsul.agent.xds.queries import InputQuery
 from pyconsul.calls.watch import Watch
 from pyconsul.mesh.envoy.inputs import InputDeniedError, InputKey, InputUnavailableError
+from pyconsul.types.config_entry_kinds import INVALID_KIND
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller
@@ -66,11 +67,19 @@ async def watch_query(
     Blocking queries are used if the RPC method supports them. Otherwise the method is
     polled.
     """
+
+    def failed(error: ConsulError) -> None:
+        if key.what == "entry" and INVALID_KIND in str(error):
+            # An old Consul server cannot have an entry of a kind that it lacks.
+            sink.publish(key, query.read(None))
+        else:
+            sink.report_failure(key, error)
+
     watch = Watch(
         caller,
         query.method,
         replace(query.args, max_query_time=_WAIT),
-        on_error=lambda error: sink.report_failure(key, error),
+        on_error=failed,
         backoff=Backoff(_RETRY_S, _RETRY_MAX_S, random.random),
     )
     async for reply in watch:

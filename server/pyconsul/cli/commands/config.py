@@ -80,7 +80,7 @@ def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
     from pyconsul.config.json_text import JsonTextError, loads
     from pyconsul.http.bodies.decoding import DecodeError
     from pyconsul.http.routes.config_entries import decode_entry
-    from pyconsul.types.config_entries import KINDS
+    from pyconsul.types.config_entry_kinds import KINDS
     from pyconsul.types.errors import ConsulError
 
     try:
@@ -174,7 +174,9 @@ def _read(flags: Flags) -> int:
 def _list(flags: Flags) -> int:
     kind = _kind(flags)
     failing = f'Error listing config entries for kind "{kind}"'
-    found = AgentClient(flags).get(f"/v1/config/{kind}", failing=failing).records()
+    query = {"filter": flags.text("filter")} if flags.text("filter") else {}
+    path = f"/v1/config/{kind}"
+    found = AgentClient(flags).get(path, query, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for entry in found:
@@ -182,7 +184,17 @@ def _list(flags: Flags) -> int:
     return 0
 
 
+_LIST_FLAGS = (
+    Flag("filter", "Filter expression that selects entries by their fields."),
+    *_KIND_FLAGS,
+)
 _DELETE_FLAGS = (
+    Flag(
+        "cas",
+        "Check-and-set: delete only if the entry's ModifyIndex equals -modify-index.",
+        BOOL,
+    ),
+    Flag("modify-index", "Expected ModifyIndex for -cas.", UINT),
     Flag(
         "filename",
         "File that contains the entry to delete, instead of -kind and -name.",
@@ -201,8 +213,16 @@ def _delete(flags: Flags) -> int:
         name = _qualified_name(entry)
     else:
         name = _kind_name(flags)
+    index = flags.number("modify-index")
+    if flags.switch("cas") and not index:
+        raise CommandError("Must specify a -modify-index greater than 0 with -cas")
+    if index and not flags.switch("cas"):
+        raise CommandError("Cannot specify -modify-index without -cas")
+    query = {"cas": str(index)} if index else {}
     failing = f"Error deleting config entry {name}"
-    AgentClient(flags).delete(f"/v1/config/{name}", {}, failing=failing)
+    response = AgentClient(flags).delete(f"/v1/config/{name}", query, failing=failing)
+    if response.body.strip() == b"false":
+        raise CommandError(f"Config entry not deleted: {name}")
     line(f"Config entry deleted: {name}")
     return 0
 
@@ -229,7 +249,7 @@ LIST = Command(
     "Usage: pyconsul config list [options] -kind KIND\n\n"
     "  Prints the names of the config entries of a kind.",
     _list,
-    _KIND_FLAGS,
+    _LIST_FLAGS,
     server=True,
     listing=True,
     namespaced=True,

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import Claims, RecordWrites
+from pyconsul.endpoints.connect.config_entry_changes import check_newer_fields
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
 from pyconsul.endpoints.connect.config_entry_validation import check
 from pyconsul.endpoints.connect.intention_migration import (
@@ -21,6 +22,8 @@ from pyconsul.endpoints.connect.intention_migration import (
 from pyconsul.endpoints.connect.intention_validation import check_entry
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.replication import FilteredByAclError, PrimaryCall
+from pyconsul.filter import compile_filter
+from pyconsul.filter.config_entries import config_entry_schema
 from pyconsul.lib.futures import then_shielded
 from pyconsul.mesh.normalization import evasion_warning
 from pyconsul.state.memdb.watch import Read
@@ -28,12 +31,17 @@ from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import encode_config_entry
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
-    KINDS,
     ConfigEntry,
     ConfigEntryQuery,
     ConfigEntryRequest,
     entry_key,
     fill_zero_values,
+)
+from pyconsul.types.config_entry_kinds import (
+    INVALID_KIND,
+    KINDS,
+    UNSUPPORTED_KINDS,
+    invalid_kind_error,
 )
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ConfigEntryListAllRequest
@@ -52,7 +60,6 @@ _READ_BY_SERVICE = frozenset(
     )
 )
 _INTENTIONS = "service-intentions"
-_NO_SUCH_KIND = "invalid config entry kind"
 
 
 # -- reads
@@ -60,6 +67,8 @@ _NO_SUCH_KIND = "invalid config entry kind"
 
 def get(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
     """``ConfigEntry.Get``: return the row of a config entry, or ``None``."""
+    if args.kind in UNSUPPORTED_KINDS:
+        return server.state.config_read(None, {args.kind})
     _check_kind(args.kind)
     if not _may_read(authz, args.kind, args.name):
         raise PermissionDeniedError
@@ -73,7 +82,11 @@ def get(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
 def list_entries(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
     """``ConfigEntry.List``: return the readable entries of one kind, or of all
     kinds.
+
+    The list of an unsupported kind is empty, so that tools can walk all kinds.
     """
+    if args.kind in UNSUPPORTED_KINDS:
+        return server.state.config_read([], {args.kind})
     if args.kind:
         _check_kind(args.kind)
     read = server.state.config_entries(args.kind)
@@ -83,6 +96,9 @@ def list_entries(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> 
             for row in read.value
             if _may_read(authz, row.record.kind, row.record.name)
         ]
+    if args.filter:
+        matches = compile_filter(args.filter, config_entry_schema(args.kind))
+        read.value = [row for row in read.value if matches(row.record)]
     return read
 
 
@@ -114,7 +130,7 @@ def gateway_services(
 
 def _check_kind(kind: str) -> None:
     if kind not in KINDS:
-        raise ConsulError(f"{_NO_SUCH_KIND}: {kind}")
+        raise ConsulError(invalid_kind_error(kind))
 
 
 def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
@@ -147,6 +163,7 @@ def apply(
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry))
     claims = authorize_write(server, authz, request.entry.kind, request.entry.name)
+    check_newer_fields(server, request.entry)
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
@@ -167,14 +184,21 @@ def _is_stale(server: Context, entry: ConfigEntry) -> bool:
 def delete(
     server: Context, args: ConfigEntryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ConfigEntry.Delete``: delete an entry; a missing entry is not an error."""
+    """``ConfigEntry.Delete``: delete an entry; a missing entry is not an error.
+
+    Returns ``False`` if a check-and-set index does not match, and otherwise ``True``.
+    """
     entry = args.entry
     _check_kind(entry.kind)
     # Some kinds have a single entry, whatever name is given.
     entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
     claims = authorize_write(server, authz, entry.kind, entry.name)
-    server.state.check_change(entry, server.options.datacenter, gone=True)
-    return _propose(server, replace(args, op="delete", entry=entry), claims)
+    op = args.op if args.op == "delete-cas" else "delete"
+    if op == "delete-cas":
+        server.older_servers.check("The check-and-set index of a deletion")
+    if op == "delete" or not _is_stale(server, entry):
+        server.state.check_change(entry, server.options.datacenter, gone=True)
+    return _propose(server, replace(args, op=op, entry=entry), claims)
 
 
 def _propose(
@@ -225,8 +249,7 @@ def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) ->
 
 def normalise(entry: ConfigEntry) -> ConfigEntry:
     """Validate a config entry and fill in its defaults; raises ``ConsulError``."""
-    if entry.kind not in KINDS:
-        raise ConsulError(f"{_NO_SUCH_KIND}: {entry.kind}")
+    _check_kind(entry.kind)
     name = FIXED_NAMES.get(entry.kind, entry.name)
     if not name:
         raise ConsulError("Name is required")
@@ -316,7 +339,7 @@ async def _hidden_entries(
             return True
         except ConsulError as error:
             # An older primary supports fewer kinds, so it cannot have this entry.
-            if _NO_SUCH_KIND not in str(error):
+            if INVALID_KIND not in str(error):
                 raise
         return False
 

@@ -13,8 +13,11 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from pyconsul.endpoints.connect import envoy_validation
 from pyconsul.mesh.normalization import check_normalization
+from pyconsul.mesh.tls_parameters import listener_tls
 from pyconsul.state.tables.config_entries import WILDCARD
+from pyconsul.types.config_entries import is_zero
 from pyconsul.types.durations import format_duration
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.service_validation import multi_error
@@ -103,6 +106,9 @@ def _router(name: str, fields: Fields) -> None:
                 f"Route[{at}] cannot make use of PrefixRewrite without configuring"
                 " either PathExact or PathPrefix"
             )
+        where = f"Route[{at}] Destination."
+        envoy_validation.check_retries(where, route["Destination"] or {})
+        envoy_validation.check_headers(where, route["Destination"] or {})
 
 
 def _route_match(route: str, match: Fields) -> None:
@@ -156,7 +162,8 @@ def _count_set(fields: Fields, *names: str) -> int:
 def _splitter(name: str, fields: Fields) -> None:
     found: set[tuple[str, str, str]] = set()
     total = 0
-    for split in fields["Splits"]:
+    for at, split in enumerate(fields["Splits"]):
+        envoy_validation.check_headers(f"Splits[{at}].", split)
         service = split["Service"] or name
         key = (service, split["ServiceSubset"], split["Namespace"])
         if key in found:
@@ -202,11 +209,9 @@ def _resolver(name: str, fields: Fields) -> None:
     failovers: Fields = fields["Failover"] or {}
     for subset, failover in failovers.items():
         _failover(name, subset, failover, subsets)
-    timeout = fields["ConnectTimeout"]
-    if timeout < 0:
-        raise ConsulError(
-            f"Bad ConnectTimeout '{format_duration(timeout)}', must be >= 0"
-        )
+    for key in ("ConnectTimeout", "RequestTimeout"):
+        if (timeout := fields.get(key, 0)) < 0:
+            raise ConsulError(f"Bad {key} '{format_duration(timeout)}', must be >= 0")
     if fields["LoadBalancer"] is not None:
         _load_balancer(fields["LoadBalancer"])
 
@@ -243,18 +248,34 @@ def _failover(
     where = f'Bad Failover["{subset}"]'
     if subset != WILDCARD and subset not in subsets:
         raise ConsulError(f"{where}: not a valid subset")
-    if not any(failover.values()):
+    if is_zero(failover):
         raise ConsulError(
             f"{where} one of Service, ServiceSubset, Namespace, or Datacenters is"
             " required"
         )
-    service, wanted = failover["Service"], failover["ServiceSubset"]
+    _failover_subset(where, name, failover, subsets)
+    if "" in (failover["Datacenters"] or ()):
+        raise ConsulError(f"{where}.Datacenters: found empty datacenter")
+    for at, target in enumerate(failover.get("Targets") or ()):
+        for key in ("Service", "ServiceSubset", "Datacenters"):
+            if failover[key]:
+                raise ConsulError(f"{where}: Targets cannot be set with {key}")
+        if is_zero(target):
+            raise ConsulError(
+                f"{where}.Targets[{at}]: one of Service, ServiceSubset or Datacenter"
+                " is required"
+            )
+        _failover_subset(f"{where}.Targets[{at}]", name, target, subsets)
+
+
+def _failover_subset(
+    where: str, name: str, target: Fields, subsets: Mapping[str, Any]
+) -> None:
+    service, wanted = target.get("Service", ""), target.get("ServiceSubset")
     if wanted and service in ("", name) and wanted not in subsets:
         raise ConsulError(
             f'{where}.ServiceSubset "{wanted}" is not a valid subset of "{service}"'
         )
-    if "" in (failover["Datacenters"] or ()):
-        raise ConsulError(f"{where}.Datacenters: found empty datacenter")
 
 
 def _load_balancer(balancer: Fields) -> None:
@@ -307,9 +328,15 @@ def _hash_problem(policy: Fields) -> str:
 
 def _ingress(name: str, fields: Fields) -> None:
     ports: set[int] = set()
-    for listener in fields["Listeners"] or ():
+    envoy_validation.check_tls("TLS.", fields["TLS"])
+    envoy_validation.check_passive_health_check(
+        "Defaults.", fields.get("Defaults") or {}
+    )
+    listeners: list[Fields] = fields["Listeners"] or []
+    for at, listener in enumerate(listeners):
         protocol = listener["Protocol"] = listener["Protocol"].lower() or "tcp"
-        port, services = listener["Port"], listener["Services"]
+        port: int = listener["Port"]
+        services: list[Fields] = listener["Services"] or []
         if port in ports:
             raise ConsulError(f"port {port} declared on two listeners")
         ports.add(port)
@@ -325,7 +352,13 @@ def _ingress(name: str, fields: Fields) -> None:
                 "Multiple services per listener are only supported for protocol ="
                 f" 'http' (listener on port {port})"
             )
-        problem = _listener_problem(protocol, services, bool(fields["TLS"]["Enabled"]))
+        tls = listener_tls(fields, listener)
+        envoy_validation.check_tls(f"Listeners[{at}].TLS.", tls)
+        for number, service in enumerate(services):
+            where = f"Listeners[{at}].Services[{number}]."
+            envoy_validation.check_headers(where, service)
+            envoy_validation.check_passive_health_check(where, service)
+        problem = _listener_problem(protocol, services, tls["Enabled"])
         if problem:
             if problem.startswith("Host "):
                 raise ConsulError(problem)
@@ -347,6 +380,9 @@ def _listener_problem(protocol: str, services: list[Fields], tls: bool) -> str:
             return (
                 "Associating hosts to a service is not supported for the tcp protocol"
             )
+        for key in envoy_validation.HEADER_FIELDS:
+            if protocol == "tcp" and not is_zero(service.get(key)):
+                return f"{key} is not supported for the tcp protocol"
         if not name:
             return "Service name cannot be blank"
         if name == WILDCARD and hosts:
@@ -406,11 +442,20 @@ def _terminating(name: str, fields: Fields) -> None:
             )
 
 
+def _mesh(name: str, fields: Fields) -> None:
+    check_normalization(fields)
+    tls: Fields = fields.get("TLS") or {}
+    for direction in ("Incoming", "Outgoing"):
+        envoy_validation.check_tls(f"TLS.{direction}.", tls.get(direction) or {})
+
+
 _CHECKS: dict[str, Callable[[str, Fields], None]] = {
+    "service-defaults": lambda _, got: envoy_validation.check_service_defaults(got),
+    "proxy-defaults": lambda _, got: envoy_validation.check_proxy_defaults(got),
     "service-router": _router,
     "service-splitter": _splitter,
     "service-resolver": _resolver,
     "ingress-gateway": _ingress,
     "terminating-gateway": _terminating,
-    "mesh": lambda name, fields: check_normalization(fields),
+    "mesh": _mesh,
 }

@@ -12,6 +12,7 @@ from typing import Any
 from pyconsul.endpoints.connect.config_entry_validation import METHODS
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.state.tables.intentions import check_unique_sources
+from pyconsul.types.config_entries import is_zero
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import WILDCARD, precedence
 
@@ -19,7 +20,7 @@ Fields = dict[str, Any]
 
 _ACTIONS = ("allow", "deny")
 _PATHS = ("PathExact", "PathPrefix", "PathRegex")
-_MATCHES = ("Present", "Exact", "Prefix", "Suffix", "Regex")
+_MATCHES = ("Present", "Exact", "Prefix", "Suffix", "Regex", "Contains")
 # Only legacy intentions have these fields, and writing a config entry clears them.
 _WITHOUT_ID: Fields = {
     "LegacyID": "",
@@ -38,7 +39,10 @@ def check_entry(destination: str, fields: Fields) -> None:
     for at, source in enumerate(sources):
         source.update(_WITHOUT_ID)
         check_source(f"Sources[{at}]", source, destination)
-    check_unique_sources(sources)
+    # A restored entry can list one name for several peers.
+    check_unique_sources(
+        [one for one in sources if not (one.get("Peer") or one.get("SamenessGroup"))]
+    )
     sources.sort(key=lambda source: -source["Precedence"])
 
 
@@ -101,6 +105,8 @@ def _check_pattern(where: str, pattern: str) -> None:
 def _check_permission(where: str, permission: Fields) -> None:
     _check_action(where, permission["Action"])
     http: Fields | None = permission["HTTP"]
+    if http is None and not is_zero(permission.get("JWT")):
+        return
     if http is None:
         raise ConsulError(f"{where}.HTTP is required")
     where += ".HTTP"
@@ -121,7 +127,7 @@ def _check_permission(where: str, permission: Fields) -> None:
         _check_pattern(f"{where}.Header[{at}].Regex", header["Regex"])
         if not header["Name"]:
             raise ConsulError(f"{where}.Header[{at}] missing required Name field")
-        if sum(bool(header[match]) for match in _MATCHES) != 1:
+        if sum(bool(header.get(match)) for match in _MATCHES) != 1:
             raise ConsulError(
                 f"{where}.Header[{at}] should only contain one of Present, Exact,"
                 " Prefix, Suffix, or Regex"

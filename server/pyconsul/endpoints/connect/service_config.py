@@ -23,6 +23,7 @@ from pyconsul.state.store import StateStore
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.gomsgpack import from_plain, to_plain
 from pyconsul.types.mesh import (
+    AccessLogsConfig,
     ExposeConfig,
     MeshGatewayConfig,
     OpaqueUpstreamConfig,
@@ -45,6 +46,15 @@ _SETTINGS = {
     "ConnectTimeoutMs": "connect_timeout_ms",
     "Limits": "limits",
     "PassiveHealthCheck": "passive_health_check",
+    "BalanceOutboundConnections": "balance_outbound_connections",
+}
+# Maps each field of service-defaults to its key in the proxy's Config.
+_PROXY_SETTINGS = {
+    "Protocol": "protocol",
+    "MaxInboundConnections": "max_inbound_connections",
+    "LocalConnectTimeoutMs": "local_connect_timeout_ms",
+    "LocalRequestTimeoutMs": "local_request_timeout_ms",
+    "BalanceInboundConnections": "balance_inbound_connections",
 }
 
 
@@ -54,10 +64,12 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
         raise PermissionDeniedError
     service = _fields(server.state.config_entry("service-defaults", args.name))
     proxies = _fields(server.state.config_entry("proxy-defaults", _PROXIES))
-    config, service_protocol = _proxy_config(proxies), service.get("Protocol")
+    config = _proxy_config(proxies)
     upstreams = _Upstreams(server.state, service, config.get("protocol"), args)
-    if service_protocol:
-        config["protocol"] = service_protocol
+    for field, key in _PROXY_SETTINGS.items():
+        if service.get(field):
+            config[key] = service[field]
+    logs = from_plain(proxies.get("AccessLogs") or {}, AccessLogsConfig)
     mode = service.get("Mode") or proxies.get("Mode") or ""
     found = upstreams.resolved(_TRANSPARENT in (args.mode, mode))
     by_name = bool(args.upstreams) and not args.upstream_ids
@@ -74,6 +86,9 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
         expose=_expose(proxies, service),
         transparent_proxy=_transparent(proxies, service),
         mode=mode,
+        mutual_tls_mode=service.get("MutualTLSMode")
+        or proxies.get("MutualTLSMode", ""),
+        access_logs=logs if logs.enabled else None,
     )
     return server.state.config_read(result, {args.name, _PROXIES, *upstreams.names})
 
@@ -134,7 +149,9 @@ class _Upstreams:
         self._args = args
         self._defaults: Plain = settings.get("Defaults") or {}
         self._overrides: dict[str, Plain] = {
-            override["Name"]: override for override in settings.get("Overrides") or ()
+            override["Name"]: override
+            for override in settings.get("Overrides") or ()
+            if not override.get("Peer")  # It is not about the local service.
         }
 
     @property

@@ -21,6 +21,7 @@ from pyconsul.http.routes import (
     keyring,
     kv,
     operator,
+    peering,
     session,
     status,
     topology,
@@ -57,6 +58,7 @@ def build_routes(
     coordinate.add_routes(routes, disabled=options.disable_coordinates)
     operator.add_routes(routes)
     areas.add_routes(routes)
+    peering.add_routes(routes)
     keyring.add_routes(routes)
     query.add_routes(routes)
     ui_data.add_routes(routes)

@@ -30,13 +30,13 @@ from pyconsul.http.reads import (
 from pyconsul.http.routing import TEXT, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.config_entries import (
-    KINDS,
     ConfigEntry,
     ConfigEntryQuery,
     ConfigEntryRequest,
     Field,
     GatewayService,
 )
+from pyconsul.types.config_entry_kinds import KINDS, invalid_kind_error
 from pyconsul.types.durations import DurationError, format_duration, parse_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.gomsgpack import raw_bytes
@@ -45,7 +45,9 @@ from pyconsul.types.messages import Reply, ServiceSpecificRequest
 
 Plain = dict[str, Any]
 
-_IGNORED = frozenset(("kind", "namespace", "partition", "createindex", "modifyindex"))
+_IGNORED = frozenset(
+    ("kind", "namespace", "partition", "createindex", "modifyindex", "hash")
+)
 _MAX_INDEX = (1 << 64) - 1
 _MAX_DEPTH = 64
 _INTEGER = re.compile(r"[+-]?[0-9][0-9a-fA-FxXoObB_]*", re.ASCII)
@@ -107,7 +109,9 @@ def _index(text: str) -> int:
 def get(request: Request) -> HandlerResult:
     """Return one entry for ``config/KIND/NAME``, or a list for ``config/KIND``."""
     kind, slash, name = request.argument.partition("/")
-    args = ConfigEntryQuery(kind=kind, name=name, **read_options(request))
+    args = ConfigEntryQuery(
+        kind=kind, name=name, **read_options(request, filtered=True)
+    )
     if not slash or not kind:
         return read(request, "ConfigEntry.List", args, _list_view)
 
@@ -125,19 +129,27 @@ def _list_view(request: Request, reply: Reply, headers: bytes) -> Response:
 
 
 def delete(request: Request) -> HandlerResult:
-    """Delete a config entry. Deleting a missing entry succeeds."""
+    """Delete a config entry, with check-and-set if ``?cas`` is given.
+
+    Deleting a missing entry succeeds.
+    """
     kind, slash, name = request.argument.partition("/")
     if not slash:
         raise NotFoundError("Must provide both a kind and name to delete")
     if kind not in KINDS:
-        raise BadRequestError(f"invalid config entry kind: {kind}")
+        raise BadRequestError(invalid_kind_error(kind))
+    cas = request.query.get("cas")
     args = ConfigEntryRequest(
-        op="delete", entry=ConfigEntry(kind=kind, name=name), **write_options(request)
+        op="delete-cas" if cas else "delete",
+        entry=ConfigEntry(kind=kind, name=name, modify_index=_index(cas or "0")),
+        **write_options(request),
     )
-    return then(
-        request.app.caller.call("ConfigEntry.Delete", args),
-        lambda reply: body_response(request, b"{}"),
-    )
+
+    def view(reply: Reply) -> Response:
+        deleted = TRUE if reply.value else FALSE
+        return body_response(request, deleted if cas else b"{}")
+
+    return then(request.app.caller.call("ConfigEntry.Delete", args), view)
 
 
 def gateway_services(request: Request) -> HandlerResult:
@@ -205,6 +217,8 @@ def struct_view(fields: tuple[Field, ...], stored: Plain) -> Plain:
     """
     result: Plain = {}
     for field in fields:
+        if field.optional and field.name not in stored:
+            continue
         value = _value(field, stored.get(field.name))
         if value or not field.omit or (field.form == "pointer" and value is not None):
             result[field.name] = value
@@ -275,7 +289,7 @@ def decode_entry(body: bytes) -> ConfigEntry:
     if not isinstance(kind, str):
         raise DecodeError("Kind value in payload is not a string")
     if kind not in KINDS:
-        raise DecodeError(f"invalid config entry kind: {kind}")
+        raise DecodeError(invalid_kind_error(kind))
     unknown: list[str] = []
     fields = read_fields(KINDS[kind], given, "", unknown, 0)
     if unknown:
@@ -304,19 +318,31 @@ def read_fields(
         path = f"{where}.{key}" if where else key
         field = names.get(plain_key)
         if field is not None:
-            if value is not None:
+            if not _is_unset(field, value):
                 result[field.name] = _read(field, value, path, unknown, depth + 1)
         elif plain_key not in _IGNORED and not _is_empty(value):
             unknown.append(path)
     return result
 
 
+def _is_unset(field: Field, value: Any) -> bool:
+    """Return whether a JSON value leaves a field unset.
+
+    Any zero value does so for a field that is newer than Consul 1.10, except where the
+    field is nullable. An empty struct is stored, so that Terraform reads back what it
+    wrote, and 0 is a meaningful limit.
+    """
+    if value is None or not field.optional or value:
+        return value is None
+    kept = dict if isinstance(field.of, tuple) else int
+    return field.form != "pointer" or not isinstance(value, kept)
+
+
 def _is_empty(value: Any) -> bool:
     """Return whether a JSON value is ``null`` or ``{}``.
 
     An unknown config entry key with such a value is ignored instead of rejected,
-    because newer Go clients send unused structs as ``{}``. Nomad does so in ingress
-    gateway entries.
+    because newer Go clients send unused structs as ``{}``.
     """
     return value is None or value == {}
 

@@ -13,7 +13,8 @@ from pyconsul.http.bodies.decoding import DecodeError, parse_json
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.config_entries import read_fields, struct_view
 from pyconsul.http.routing import HandlerResult, Request, Routes
-from pyconsul.types.config_entries import BALANCER, ROUTE, SUBSET, Field
+from pyconsul.types.config_entries import Field
+from pyconsul.types.config_entry_kinds import BALANCER, ROUTE, SPLIT, SUBSET
 from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryChain,
@@ -43,6 +44,7 @@ def _always(*names: str) -> tuple[Field, ...]:
 
 _RESOLVER = (
     Field("ConnectTimeout", "duration"),
+    Field("RequestTimeout", "duration"),
     Field("Default", "bool"),
     Field("Target", "str", omit=False),
     Field("Failover", (Field("Targets", "str", "list", omit=False),), "pointer"),
@@ -52,7 +54,15 @@ _NODE = (
     Field(
         "Routes", (Field("Definition", ROUTE, "pointer"), *_always("NextNode")), "list"
     ),
-    Field("Splits", (Field("Weight", "float"), *_always("NextNode")), "list"),
+    Field(
+        "Splits",
+        (
+            Field("Definition", SPLIT, "pointer"),
+            Field("Weight", "float"),
+            *_always("NextNode"),
+        ),
+        "list",
+    ),
     Field("Resolver", _RESOLVER, "pointer"),
     Field("LoadBalancer", BALANCER, "pointer"),
 )
@@ -67,8 +77,12 @@ _TARGET = (
     *_always("SNI", "Name"),
 )
 _CHAIN = (
-    *_always("ServiceName", "Namespace", "Datacenter"),
+    *_always("ServiceName", "Namespace"),
+    Field("Partition", "str"),
+    *_always("Datacenter"),
     Field("CustomizationHash", "str"),
+    Field("Default", "bool"),
+    Field("ServiceMeta", "str", "map"),
     *_always("Protocol", "StartNode"),
     Field("Nodes", _NODE, "map"),
     Field("Targets", _TARGET, "map"),
@@ -82,7 +96,7 @@ def add_routes(routes: Routes) -> None:
 
 def chain_view(chain: CompiledDiscoveryChain) -> dict[str, Any]:
     """Return the API representation of a compiled discovery chain."""
-    return struct_view(_CHAIN, to_plain(chain))
+    return struct_view(_CHAIN, to_plain(chain) | {"Partition": "default"})
 
 
 _as_json = value_view(

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, cast
 from weakref import WeakSet, WeakValueDictionary
 
 from pyconsul.mesh.envoy import gateways, sidecar
+from pyconsul.mesh.envoy.access_logs import with_access_logs
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import (
     COMPLETENESS,
@@ -199,6 +200,7 @@ class ConfigBuilder:
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
         try:
             parts = _KINDS[proxy.service.kind](inputs, proxy)
+            parts = with_access_logs(inputs, proxy, parts)
         except (MissingError, InputUnavailableError):
             is_complete = False
         except KeyError:

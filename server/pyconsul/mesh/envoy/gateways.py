@@ -31,15 +31,20 @@ from pyconsul.mesh.envoy.listeners import (
 )
 from pyconsul.mesh.envoy.settings import (
     Upstream,
+    limits,
     milliseconds,
     nested,
     number,
+    outliers,
     table,
     text,
 )
 from pyconsul.mesh.envoy.sidecar import upstream_filter, upstream_fragments
-from pyconsul.types.config_entries import GatewayService
+from pyconsul.mesh.tls_parameters import listener_tls
+from pyconsul.types.config_entries import GatewayService, is_zero
+from pyconsul.types.discovery_chain import ServiceRouteDestination
 from pyconsul.types.durations import SECOND
+from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.records import CheckServiceNode, NodeService
 
 _ANYWHERE = "0.0.0.0"
@@ -66,15 +71,53 @@ def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     host = text(config, "bind_address") or service.address or _ANYWHERE
     found: list[Fragment] = []
     served = sorted(inputs.gateway_services(service.service), key=lambda one: one.port)
+    entry = inputs.entry("ingress-gateway", service.service) or {}
     for port, listed in groupby(served, key=lambda one: one.port):
         behind = tuple(
-            (Upstream(one.service, protocol=one.protocol), tuple(one.hosts or ()))
-            for one in listed
+            (_ingress_upstream(entry, one), tuple(one.hosts or ())) for one in listed
         )
         for to, _ in behind:
             found += upstream_fragments(service.service, to)
         found.append(Fragment(_ingress, (service.service, host, port, behind)))
     return found
+
+
+def _listener_settings(entry: Plain, port: int) -> Plain:
+    listeners: list[Plain] = entry.get("Listeners") or []
+    return {one["Port"]: one for one in listeners}.get(port, {})
+
+
+def _service_settings(holder: Plain, name: str) -> Plain:
+    """Return the item of a gateway's ``Services`` list that applies to a service."""
+    listed: list[Plain] = holder.get("Services") or []
+    by_name = {one["Name"].lower(): one for one in listed}
+    return by_name.get(name.lower()) or by_name.get("*") or {}
+
+
+def _uses_sds(entry: Plain, listener: Plain) -> bool:
+    """Return whether a restored entry takes a listener's certificate from SDS.
+
+    SDS is not supported, but such a listener must not fall back to plaintext.
+    """
+    holders: list[Plain] = [entry, listener, *(listener.get("Services") or ())]
+    return not all(is_zero(nested(one, "TLS").get("SDS")) for one in holders)
+
+
+def _ingress_upstream(entry: Plain, link: GatewayService) -> Upstream:
+    """Return an upstream with the limits of its service or else of the gateway."""
+    own = _service_settings(_listener_settings(entry, link.port), link.service)
+    merged_limits: dict[str, int] = {}
+    merged_outliers: Plain = {}
+    for settings in (nested(entry, "Defaults"), own):
+        # Clients send 0 for an unset limit.
+        merged_limits |= {name: most for name, most in limits(settings) if most}
+        merged_outliers |= dict(outliers(settings.get("PassiveHealthCheck")))
+    return Upstream(
+        link.service,
+        protocol=link.protocol,
+        limits=tuple(merged_limits.items()),
+        outliers=tuple(merged_outliers.items()),
+    )
 
 
 Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
@@ -90,10 +133,12 @@ def _ingress(
     first = behind[0][0]
     entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
-    if nested(entry, "TLS").get("Enabled"):
+    settings = _listener_settings(entry, port)
+    tls_settings = listener_tls(entry, settings)
+    if tls_settings.get("Enabled") or _uses_sds(entry, settings):
         names = _dns_names(inputs, entry)
-        more["transport_socket"] = tls.downstream_socket(
-            inputs, gateway, names, asks_client=False
+        more["transport_socket"] = tls.ingress_socket(
+            inputs, gateway, names, tls_settings
         )
     place = address(host, port)
     if not is_http(first.protocol):
@@ -102,6 +147,9 @@ def _ingress(
         return [listener(name, place, [chain], traffic_direction="OUTBOUND")]
     hosts = [
         routes.of_chain(upstream_chain(inputs, to), to.name, domains)
+        | routes.header_modifications(
+            from_plain(_service_settings(settings, to.name), ServiceRouteDestination)
+        )
         for (to, _), domains in zip(behind, _domains(behind, port), strict=True)
         if domains
     ]
@@ -312,7 +360,10 @@ def _terminating(
                 filters = [
                     rbac.secure_requests(inputs, service, http(host, speaks, name))
                 ]
-                to = {"cluster": name, "auto_host_rewrite": True}
+                entry = inputs.entry("terminating-gateway", each.one.gateway) or {}
+                to: Plain = {"cluster": name}
+                if not _service_settings(entry, service).get("DisableAutoHostRewrite"):
+                    to["auto_host_rewrite"] = True
                 inline = routes.inline(name, name, to)
                 found.append(routes.table(name, inline["virtual_hosts"]))
             else:

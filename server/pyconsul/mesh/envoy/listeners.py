@@ -5,8 +5,9 @@ from __future__ import annotations
 from pyconsul.mesh.entries import HTTP_FAMILY
 from pyconsul.mesh.envoy.clusters import HTTP2
 from pyconsul.mesh.envoy.inputs import Plain
+from pyconsul.mesh.envoy.settings import EXACT_BALANCE
 
-_LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
+LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 _FILTERS = "type.googleapis.com/envoy.extensions.filters."
 HTTP_MANAGER = "envoy.filters.network.http_connection_manager"
 TLS_INSPECTOR = "envoy.filters.listener.tls_inspector"
@@ -19,13 +20,13 @@ _TYPES = {
 
 def listener(name: str, place: Plain, chains: list[Plain], **more: object) -> Plain:
     """Return an Envoy listener with the address ``place`` and its filter chains."""
-    found = {"@type": _LISTENER, "name": name, "address": place}
+    found = {"@type": LISTENER, "name": name, "address": place}
     return {**found, "filter_chains": chains, **more}
 
 
 def custom_listener(given: Plain) -> Plain:
     """Return a listener resource from a user-supplied definition."""
-    return {**given, "@type": _LISTENER}
+    return {**given, "@type": LISTENER}
 
 
 def listener_filters(*names: str) -> list[Plain]:
@@ -47,6 +48,23 @@ def tcp(statistics: str, cluster: str) -> Plain:
         stat_prefix=statistics,
         cluster=cluster,
     )
+
+
+def connection_limit(most: int) -> list[Plain]:
+    """Return the filters that close connections above a limit; 0 means no limit."""
+    if not most:
+        return []
+    name = "envoy.filters.network.connection_limit"
+    message = "network.connection_limit.v3.ConnectionLimit"
+    prefix = "inbound_connection_limit"
+    return [_typed(name, message, stat_prefix=prefix, max_connections=most)]
+
+
+def balancing(mode: str) -> Plain:
+    """Return the listener fields that spread connections over Envoy's threads."""
+    if mode != EXACT_BALANCE:
+        return {}
+    return {"connection_balance_config": {"exact_balance": {}}}
 
 
 def by_server_name(statistics: str) -> list[Plain]:

@@ -14,14 +14,19 @@ from pyconsul.types.discovery_chain import (
     DiscoveryGraphNode,
     DiscoveryRoute,
     HashPolicy,
+    HTTPHeaderModifiers,
     LoadBalancer,
     ServiceRouteDestination,
     ServiceRouteHTTPMatch,
+    ServiceSplit,
 )
+from pyconsul.types.durations import SECOND
 
 _ROUTES = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
 _ALL: Plain = {"prefix": "/"}
 _HUNDREDTHS = 100
+_REQUEST_TIMEOUT = 15 * SECOND
+"""Envoy's default request timeout."""
 _HASHES = frozenset(("ring_hash", "maglev"))
 
 
@@ -31,7 +36,10 @@ def needs_routes(chain: CompiledDiscoveryChain) -> bool:
     """
     nodes = (chain.nodes or {}).values()
     return len(nodes) > 1 or any(
-        node.resolver is None or node.load_balancer is not None for node in nodes
+        node.resolver is None
+        or node.load_balancer is not None
+        or node.resolver.request_timeout
+        for node in nodes
     )
 
 
@@ -84,13 +92,45 @@ def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
             {
                 "name": cluster(nodes[split.next_node]),
                 "weight": round(split.weight * _HUNDREDTHS),
+                **header_modifications(split.definition),
             }
             for split in node.splits
         ]
         found: Plain = {"weighted_clusters": {"clusters": shares}}
     else:
         found = {"cluster": cluster(node)}
+    ends = [nodes[split.next_node] for split in node.splits or ()] or [node]
+    timeouts = [end.resolver.request_timeout for end in ends if end.resolver]
+    if any(timeouts):  # A route has one timeout for all of its splits.
+        found["timeout"] = seconds(max(one or _REQUEST_TIMEOUT for one in timeouts))
     return {**found, **_hash_policies(node.load_balancer)}
+
+
+def header_modifications(given: ServiceRouteDestination | ServiceSplit | None) -> Plain:
+    """Return the header fields of an Envoy route, split or virtual host."""
+    if given is None:
+        return {}
+    return {
+        **_modifications("request", given.request_headers),
+        **_modifications("response", given.response_headers),
+    }
+
+
+def _modifications(message: str, given: HTTPHeaderModifiers | None) -> Plain:
+    if given is None:
+        return {}
+    added = [
+        {"header": {"key": name, "value": value}, "append_action": how}
+        for how, headers in (
+            ("OVERWRITE_IF_EXISTS_OR_ADD", given.set),
+            ("APPEND_IF_EXISTS_OR_ADD", given.add),
+        )
+        for name, value in sorted((headers or {}).items())
+    ]
+    return {
+        f"{message}_headers_to_add": added,
+        f"{message}_headers_to_remove": given.remove or [],
+    }
 
 
 def _can_match(route: DiscoveryRoute) -> bool:
@@ -112,9 +152,14 @@ def _route(chain: CompiledDiscoveryChain, route: DiscoveryRoute) -> Plain:
     match = definition.match if definition else None
     http = match.http if match else None
     found = action(chain, (chain.nodes or {})[route.next_node])
-    if definition and definition.destination:
-        found |= _destination_options(definition.destination)
-    return {"match": _match(http) if http else _ALL, "route": found}
+    destination = definition.destination if definition else None
+    if destination:
+        found |= _destination_options(destination)
+    return {
+        "match": _match(http) if http else _ALL,
+        "route": found,
+        **header_modifications(destination),
+    }
 
 
 def _match(http: ServiceRouteHTTPMatch) -> Plain:
@@ -124,7 +169,11 @@ def _match(http: ServiceRouteHTTPMatch) -> Plain:
     elif http.path_prefix:
         found = {"prefix": http.path_prefix}
     elif http.path_regex:
-        found = {"safe_regex": {"regex": http.path_regex}}
+        # Envoy does not apply case_sensitive to regular expressions.
+        flags = "(?i)" if http.case_insensitive else ""
+        found = {"safe_regex": {"regex": flags + http.path_regex}}
+    if http.case_insensitive:
+        found["case_sensitive"] = False
     headers = [
         header(
             one.name,
@@ -160,9 +209,15 @@ def _destination_options(destination: ServiceRouteDestination) -> Plain:
     found: Plain = {}
     if destination.prefix_rewrite:
         found["prefix_rewrite"] = destination.prefix_rewrite
-    if destination.request_timeout > 0:
-        found["timeout"] = seconds(destination.request_timeout)
-    causes = ["connect-failure"] if destination.retry_on_connect_failure else []
+    for name, timeout in (
+        ("timeout", destination.request_timeout),
+        ("idle_timeout", destination.idle_timeout),
+    ):
+        if timeout:  # A negative timeout means no limit, which is 0 in Envoy.
+            found[name] = seconds(max(timeout, 0))
+    causes = list(destination.retry_on or ())
+    if destination.retry_on_connect_failure and "connect-failure" not in causes:
+        causes.append("connect-failure")
     retry: Plain = {}
     if destination.retry_on_status_codes:
         causes.append("retriable-status-codes")

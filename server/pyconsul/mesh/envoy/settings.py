@@ -20,6 +20,7 @@ values.
 """
 PORT_MAX = 65535
 UINT32_MAX = (1 << 32) - 1
+EXACT_BALANCE = "exact_balance"
 
 
 class Upstream(NamedTuple):
@@ -41,6 +42,7 @@ class Upstream(NamedTuple):
     outliers: tuple[tuple[str, Any], ...] = ()
     listener_json: str = ""
     cluster_json: str = ""
+    balance: str = ""
 
     @property
     def id(self) -> str:
@@ -125,24 +127,29 @@ def upstream(given: Plain, proxy: Plain) -> Upstream:
         protocol=text(config, "protocol").lower(),
         timeout=number(config, "connect_timeout_ms") * MILLISECOND,
         gateway=own or text(nested(proxy, "MeshGateway"), "Mode"),
-        limits=_limits(config.get("limits")),
-        outliers=_outliers(config.get("passive_health_check")),
+        limits=limits(config.get("limits")),
+        outliers=outliers(config.get("passive_health_check")),
         listener_json=text(config, "envoy_listener_json"),
         cluster_json=text(config, "envoy_cluster_json"),
+        balance=text(config, "balance_outbound_connections"),
     )
 
 
 _LIMITS = {
-    "max_connections": "max_connections",
-    "max_pending_requests": "max_pending_requests",
-    "max_concurrent_requests": "max_requests",
+    "maxconnections": "max_connections",
+    "maxpendingrequests": "max_pending_requests",
+    "maxconcurrentrequests": "max_requests",
 }
+_PERCENTAGES = {
+    "enforcingconsecutive5xx": "enforcing_consecutive_5xx",
+    "maxejectionpercent": "max_ejection_percent",
+}
+_DURATIONS = {"interval": "interval", "baseejectiontime": "base_ejection_time"}
 
 
-def _limits(given: Any) -> tuple[tuple[str, int], ...]:
-    if not table(given):
-        return ()
-    named = {_snake(name): value for name, value in given.items()}
+def limits(given: Any) -> tuple[tuple[str, int], ...]:
+    """Convert an upstream's limits to the fields of Envoy's circuit breaker."""
+    named = _plain_keys(given)
     return tuple(
         (envoy, limit)
         for name, envoy in _LIMITS.items()
@@ -150,30 +157,32 @@ def _limits(given: Any) -> tuple[tuple[str, int], ...]:
     )
 
 
-def _outliers(given: Any) -> tuple[tuple[str, Any], ...]:
-    if not table(given):
-        return ()
-    named = {_snake(name): value for name, value in given.items()}
+def outliers(given: Any) -> tuple[tuple[str, Any], ...]:
+    """Convert a passive health check to the fields of Envoy's outlier detection."""
+    named = _plain_keys(given)
     found: list[tuple[str, Any]] = []
-    if failures := number(named, "max_failures"):
+    if failures := number(named, "maxfailures"):
         found.append(("consecutive_5xx", failures))
-    interval = named.get("interval")
-    if isinstance(interval, str):
-        try:
-            interval = parse_duration(interval)
-        except ValueError:
-            interval = 0
-    if isinstance(interval, int) and interval > 0:
-        found.append(("interval", seconds(interval)))
+    for name, envoy in _PERCENTAGES.items():
+        if (percent := optional_number(named, name, 100)) is not None:
+            found.append((envoy, percent))
+    for name, envoy in _DURATIONS.items():
+        duration = named.get(name)
+        if isinstance(duration, str):
+            try:
+                duration = parse_duration(duration)
+            except ValueError:
+                duration = 0
+        if isinstance(duration, int) and duration > 0:
+            found.append((envoy, seconds(duration)))
     return tuple(found)
 
 
-def _snake(name: str) -> str:
-    """Convert a config entry's key, such as ``MaxFailures``, to snake case."""
-    return "".join(
-        f"_{char.lower()}" if char.isupper() and at else char.lower()
-        for at, char in enumerate(name)
-    )
+def _plain_keys(given: Any) -> Plain:
+    """Return settings with keys in which ``MaxFailures`` equals ``max_failures``."""
+    if not table(given):
+        return {}
+    return {name.replace("_", "").lower(): value for name, value in given.items()}
 
 
 def seconds(duration: int) -> str:

@@ -21,6 +21,8 @@ from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     HTTP_MANAGER,
     ORIGINAL_DST,
+    balancing,
+    connection_limit,
     custom_listener,
     http,
     is_http,
@@ -42,6 +44,7 @@ from pyconsul.mesh.envoy.settings import (
     upstream,
 )
 from pyconsul.types.durations import MILLISECOND
+from pyconsul.types.mesh import PERMISSIVE
 from pyconsul.types.records import CheckServiceNode
 
 _LOCAL = "local_app"
@@ -158,14 +161,35 @@ def _public(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
         given = parse_custom_json(own, "envoy_public_listener_json")
         public = _secure_listener(inputs, custom_listener(given), service, socket)
     else:
-        chain = {
-            "filters": _inbound_filters(inputs, config, service),
-            "transport_socket": socket,
-        }
+        limit = connection_limit(number(config, "max_inbound_connections"))
+        filters = [*limit, *_inbound_filters(inputs, config, service)]
+        chains: list[Plain] = [{"filters": filters, "transport_socket": socket}]
+        more = balancing(text(config, "balance_inbound_connections"))
+        if plain_port := _permissive_port(settings):
+            chains.append(
+                {
+                    "filter_chain_match": {"destination_port": plain_port},
+                    "filters": [*limit, tcp(f"permissive_{_PUBLIC}", _LOCAL)],
+                }
+            )
+            more["listener_filters"] = listener_filters(ORIGINAL_DST)
         name = f"{_PUBLIC}:{host}:{port}"
         place = address(host, port)
-        public = listener(name, place, [chain], traffic_direction="INBOUND")
+        public = listener(name, place, chains, traffic_direction="INBOUND", **more)
     return [public, *(_expose(inputs, one, host, settings) for one in _exposed(proxy))]
+
+
+def _permissive_port(settings: Plain) -> int:
+    """Return the port on which a sidecar accepts connections without mTLS, or 0.
+
+    Only a transparent proxy receives the connections to the application's own port.
+    """
+    if (settings.get("Mode"), settings.get("MutualTLSMode")) != (
+        "transparent",
+        PERMISSIVE,
+    ):
+        return 0
+    return number(settings, "LocalServicePort", PORT_MAX)
 
 
 def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]:
@@ -173,9 +197,13 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
     if not is_http(app_protocol):
         return [rbac.network(inputs, service), tcp(_PUBLIC, _LOCAL)]
     to: Plain = {"cluster": _LOCAL}
-    timeout_ms = optional_number(config, "local_request_timeout_ms")
-    if timeout_ms is not None:  # 0 disables Envoy's default timeout of 15 s
-        to["timeout"] = seconds(timeout_ms * MILLISECOND)
+    for name, key in (
+        ("timeout", "local_request_timeout_ms"),
+        ("idle_timeout", "local_idle_timeout_ms"),
+    ):
+        timeout_ms = optional_number(config, key)
+        if timeout_ms is not None:  # 0 disables Envoy's default timeout
+            to[name] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
     return [rbac.secure_requests(inputs, service, http(_PUBLIC, app_protocol, table))]
 
@@ -287,7 +315,7 @@ def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     The functions build the upstream's clusters, endpoints and routes, but no listener.
     ``caller`` is the service that connects to the upstream.
     """
-    reach = to._replace(address="", port=0, socket="", listener_json="")
+    reach = to._replace(address="", port=0, socket="", listener_json="", balance="")
     return [
         Fragment(clusters.of_chain, (caller, reach)),
         Fragment(endpoints.of_chain, (reach,)),
@@ -352,7 +380,8 @@ def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
 def _outgoing(to: Upstream, chain: Plain) -> Plain:
     place = pipe(to.socket) if to.socket else address(to.address, to.port)
     name = f"{to.id}:{to.place}"
-    return listener(name, place, [chain], traffic_direction="OUTBOUND")
+    more = balancing(to.balance)
+    return listener(name, place, [chain], traffic_direction="OUTBOUND", **more)
 
 
 # -- transparent

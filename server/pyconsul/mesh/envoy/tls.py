@@ -5,28 +5,56 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyconsul.mesh.envoy.inputs import Inputs, Plain
+from pyconsul.mesh.envoy.settings import nested
+from pyconsul.mesh.tls_parameters import TLS_1_3, envoy_tls_parameters
 from pyconsul.types.config_entries import GatewayService
 
 _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3."
 
 
-def downstream_socket(
+def downstream_socket(inputs: Inputs, service: str) -> Plain:
+    """Return a listener's mTLS transport socket with a service's leaf certificate."""
+    settings = nested(_mesh_settings(inputs), "Incoming")
+    return _server_socket(inputs, service, (), settings, asks_client=True)
+
+
+def ingress_socket(
+    inputs: Inputs, gateway: str, dns_names: tuple[str, ...], settings: Plain
+) -> Plain:
+    """Return the TLS transport socket of an ingress listener with TLS ``settings``."""
+    return _server_socket(inputs, gateway, dns_names, settings, asks_client=False)
+
+
+def _server_socket(
     inputs: Inputs,
     service: str,
-    dns_names: tuple[str, ...] = (),
+    dns_names: tuple[str, ...],
+    settings: Plain,
     *,
-    asks_client: bool = True,
+    asks_client: bool,
 ) -> Plain:
-    """Return a listener's TLS transport socket with a service's leaf certificate.
-
-    If ``asks_client`` is true, clients must present a certificate.
-    """
     context = {"trusted_ca": {"inline_string": inputs.trust().roots}}
     return _socket(
         "DownstreamTlsContext",
-        common_tls_context=_common_context(inputs, service, dns_names, context),
+        common_tls_context=_common_context(
+            inputs, service, dns_names, context, settings
+        ),
         require_client_certificate=asks_client,
     )
+
+
+def _mesh_settings(inputs: Inputs) -> Plain:
+    return nested(inputs.entry("mesh", "mesh") or {}, "TLS")
+
+
+def _outgoing_settings(inputs: Inputs) -> Plain:
+    mesh = _mesh_settings(inputs)
+    settings = nested(mesh, "Outgoing")
+    minimums = (nested(mesh, side).get("TLSMinVersion") for side in mesh)
+    if TLS_1_3 in minimums and settings.get("TLSMaxVersion", "") in ("", "TLS_AUTO"):
+        # By default, Envoy offers at most TLS 1.2 as a client.
+        return {**settings, "TLSMaxVersion": TLS_1_3}
+    return settings
 
 
 def upstream_socket(
@@ -43,7 +71,7 @@ def upstream_socket(
             for uri in dict.fromkeys(uris)
         ],
     }
-    common = _common_context(inputs, service, (), context)
+    common = _common_context(inputs, service, (), context, _outgoing_settings(inputs))
     return _socket("UpstreamTlsContext", common_tls_context=common, sni=sni)
 
 
@@ -72,11 +100,15 @@ def external_socket(service: GatewayService) -> Plain | None:
 
 
 def _common_context(
-    inputs: Inputs, service: str, dns_names: tuple[str, ...], context: Plain
+    inputs: Inputs,
+    service: str,
+    dns_names: tuple[str, ...],
+    context: Plain,
+    settings: Plain,
 ) -> Plain:
     leaf = inputs.leaf(service, dns_names)
     return {
-        "tls_params": {},
+        "tls_params": envoy_tls_parameters(settings),
         "tls_certificates": [
             {
                 "certificate_chain": {"inline_string": leaf.cert_pem},

@@ -57,6 +57,7 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
 # later in a message are only the cause of a different error.
 _BAD_REQUEST = (
     "Bad request: Provider State ",
+    "Bad request: cannot set ",
     "Invalid area: ",
     "Must provide Coord",
     "msgpack decode error: ",

@@ -11,14 +11,14 @@ must never change.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from pyconsul.mesh.chain import ChainError, CompileRequest, compile_chain
-from pyconsul.mesh.entries import HTTP_FAMILY
+from pyconsul.mesh.entries import HTTP_FAMILY, failover_targets
 from pyconsul.mesh.protocols import Protocols
 from pyconsul.state.memdb.schema import Table
-from pyconsul.state.rules.chains_v2 import affected_names
+from pyconsul.state.rules.chains_v2 import affected_names, find_services_routing_to
 from pyconsul.types.config_entries import ConfigEntry, entry_key
 from pyconsul.types.errors import CommandError
 
@@ -29,6 +29,39 @@ _PROXIES = "proxy-defaults"
 _ROUTING = frozenset(("service-resolver", "service-router", "service-splitter"))
 _VALIDATED_KINDS = _ROUTING | {_INGRESS, _INTENTIONS, _PROXIES, "service-defaults"}
 _WILDCARD = "*"
+FAILS_OVER_TO_INDEX = "failover targets"
+"""The name of the index that finds resolvers by the services in their ``Targets``.
+
+The log rules predate ``Targets``, so their index of routed services omits them.
+"""
+
+
+def failover_services(entry: ConfigEntry) -> set[str]:
+    """Return the lowercase names of the services in a resolver's failover targets."""
+    is_resolver = entry.kind == "service-resolver"
+    failovers: Plain = (is_resolver and entry.fields["Failover"]) or {}
+    return {
+        target["Service"].lower()
+        for failover in failovers.values()
+        if failover.get("Targets")
+        for target in failover_targets(failover)
+        if target["Service"]
+    }
+
+
+def with_failover_callers(table: Table[ConfigEntry], names: Iterable[str]) -> list[str]:
+    """Return ``names`` and the services that reach them through failover targets."""
+    found = {name.lower(): name for name in names}
+    todo = [*found]
+    while todo:
+        for resolver in table.where(FAILS_OVER_TO_INDEX, todo.pop()):
+            if resolver.name.lower() in found:
+                continue
+            for name in find_services_routing_to(table, resolver.name):
+                if name.lower() not in found:
+                    found[name.lower()] = name
+                    todo.append(name.lower())
+    return [*found.values()]
 
 
 def check_change(
@@ -43,7 +76,10 @@ def check_change(
         return
     protocols = _ChainProtocols(table, datacenter, entry, gone=gone)
     old = table.find((entry.kind, entry.name))
-    for name in affected_names(table, entry, old, None if gone else entry):
+    names = affected_names(table, entry, old, None if gone else entry)
+    if entry.kind in ("service-defaults", "service-resolver"):
+        names = with_failover_callers(table, names)
+    for name in names:
         protocols.validate(name)
         _check_listeners(protocols, name)
         _check_permissions(protocols, name)

@@ -33,16 +33,21 @@ from pyconsul.state.tables.case_conflicts import (
     find_conflicts,
 )
 from pyconsul.state.tables.catalog import Catalog
-from pyconsul.state.tables.chain_validation import check_change
+from pyconsul.state.tables.chain_validation import (
+    FAILS_OVER_TO_INDEX,
+    check_change,
+    failover_services,
+    with_failover_callers,
+)
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
-    KINDS,
     ConfigEntry,
     ConfigEntryRequest,
     GatewayService,
     entry_key,
     fill_zero_values,
 )
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import (
     MsgpackError,
@@ -305,10 +310,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
         Services that route to it through other services are included.
         """
-        found = [
-            name for name in find_services_routing_to(self, service) if name != service
-        ]
-        return self.as_read(found)
+        found = with_failover_callers(self, find_services_routing_to(self, service))
+        return self.as_read([name for name in found if name != service])
 
     def terminating_gateways(self, service: str) -> Read:
         """Read the names of the terminating gateways that are linked to a service.
@@ -514,7 +517,11 @@ def _schema(rules: Rules) -> Schema[ConfigEntry]:
         key=key,
         read=lambda body: decode_record(body).entry,
         write=lambda entry: _raw(ConfigEntryRequest(op="", entry=entry)),
-        indexes={ROUTES_TO_INDEX: routed_services, _LINKS: _linked},
+        indexes={
+            ROUTES_TO_INDEX: routed_services,
+            FAILS_OVER_TO_INDEX: failover_services,
+            _LINKS: _linked,
+        },
         also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
         commands={CONFIG_ENTRY: ConfigEntryTable.apply},
     )

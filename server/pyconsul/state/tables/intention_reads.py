@@ -10,7 +10,8 @@ from pyconsul.state.memdb.schema import Table
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.config_entries import ConfigEntryTable
 from pyconsul.state.tables.intentions import KIND
-from pyconsul.types.config_entries import KINDS, ConfigEntry, unknown_fields
+from pyconsul.types.config_entries import ConfigEntry, is_zero, newer_fields
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.intentions import (
@@ -79,11 +80,12 @@ def _sources(entry: ConfigEntry) -> Iterator[Intention]:
     condition, such as a JWT requirement, is yielded with the action ``deny``.
     """
     for plain in entry.fields.get("Sources") or ():
-        unknown = set(unknown_fields(KINDS[KIND], {"Sources": [plain]}))
+        newer = newer_fields(KINDS[KIND], {"Sources": [plain]})
+        unknown = {field.name for field in newer if not field.has_effect}
         if unknown & _OTHER_ORIGIN:
             continue
         source = from_plain(plain, SourceIntention)
-        if unknown or entry.fields.get("JWT"):
+        if unknown or not is_zero(entry.fields.get("JWT")):
             source = replace(source, action="deny", permissions=None)
         one = Intention(
             id=source.legacy_id,

@@ -16,11 +16,11 @@ from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
-    KINDS,
     ConfigEntry,
     ConfigEntryQuery,
     ConfigEntryRequest,
 )
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import Row
 from pyconsul.ui.editors.common import DELETE_CONFLICT, SAVE_CONFLICT, attempt

@@ -80,6 +80,15 @@ def _entries_from_plain(plain: Any, args: Any) -> Reply:
     return reply_from_meta(rows, as_map(parts[-1], "reply"), args)
 
 
+def _deleted_to_plain(reply: Reply, args: Any) -> Plain:
+    return {"Deleted": bool(reply.value)} if args.op == "delete-cas" else {}
+
+
+def _deleted_from_plain(plain: Any, args: Any) -> Reply:
+    # A server that omits the field has deleted the entry.
+    return Reply(as_bool(as_map(plain, "reply").get("Deleted", True), "Deleted"))
+
+
 def _chain_to_plain(reply: Reply, args: Any) -> Plain:
     found: DiscoveryChain = reply.value
     members = to_plain(found)
@@ -249,6 +258,7 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     ),
     "AutoEncrypt.Sign": record(SignedResponse),
     "Catalog.ServiceList": _names,
+    "ConfigEntry.Delete": ReplyFormat(_deleted_to_plain, _deleted_from_plain),
     "ConfigEntry.ListAll": ReplyFormat(_entries_to_plain, _entries_from_plain),
     "ConfigEntry.ResolveServiceConfig": ReplyFormat(
         _config_to_plain, _config_from_plain

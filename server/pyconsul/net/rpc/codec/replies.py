@@ -468,7 +468,6 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
         "ServiceNodes", instance_to_plain, instance_from_plain
     ),
     "ConfigEntry.Apply": BOOLEAN,
-    "ConfigEntry.Delete": DONE,
     "ConfigEntry.Get": ReplyFormat(_entry_to_plain, _entry_from_plain),
     "ConfigEntry.List": ReplyFormat(_entries_to_plain, _entries_from_plain),
     "Coordinate.ListDatacenters": _bare_list(DatacenterMap),

@@ -1,0 +1,101 @@
+"""Envoy access logs, which are added to finished listeners."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from pyconsul.mesh.envoy.fragments import Fragment
+from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.listeners import LISTENER
+from pyconsul.mesh.envoy.settings import nested, table, text
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.mesh import AccessLogsConfig
+from pyconsul.types.service_validation import access_logs_problem
+
+_LOGGERS = "type.googleapis.com/envoy.extensions.access_loggers."
+_SINKS = {
+    "stdout": "stream.v3.StdoutAccessLog",
+    "stderr": "stream.v3.StderrAccessLog",
+    "file": "file.v3.FileAccessLog",
+}
+_LOGGING_FILTERS = (".HttpConnectionManager", ".TcpProxy")
+_NO_FILTER_CHAIN: Plain = {"response_flag_filter": {"flags": ["NR"]}}
+"""Limits a listener's own log to the connections that none of its filters logs."""
+_DEFAULT_FORMAT = {
+    **{
+        name: f"%{name.upper()}%"
+        for name in (
+            *("bytes_received", "bytes_sent", "connection_termination_details"),
+            *("downstream_local_address", "downstream_remote_address", "duration"),
+            *("protocol", "requested_server_name", "response_code"),
+            *("response_code_details", "response_flags", "route_name", "start_time"),
+            *("upstream_cluster", "upstream_host", "upstream_local_address"),
+            "upstream_transport_failure_reason",
+        )
+    },
+    "authority": "%REQ(:AUTHORITY)%",
+    "method": "%REQ(:METHOD)%",
+    "path": "%REQ(X-ENVOY-ORIGINAL-PATH?:PATH)%",
+    "request_id": "%REQ(X-REQUEST-ID)%",
+    "upstream_service_time": "%RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)%",
+    "user_agent": "%REQ(USER-AGENT)%",
+    "x_forwarded_for": "%REQ(X-FORWARDED-FOR)%",
+}
+
+
+def with_access_logs(
+    inputs: Inputs, proxy: Proxy, parts: list[Fragment]
+) -> list[Fragment]:
+    """Return a proxy's fragments, changed to write its access log if it has one."""
+    settings = nested(proxy.service.proxy or {}, "AccessLogs")
+    if not settings.get("Enabled"):
+        return parts
+    if problem := access_logs_problem(settings):
+        inputs.report(f"access logs are disabled: {problem}")
+        return parts
+    config = from_plain(settings, AccessLogsConfig)
+    return [Fragment(_logged, (config, part)) for part in parts]
+
+
+def _logged(inputs: Inputs, config: AccessLogsConfig, part: Fragment) -> list[Plain]:
+    return [
+        _logged_listener(one, config) if one["@type"] == LISTENER else one
+        for one in part.make(inputs, *part.args)
+    ]
+
+
+def _logged_listener(listener: Plain, config: AccessLogsConfig) -> Plain:
+    """Add the log to a listener. A user-supplied listener keeps its own logs."""
+    log = _access_log(config)
+    chains = [
+        {**chain, "filters": [_logged_filter(one, log) for one in chain["filters"]]}
+        if table(chain) and isinstance(chain.get("filters"), list)
+        else chain
+        for chain in listener.get("filter_chains") or ()
+    ]
+    found = {**listener, "filter_chains": chains} if chains else listener
+    if config.disable_listener_logs:
+        return found
+    return {"access_log": [{**log, "filter": _NO_FILTER_CHAIN}], **found}
+
+
+def _logged_filter(one: Any, log: Plain) -> Any:
+    typed = nested(one, "typed_config") if table(one) else {}
+    if not text(typed, "@type").endswith(_LOGGING_FILTERS):
+        return one
+    return {**one, "typed_config": {"access_log": [log], **typed}}
+
+
+def _access_log(config: AccessLogsConfig) -> Plain:
+    log_format: Plain = {"json_format": _DEFAULT_FORMAT}
+    if config.json_format:
+        log_format = {"json_format": json.loads(config.json_format)}
+    elif config.text_format:
+        line = config.text_format.removesuffix("\n") + "\n"
+        log_format = {"text_format_source": {"inline_string": line}}
+    sink = config.type or "stdout"
+    typed: Plain = {"@type": _LOGGERS + _SINKS[sink], "log_format": log_format}
+    if config.path:
+        typed["path"] = config.path
+    return {"name": f"envoy.access_loggers.{sink}", "typed_config": typed}
