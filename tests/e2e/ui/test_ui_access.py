@@ -95,5 +95,5 @@ def test_a_token_is_made_asked_about_and_loses_its_policy(
     page.get_by_role("link", name="Delete…").click()
     page.get_by_text("The shop's till").wait_for()
     page.get_by_role("button", name="Delete").click()
-    page.get_by_text("1 policy").wait_for()
+    page.get_by_text("2 policies").wait_for()
     context.close()

@@ -225,7 +225,21 @@ WIRE_NAMES = {
 }
 # Fields of ours that have no place, or another one, on the wire.
 OURS_ALONE = {
-    "ACLReplicationStatus": {"LastErrorMessage"},  # of 1.11 and later
+    # The ACL fields are those of Consul 1.11 and later.
+    "ACLBindingRule": {"BindVars"},
+    "ACLReplicationStatus": {"LastErrorMessage"},
+    "ACLRole": {"TemplatedPolicies"},
+    "ACLToken": {"TemplatedPolicies"},
+    "ACLTokenGetRequest": {"Expanded"},
+    "ACLTokenListRequest": {"ServiceName"},
+    "ACLTokenListStub": {"TemplatedPolicies"},
+    "TokenResponse": {
+        "AgentACLDefaultPolicy",
+        "AgentACLDownPolicy",
+        "ExpandedPolicies",
+        "ExpandedRoles",
+        "ResolvedByAgent",
+    },
     "DiscoveryChain": {"Entries"},
     "ServiceSpecificRequest": {"PassingOnly"},
 }
