@@ -14,7 +14,7 @@ from pyconsul.acl.permissions import (
     authenticated,
 )
 from pyconsul.acl.rules import Level
-from pyconsul.acl.templates import TEMPLATES, PolicyTemplate, is_for_service
+from pyconsul.acl.templates import TEMPLATES, Holder, PolicyTemplate, is_for_service
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -310,11 +310,28 @@ def _token(request: Request) -> ACLToken:
     return build(body_fields(request, _TOKEN, "Token"), ACLToken)
 
 
+def _check_templates_stored(given: Holder, stored: Holder, what: str) -> None:
+    """Report that an older leader, which ignores unknown fields, served a write."""
+    if given.templated_policies and not stored.templated_policies:
+        raise ConsulError(
+            f"{what} was saved without its TemplatedPolicies, because the leader does "
+            "not support them; upgrade the servers and write it again"
+        )
+
+
+def _write_token(request: Request, args: ACLTokenSetRequest) -> HandlerResult:
+    def view(stored: ACLToken) -> dict[str, Any]:
+        _check_templates_stored(args.acl_token, stored, f"token {stored.accessor_id}")
+        return token_view(stored)
+
+    return write_one(request, "ACL.TokenSet", args, view)
+
+
 def create_token(request: Request) -> HandlerResult:
     """Create an ACL token."""
     options = write_options(request)
     args = ACLTokenSetRequest(acl_token=_token(request), create=True, **options)
-    return write_one(request, "ACL.TokenSet", args, token_view)
+    return _write_token(request, args)
 
 
 def _expanded_view(found: TokenResponse) -> dict[str, Any]:
@@ -388,7 +405,7 @@ def update_token(request: Request) -> HandlerResult:
         )
     token = replace(token, accessor_id=accessor)
     args = ACLTokenSetRequest(acl_token=token, **options)
-    return write_one(request, "ACL.TokenSet", args, token_view)
+    return _write_token(request, args)
 
 
 def delete_token(request: Request) -> HandlerResult:
@@ -579,7 +596,12 @@ def _write_role(request: Request, wanted: str) -> HandlerResult:
     if role.id not in ("", wanted):
         raise BadRequestError("Bad request: Role ID in URL and payload do not match")
     args = ACLRoleSetRequest(role=replace(role, id=wanted), **write_options(request))
-    return write_one(request, "ACL.RoleSet", args, role_view)
+
+    def view(stored: ACLRole) -> dict[str, Any]:
+        _check_templates_stored(role, stored, f"role {stored.id}")
+        return role_view(stored)
+
+    return write_one(request, "ACL.RoleSet", args, view)
 
 
 def create_role(request: Request) -> HandlerResult:
