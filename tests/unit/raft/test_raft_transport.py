@@ -138,8 +138,8 @@ def test_membership_changes_one_at_a_time(tmp_path: Path) -> None:
             await driver.add_nonvoter(name, other.address)
             await until(lambda m=other: len(m.fsm.rows) == 50)
         assert driver.configuration.voters() == {"a"}
-        await driver.promote("b")
-        await driver.promote("c")
+        # The second change waits until the first one is committed.
+        await asyncio.gather(driver.promote("b"), driver.promote("c"))
         assert driver.configuration.voters() == {"a", "b", "c"}
         await driver.add_nonvoter("c", machines["c"].address)
         assert driver.configuration.voters() == {"a", "b", "c"}

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from pyconsul.lib.futures import EagerFuture
+from pyconsul.lib.futures import EagerFuture, then
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.pump import RaftPump, Transport
 from pyconsul.net.raft.snapshots import (
@@ -202,8 +202,15 @@ class RaftDriver(RaftPump):
 
         ``change`` maps the current configuration to the new configuration, for example
         ``lambda c: c.without(server_id)``. The future resolves once the change is
-        applied.
+        applied. Raft allows one change at a time, so this waits for an earlier one.
         """
+        core = self.core
+        if (
+            core is not None
+            and core.leadership is not None
+            and core.configuration_index > core.log.committed
+        ):
+            return then(self.barrier(), lambda _: self.change_membership(change))
         return self._propose_now(
             lambda core: core.change_configuration(change(core.configuration))
         )
