@@ -1,7 +1,9 @@
-"""Programs log in with the tokens that a real Kubernetes gives their accounts."""
+"""The auth method and cloud auto-join, against a real Kubernetes API server."""
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import json
 import ssl
 import subprocess
@@ -12,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -20,6 +23,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from foreign import eventually, needs, running
 from running_agent import RunningAgent, free_port
+
+from pyconsul.agent.join_providers import DiscoverError, discover, kubeconfig
 
 pytestmark = [pytest.mark.interop, needs("etcd", "kube-apiserver")]
 
@@ -39,6 +44,7 @@ class Kubernetes:
     def __init__(self, folder: Path, port: int) -> None:
         self.url = f"https://127.0.0.1:{port}"
         self._certificate = folder / "apiserver.crt"
+        (self.client,) = server_files(folder, "dc1")
 
     @property
     def authority(self) -> str:
@@ -82,8 +88,9 @@ class Kubernetes:
         self.ask("POST", f"{RIGHTS}/clusterrolebindings", binding)
 
 
-@pytest.fixture
-def kubernetes(tmp_path: Path) -> Iterator[Kubernetes]:
+@pytest.fixture(scope="module")
+def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    tmp_path = tmp_path_factory.mktemp("kubernetes")
     key = tmp_path / "accounts.pem"
     key.write_bytes(
         ec.generate_private_key(ec.SECP256R1()).private_bytes(
@@ -118,12 +125,14 @@ def kubernetes(tmp_path: Path) -> Iterator[Kubernetes]:
         "--endpoint-reconciler-type=none",
     )
     api = Kubernetes(tmp_path, port)
+    server += (f"--client-ca-file={api.client.ca_file}",)
     with ExitStack() as stack:
         stack.enter_context(running(tmp_path / "etcd.log", *etcd))
         stack.enter_context(running(tmp_path / "kubernetes.log", *server))
         # The roles that it has from the start come a little later than its answers.
         role = f"{RIGHTS}/clusterroles/system:auth-delegator"
         eventually(lambda: api.ask("GET", role))
+        api.ask("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
         yield api
 
 
@@ -157,7 +166,6 @@ class Programs:
 
 def test_accounts_log_in(kubernetes: Kubernetes, agents: Any, tmp_path: Path) -> None:
     agent = agents("-dev", f"-hcl={json.dumps({'acl': LOCKED})}")
-    kubernetes.ask("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
     for name in ("consul", "web", "guest"):
         kubernetes.add_account(name)
     kubernetes.allow("system:auth-delegator", "consul")
@@ -197,3 +205,83 @@ def test_accounts_log_in(kubernetes: Kubernetes, agents: Any, tmp_path: Path) ->
     kept = kubernetes.token("web")
     kubernetes.ask("DELETE", "/api/v1/namespaces/shop/serviceaccounts/web")
     assert programs.login(kept).returncode == 1
+
+
+def add_pod(kubernetes, name, address, *, app="consul", ready="True", port=""):
+    """Create a pod and set its status, as a kubelet would."""
+    pods = "/api/v1/namespaces/shop/pods"
+    annotations = {"consul.hashicorp.com/auto-join-port": port} if port else {}
+    ports = [{"name": "serflan", "containerPort": 8301, "hostPort": 9301}]
+    pod = {
+        "metadata": {"name": name, "labels": {"app": app}, "annotations": annotations},
+        "spec": {
+            "serviceAccountName": "joiner",
+            "containers": [{"name": "c", "image": "none", "ports": ports}],
+        },
+    }
+    pod = kubernetes.ask("POST", pods, pod)
+    pod["status"] |= {
+        "phase": "Running",
+        "podIP": address,
+        "hostIP": "127.0.2.1",
+        "conditions": [{"type": "Ready", "status": ready}],
+    }
+    kubernetes.ask("PUT", f"{pods}/{name}/status", pod)
+
+
+def test_auto_join_finds_ready_pods(kubernetes, agents, tmp_path, monkeypatch):
+    server = agents("-dev")
+    kubernetes.add_account("joiner")
+    lan = str(server.ports["serf_lan"])
+    add_pod(kubernetes, "server", "127.0.0.1", app="server", port=lan)
+    add_pod(kubernetes, "a", "127.0.1.1")
+    add_pod(kubernetes, "b", "127.0.1.2", port="serflan")
+    add_pod(kubernetes, "c", "127.0.1.3", ready="False")
+    add_pod(kubernetes, "d", "127.0.1.4", port="nosuch")
+
+    def found(settings=""):
+        entry = f"provider=k8s namespace=shop label_selector=app=consul {settings}"
+        try:
+            return asyncio.run(discover(entry))
+        except DiscoverError as error:
+            return str(error)
+
+    # Inside a pod, the provider uses the pod's service account.
+    (tmp_path / "ca.crt").write_text(kubernetes.authority)
+    (tmp_path / "token").write_text(kubernetes.token("joiner"))
+    monkeypatch.setattr(kubeconfig, "SERVICE_ACCOUNT", tmp_path)
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "missing"))
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", kubernetes.url.rpartition(":")[2])
+    assert 'cannot list resource "pods"' in found()
+    rule = {"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]}
+    role = {"metadata": {"name": "pods"}, "rules": [rule]}
+    kubernetes.ask("POST", f"{RIGHTS}/clusterroles", role)
+    kubernetes.allow("pods", "joiner")
+    eventually(found, lambda result: result == ["127.0.1.1", "127.0.1.2:8301"])
+    assert found("host_network=true") == ["127.0.2.1", "127.0.2.1:9301"]
+    assert found("field_selector=metadata.name=a") == ["127.0.1.1"]
+
+    ca = base64.b64encode(kubernetes.authority.encode()).decode()
+    cluster = {"server": kubernetes.url, "certificate-authority-data": ca}
+    config = {
+        "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "k", "user": "u"}}],
+        "clusters": [{"name": "k", "cluster": cluster}],
+        "users": [{"name": "u", "user": {"tokenFile": "token"}}],
+    }
+    (file := tmp_path / "kubeconfig").write_text(json.dumps(config))
+    entry = f"provider=k8s kubeconfig={file} namespace=shop label_selector=app=server"
+    agents(f"-data-dir={tmp_path / 'data'}", f"-retry-join={entry}", node="c1")
+    server.eventually("/v1/agent/members", lambda members: len(members) == 2)
+
+    # The denial shows that the API server authenticated the client certificate.
+    config["users"][0]["user"] = {
+        "client-certificate": kubernetes.client.cert_file,
+        "client-key": kubernetes.client.key_file,
+    }
+    file.write_text(json.dumps(config))
+    assert 'User "server.dc1.consul" cannot list' in found(f"kubeconfig={file}")
+    del cluster["certificate-authority-data"]
+    file.write_text(json.dumps(config))
+    assert "CERTIFICATE_VERIFY_FAILED" in found(f"kubeconfig={file}")

@@ -165,7 +165,7 @@ def validate_main(flags: ParsedFlags) -> int:
     """Check configuration files; return the exit status."""
     from dataclasses import replace
 
-    from pyconsul.agent.preflight import validate_config
+    from pyconsul.agent.preflight import validate_config, validate_join_entries
 
     kind = flags.options.get("config_format", "")
     if kind not in ("", "hcl", "json"):
@@ -185,6 +185,7 @@ def validate_main(flags: ParsedFlags) -> int:
         config = build(flags, facts)
         warning_texts = list(config.warnings)
         validate_config(replace(config, enable_local_script_checks=True), warning_texts)
+        validate_join_entries(config)
     except ConsulError as error:
         return _fail(f"Config validation failed: {error}")
     if not flags.options.get("quiet"):

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul.agent.cluster.bootstrap_entries import BootstrapEntries
+from pyconsul.agent.join_providers import DiscoverError, is_provider, parse_entry
 from pyconsul.agent.local.from_files import validate_definitions
 from pyconsul.agent.watches.plans import read_watches
 from pyconsul.config.model import AgentConfig
@@ -24,6 +25,29 @@ def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]
     BootstrapEntries(config)
     validate_definitions(config)
     return plans
+
+
+def validate_join_entries(config: AgentConfig) -> None:
+    """Raise ``StartError`` for a cloud auto-join entry that can never find an address.
+
+    Only ``pyconsul validate`` calls this. A running agent logs such an entry on every
+    join attempt instead, because its other entries can still succeed.
+    """
+    entries = {
+        "retry_join": config.retry_join,
+        "retry_join_wan": config.retry_join_wan,
+        "start_join": config.start_join,
+        "start_join_wan": config.start_join_wan,
+        "auto_config.server_addresses": config.raw.get("auto_config", {}).get(
+            "server_addresses", ()
+        ),
+    }
+    for key, texts in entries.items():
+        for text in filter(is_provider, texts):
+            try:
+                parse_entry(text)
+            except DiscoverError as error:
+                raise StartError(f"{key}: {error}") from None
 
 
 def _validate_policies(config: AgentConfig) -> None:

@@ -7,6 +7,7 @@ names each provider's module, which is imported on first use.
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import cast
@@ -18,18 +19,18 @@ Provider = Callable[[Settings], Awaitable[list[str]]]
 
 PROVIDERS: Mapping[str, str] = {
     "aws": "aws",
+    "azure": "azure",
     "dns-srv": "srv",
     "exec": "command",
     "file": "file",
+    "gce": "gce",
+    "k8s": "kubernetes",
     "srv": "srv",
 }
 UNSUPPORTED_PROVIDERS = frozenset(
     (
         "aliyun",
-        "azure",
         "digitalocean",
-        "gce",
-        "k8s",
         "linode",
         "mdns",
         "os",
@@ -56,8 +57,20 @@ def is_provider(text: str) -> bool:
 
 async def discover(text: str) -> list[str]:
     """Return the addresses that an auto-join entry finds; raises ``DiscoverError``."""
+    module, settings = parse_entry(text)
+    # Some providers import large libraries, which would block the event loop.
+    loaded = await asyncio.to_thread(importlib.import_module, f"{__name__}.{module}")
+    found = await cast("Provider", loaded.find)(settings)
+    return list(dict.fromkeys(found))[:MOST_ADDRESSES]
+
+
+def parse_entry(text: str) -> tuple[str, Settings]:
+    """Return the name of an auto-join entry's provider module, and its settings.
+
+    Raises ``DiscoverError`` if the syntax is invalid or the provider does not exist.
+    """
     settings = parse_settings(text)
-    name = settings.get("provider", "")
+    name = settings.pop("provider", "")
     if not name:
         raise DiscoverError("discover: no provider")
     module = PROVIDERS.get(name)
@@ -67,12 +80,8 @@ async def discover(text: str) -> list[str]:
             raise DiscoverError(
                 f"discover: provider {name} is not supported (available: {known})"
             )
-        raise DiscoverError(f"discover: unknown provider {name}")
-    loaded = importlib.import_module(f"{__name__}.{module}")
-    find = cast("Provider", loaded.find)
-    rest = {key: value for key, value in settings.items() if key != "provider"}
-    found = await find(rest)
-    return list(dict.fromkeys(found))[:MOST_ADDRESSES]
+        raise DiscoverError(f"discover: unknown provider {name} (available: {known})")
+    return module, settings
 
 
 def parse_settings(text: str) -> dict[str, str]:

@@ -44,10 +44,10 @@ def test_settings_are_read_with_quotes_and_escapes() -> None:
 
 
 def test_unknown_providers_are_named() -> None:
-    assert refused("provider=nope") == "discover: unknown provider nope"
-    assert refused("provider=azure tag_name=x") == (
-        "discover: provider azure is not supported "
-        "(available: aws, dns-srv, exec, file, srv)"
+    available = "(available: aws, azure, dns-srv, exec, file, gce, k8s, srv)"
+    assert refused("provider=nope") == f"discover: unknown provider nope {available}"
+    assert refused("provider=linode tag_name=x") == (
+        f"discover: provider linode is not supported {available}"
     )
     assert refused("provider= x=1") == "discover: no provider"
 
@@ -251,7 +251,7 @@ def test_a_failing_provider_leaves_the_others(
     file.write_text("10.0.0.1")
     entries = ["provider=nope", f"provider=file path={file}", "10.0.0.2"]
     assert asyncio.run(discovered(entries, "LAN")) == ["10.0.0.1", "10.0.0.2"]
-    assert 'error="discover: unknown provider nope"' in caplog.text
+    assert 'error="discover: unknown provider nope (' in caplog.text
     with pytest.raises(Exception, match="No servers to join"):
         asyncio.run(discovered(["provider=nope"], "LAN"))
 

@@ -1,0 +1,149 @@
+"""The HTTP client of the cloud auto-join providers that call a JSON API.
+
+Each provider needs only one or two requests, so it calls the API directly. The vendors'
+SDKs are large, and they query the instance metadata service without being asked to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncGenerator, Mapping
+from typing import Any, TypeVar
+
+import httpx
+import msgspec
+
+from pyconsul.agent.join_providers import DiscoverError, Settings
+
+T = TypeVar("T")
+
+TIMEOUT_S = 30.0
+"""The default time limit for one discovery, including all of its requests."""
+RESPONSE_BYTES_MAX = 16 << 20
+_REASON_MAX = 300
+
+
+class Token(msgspec.Struct):
+    """The response of an OAuth 2.0 token endpoint."""
+
+    access_token: str
+
+
+class _Failure(msgspec.Struct):
+    """An error response of Kubernetes, a cloud API or an OAuth 2.0 endpoint."""
+
+    message: str = ""
+    error_description: str = ""
+    error: _Failure | str = ""
+
+    def reason(self) -> str:
+        inner = self.error if isinstance(self.error, str) else self.error.reason()
+        return self.message or self.error_description or inner
+
+
+class Api:
+    """Sends a provider's requests. Every failure raises ``DiscoverError``."""
+
+    def __init__(self, provider: str, client: httpx.AsyncClient) -> None:
+        self._prefix = f"discover-{provider}"
+        self._client = client
+
+    async def fetch(
+        self, url: str, kind: type[T], method: str = "GET", **options: Any
+    ) -> T:
+        """Return the JSON response as a ``kind``; ``options`` are passed to httpx."""
+        body = await self.fetch_bytes(url, method, **options)
+        try:
+            return msgspec.json.decode(body, type=kind)
+        except (msgspec.DecodeError, RecursionError) as error:
+            text = f"{self._prefix}: unexpected response from {_shown(url)}: {error}"
+            raise DiscoverError(text) from None
+
+    async def fetch_bytes(self, url: str, method: str = "GET", **options: Any) -> bytes:
+        """Return the body of a successful response. Redirects are not followed."""
+        where, body = f"{self._prefix}: {_shown(url)}", bytearray()
+        try:
+            async with self._client.stream(method, url, **options) as response:
+                async for piece in response.aiter_bytes():
+                    body += piece
+                    if len(body) > RESPONSE_BYTES_MAX:
+                        raise DiscoverError(
+                            f"{where} returned more than {RESPONSE_BYTES_MAX} bytes"
+                        )
+        except (httpx.LocalProtocolError, UnicodeError):
+            # The original message would show the header, which contains the token.
+            raise DiscoverError(f"{where}: the token has invalid characters") from None
+        except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+            reason = str(error) or type(error).__name__
+            raise DiscoverError(f"{where}: {reason}") from None
+        if (status := response.status_code) != 200:
+            raise DiscoverError(f"{where} returned status {status}{_reason(body)}")
+        return bytes(body)
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    provider: str, tls: ssl.SSLContext | None = None, *, proxies: bool = True
+) -> AsyncGenerator[Api]:
+    """Yield an ``Api``, which uses the environment's proxy settings if ``proxies``."""
+    try:
+        # Loading the system's CA certificates would block the event loop.
+        client = await asyncio.to_thread(
+            lambda: httpx.AsyncClient(
+                verify=tls or ssl.create_default_context(),
+                trust_env=proxies,
+                timeout=None,
+            )
+        )
+    except (ValueError, ImportError, httpx.InvalidURL):
+        text = f"discover-{provider}: the proxy in the environment is not supported"
+        raise DiscoverError(text) from None
+    async with client:
+        yield Api(provider, client)
+
+
+@contextlib.asynccontextmanager
+async def time_limit(provider: str, seconds: float) -> AsyncGenerator[None]:
+    """Raise ``DiscoverError`` if the block takes longer than ``seconds``."""
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        text = f"discover-{provider}: timed out after {seconds:g}s"
+        raise DiscoverError(text) from None
+
+
+def bearer(token: str) -> Mapping[str, str]:
+    """Return the header that sends an access token."""
+    return {"Authorization": f"Bearer {token}"}
+
+
+def metadata_url(provider: str, settings: Settings, default: str) -> str:
+    """Return the instance metadata service's URL, or ``""`` unless it is enabled.
+
+    The ``metadata`` setting is ``true`` for the ``default`` URL, or another URL.
+    """
+    given = settings.get("metadata", "false")
+    if given.startswith(("http://", "https://")):
+        return given.rstrip("/")
+    if given not in ("true", "false"):
+        text = f"discover-{provider}: metadata must be true, false or a URL"
+        raise DiscoverError(text)
+    return default if given == "true" else ""
+
+
+def _shown(url: str) -> str:
+    """Return a URL without its credentials and query string."""
+    scheme, separator, rest = url.partition("?")[0].partition("://")
+    host, slash, path = rest.partition("/")
+    return scheme + separator + host.rpartition("@")[2] + slash + path
+
+
+def _reason(body: bytearray) -> str:
+    try:
+        reason = msgspec.json.decode(body, type=_Failure).reason()
+    except (msgspec.DecodeError, RecursionError):
+        return ""
+    return f": {' '.join(reason[:_REASON_MAX].split())}" if reason else ""

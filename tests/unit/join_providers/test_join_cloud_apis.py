@@ -1,0 +1,250 @@
+"""The GCE, Azure and Kubernetes join providers, against stand-ins on loopback."""
+
+import asyncio
+import json
+import os
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
+from urllib.parse import parse_qsl
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from pyconsul.agent.join_providers import DiscoverError, azure, discover, gce, rest
+
+INSTANCES = "/compute/v1/projects/shop/aggregated/instances"
+INTERFACES = "/subscriptions/sub/providers/Microsoft.Network/networkInterfaces"
+TOKEN = {"access_token": "t0ken"}
+
+
+@pytest.fixture(autouse=True)
+def cloud(monkeypatch, tmp_path):
+    """A server that replaces every default endpoint, including the metadata service."""
+    responses, requests = {}, []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            path, _, query = self.path.partition("?")
+            form = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+            values = dict(parse_qsl(form or query))
+            requests.append(SimpleNamespace(values=values, headers=self.headers))
+            body = responses[path].pop(0)
+            status, body = body if isinstance(body, tuple) else (200, body)
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(
+                body if isinstance(body, bytes) else json.dumps(body).encode()
+            )
+
+        do_POST = do_GET
+
+        def log_message(self, *_):
+            pass
+
+    for name in list(os.environ):
+        if name.startswith(("ARM_", "AZURE_", "GOOGLE_", "KUBE")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("no_proxy", "*")
+    # The stand-in has no TLS, and loading the system's CAs is slow.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        for module in (gce, azure):
+            monkeypatch.setattr(module, "ENDPOINT", url)
+            monkeypatch.setattr(module, "METADATA", url)
+        monkeypatch.setattr(azure, "LOGIN_ENDPOINT", url)
+        thread = threading.Thread(target=server.serve_forever, args=(0.001,))
+        thread.start()
+        yield SimpleNamespace(url=url, responses=responses, requests=requests)
+        server.shutdown()
+        thread.join()
+
+
+def found(entry):
+    return asyncio.run(discover(entry))
+
+
+def error_of(entry):
+    with pytest.raises(DiscoverError) as caught:
+        found(entry)
+    return str(caught.value)
+
+
+def instance(address, tag="consul", status="RUNNING", **labels):
+    return {
+        "status": status,
+        "tags": {"items": [tag]},
+        "labels": labels,
+        "networkInterfaces": [{"networkIP": address}, {"networkIP": "127.9.9.9"}],
+    }
+
+
+def interface(address, tags=None):
+    configuration = {"properties": {"privateIPAddress": address}}
+    return {"tags": tags, "properties": {"ipConfigurations": [configuration]}}
+
+
+def test_gce_signs_in_with_a_key_and_selects_by_tag_and_zone(cloud, tmp_path):
+    key = rsa.generate_private_key(65537, 2048)
+    pem = key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    )
+    account = {
+        "type": "service_account",
+        "project_id": "shop",
+        "client_email": "consul@shop.test",
+        "private_key": pem.decode(),
+        "token_uri": f"{cloud.url}/token",
+    }
+    (file := tmp_path / "key.json").write_text(json.dumps(account))
+    first = [
+        instance("127.0.1.1"),
+        instance("127.0.1.2", tag="web"),
+        instance("127.0.1.3", status="TERMINATED"),
+    ]
+    second = {
+        "zones/eu-b": {"instances": [instance("127.0.1.4")]},
+        "zones/eu-c": {"warning": {"code": "NO_RESULTS_ON_PAGE"}},
+        "zones/not-eu-a": {"instances": [instance("127.0.1.5")]},
+    }
+    cloud.responses["/token"] = [TOKEN]
+    cloud.responses[INSTANCES] = [
+        {"items": {"zones/eu-a": {"instances": first}}, "nextPageToken": "2"},
+        {"items": second},
+    ]
+    entry = f"provider=gce tag_value=consul zone_pattern=eu-.* credentials_file={file}"
+    assert found(entry) == ["127.0.1.1", "127.0.1.4"]
+    login, _, last = cloud.requests
+    claims = jwt.decode(
+        login.values["assertion"],
+        key.public_key(),
+        ["RS256"],
+        audience=account["token_uri"],
+    )
+    assert claims["iss"] == "consul@shop.test"
+    assert last.values["pageToken"] == "2"
+    assert last.headers["Authorization"] == "Bearer t0ken"
+
+
+def test_gce_uses_the_metadata_service_only_if_it_is_enabled(cloud):
+    entry = "provider=gce label_key=role label_value=server"
+    assert "metadata=true" in error_of(entry)
+    assert cloud.requests == []
+    base = "/computeMetadata/v1"
+    cloud.responses[f"{base}/instance/service-accounts/default/token"] = [TOKEN]
+    cloud.responses[f"{base}/project/project-id"] = [b"shop"]
+    instances = [instance("127.0.1.1", role="server"), instance("127.0.1.2", role="x")]
+    cloud.responses[INSTANCES] = [{"items": {"zones/a": {"instances": instances}}}]
+    assert found(f"{entry} metadata=true") == ["127.0.1.1"]
+    assert cloud.requests[0].headers["Metadata-Flavor"] == "Google"
+
+
+def test_azure_signs_in_with_a_secret_and_selects_by_tag(cloud, monkeypatch):
+    monkeypatch.setenv("ARM_CLIENT_SECRET", "s3cret")
+    cloud.responses["/ten/oauth2/v2.0/token"] = [TOKEN]
+    cloud.responses[INTERFACES] = [
+        {
+            "value": [
+                interface("127.0.1.1", {"role": "consul"}),
+                interface("127.0.1.2"),
+            ],
+            "nextLink": f"{cloud.url}/next?skip=2",
+        }
+    ]
+    cloud.responses["/next"] = [{"value": [interface("127.0.1.3", {"role": "consul"})]}]
+    assert found(
+        "provider=azure tag_name=role tag_value=consul subscription_id=sub "
+        "tenant_id=ten client_id=app"
+    ) == ["127.0.1.1", "127.0.1.3"]
+    login, _, last = cloud.requests
+    assert login.values["client_secret"] == "s3cret"
+    assert login.values["scope"] == f"{cloud.url}/.default"
+    assert last.values == {"skip": "2"}
+    assert last.headers["Authorization"] == "Bearer t0ken"
+
+
+def test_azure_uses_a_managed_identity_only_if_it_is_enabled(cloud):
+    entry = "provider=azure resource_group=g vm_scale_set=s subscription_id=sub"
+    assert "metadata=true" in error_of(entry)
+    assert cloud.requests == []
+    cloud.responses["/metadata/identity/oauth2/token"] = [TOKEN]
+    cloud.responses[
+        "/subscriptions/sub/resourceGroups/g/providers/Microsoft.Compute"
+        "/virtualMachineScaleSets/s/networkInterfaces"
+    ] = [{"value": [interface("127.0.1.1")]}]
+    assert found(f"{entry} metadata=true") == ["127.0.1.1"]
+    assert cloud.requests[0].headers["Metadata"] == "true"
+
+
+def test_azure_failures_have_a_reason(cloud, monkeypatch):
+    entry = "provider=azure tag_name=a tag_value=b subscription_id=sub metadata=true"
+    cloud.responses["/metadata/identity/oauth2/token"] = [TOKEN] * 4
+    other_host = cloud.url.replace("127.0.0.1", "localhost")
+    cloud.responses[INTERFACES] = [
+        (403, {"error": {"code": "Denied", "message": "no\naccess"}}),
+        b"<html>",
+        {"value": [], "nextLink": f"{other_host}/next"},
+        b" " * 101,
+    ]
+    assert error_of(entry).endswith("returned status 403: no access")
+    assert "unexpected response" in error_of(entry)
+    assert "another host" in error_of(entry)
+    monkeypatch.setattr(rest, "RESPONSE_BYTES_MAX", 100)
+    assert "more than 100 bytes" in error_of(entry)
+
+
+def test_kubernetes_runs_a_credential_plugin_and_follows_pages(cloud, tmp_path):
+    output = json.dumps({"status": {"token": "t0ken"}})
+    plugin = {
+        "apiVersion": "client.authentication.k8s.io/v1",
+        "command": "printenv",
+        "args": ["OUTPUT"],
+        "env": [{"name": "OUTPUT", "value": output}],
+    }
+    config = {
+        "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "k", "user": "u"}}],
+        "clusters": [{"name": "k", "cluster": {"server": cloud.url}}],
+        "users": [{"name": "u", "user": {"exec": plugin}}],
+    }
+    (tmp_path / ".kube").mkdir()
+    (tmp_path / ".kube" / "config").write_text(json.dumps(config))
+    pod = {"metadata": {}, "spec": {}, "status": {"phase": "Running", "podIP": "::1"}}
+    cloud.responses["/api/v1/namespaces/default/pods"] = [
+        {"metadata": {"continue": "2"}, "items": []},
+        {"metadata": {}, "items": [pod]},
+    ]
+    assert found("provider=k8s") == ["::1"]
+    assert cloud.requests[1].values["continue"] == "2"
+    assert cloud.requests[1].headers["Authorization"] == "Bearer t0ken"
+
+
+def test_errors_do_not_quote_a_kubeconfig_file(tmp_path):
+    (file := tmp_path / "config").write_text('users: [{token: "s3cret]')
+    assert error_of(f"provider=k8s kubeconfig={file}") == (
+        f"discover-k8s: {file} is not a kubeconfig file: invalid YAML"
+    )
+
+
+@pytest.mark.parametrize(
+    ("entry", "text"),
+    [
+        ("provider=gce", "tag_value or label_key is missing"),
+        ("provider=gce label_key=a", "set both label_key and label_value"),
+        ("provider=gce tag_value=a zone_pattern=[", "zone_pattern: "),
+        ("provider=gce tag_value=a metadata=yes", "true, false or a URL"),
+        ("provider=gce tag_value=a credentials_file=/no/file", "no such file"),
+        ("provider=azure tag_name=a vm_scale_set=b", "set either"),
+        ("provider=azure tag_name=a tag_value=b", "subscription_id is missing"),
+        ("provider=k8s", "set kubeconfig=PATH"),
+        ("provider=k8s host_network=maybe", "must be true or false"),
+    ],
+)
+def test_invalid_settings_are_named(entry, text):
+    assert text in error_of(entry)
