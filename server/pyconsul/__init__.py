@@ -7,3 +7,6 @@ CONSUL_VERSION = "1.22.0"
 
 It has no suffix, because version constraints such as Nomad's reject pre-releases.
 """
+
+BUILD_DATE = "0001-01-01T00:00:00Z"
+"""The build date that agents report. A Python package has none, so it is Go's zero."""

@@ -77,7 +77,7 @@ SPOKEN = (
     "Consul v1.22.0",
     "Protocol 2 spoken by default, understands 2 to 3 (agent will automatically use "
     "protocol >2 when speaking to compatible agents)",
-    "",
+    "pyconsul v<release>",
 )
 NO_ADDRESS = "At least one address to join must be given"
 USED = (
@@ -168,8 +168,9 @@ SCENES: dict[str, tuple[Step, ...]] = {
             out=(
                 "Usage: pyconsul version [options]",
                 "",
-                "  Prints the Consul version that pyconsul is compatible with.",
-                "  A terminal and -format=json also show pyconsul's own version.",
+                "  Prints the Consul version that pyconsul is compatible with, and "
+                "pyconsul's own",
+                "  version.",
                 "",
                 "Command Options",
                 "",
@@ -213,6 +214,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
                 '   "Version": "1.22.0",',
                 '   "Revision": "",',
                 '   "Prerelease": "",',
+                '   "BuildDate": "0001-01-01T00:00:00Z",',
                 '   "RPC": {',
                 '      "Default": 2,',
                 '      "Min": 2,',
@@ -229,6 +231,22 @@ SCENES: dict[str, tuple[Step, ...]] = {
         Step("members -filter 'Name == n1'", out=(HEAD, MEMBER)),
         Step("members -filter 'Tags.dc == dc1 and Status == 1'", out=(HEAD, MEMBER)),
         Step("members -filter 'Name == n2'", status=2),
+        Step("members -partition=default", out=(HEAD, MEMBER)),
+        Step(
+            "members -partition=team",
+            err=("-partition: Partitions are a Consul Enterprise feature",),
+            status=1,
+        ),
+        Step(
+            "force-leave -wan n1",
+            err=("Error force leaving: <any>No node found with name 'n1'<any>",),
+            status=1,
+        ),
+        Step(
+            "troubleshoot ports -host=127.0.0.1 -ports=http",
+            err=('-ports: "http" is not a port between 1 and 65535',),
+            status=1,
+        ),
         Step(
             "members -filter 'Bad == 1'",
             err=(
@@ -261,6 +279,11 @@ SCENES: dict[str, tuple[Step, ...]] = {
             out=("Registered service: gate",),
         ),
         Step("catalog services", out=("consul", "gate", "sock")),
+        Step(
+            "catalog services -peer=west",
+            err=("Error listing services: <any>Cluster peering<any>",),
+            status=1,
+        ),
         Step(
             "catalog services -node-meta=a",
             err=(
@@ -383,6 +406,13 @@ SCENES: dict[str, tuple[Step, ...]] = {
         Step("kv get -recurse foo", out=("foo/bar/baz:1", "foo/x/y:1")),
     ),
     "operator": (
+        Step(
+            "operator raft list-peers -detailed",
+            out=(
+                "Node<any>RaftProtocol  Commit Index  Trails Leader By",
+                "n1<any>leader  true   3<any>  -",
+            ),
+        ),
         Step(
             "operator autopilot set-config -redundancy-zone-tag=zone "
             "-disable-upgrade-migration -upgrade-version-tag=v",
@@ -593,6 +623,18 @@ SCENES: dict[str, tuple[Step, ...]] = {
         ),
         Step(
             "debug -capture=nope", status=1, err=(CAPTURE + "target not found: nope",)
+        ),
+        Step(
+            "debug -since=5m -capture=logs -output=recent",
+            out=(
+                "==> Starting debugger and capturing static information...",
+                "     Agent Version: '1.22.0'",
+                "             Since: '5m0s'",
+                "            Output: 'recent.tar.gz'",
+                "           Capture: 'logs'",
+                "==> Error capturing: -since needs an agent with a log_file<any>",
+                "    Saved debug archive: recent.tar.gz",
+            ),
         ),
         Step("debug extra", status=1, err=("Too many arguments (expected 0, got 1)",)),
         Step(

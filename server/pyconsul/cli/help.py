@@ -134,6 +134,8 @@ _SYNOPSES = {
     "tls cert": "Creates certificates",
     "tls cert create": "Creates a certificate for an agent or the CLI",
     "topology": "Shows service dependencies or node round-trip times",
+    "troubleshoot": "Diagnoses network problems",
+    "troubleshoot ports": "Checks which TCP ports of a host are open",
     "validate": "Validates configuration files",
     "version": "Prints the version",
     "watch": "Watches for changes and prints them or runs a handler",

@@ -140,6 +140,7 @@ COMMANDS = {
     "tls ca create": "pyconsul.cli.commands.tls.create:CA_CREATE",
     "tls cert create": "pyconsul.cli.commands.tls.create:CERT_CREATE",
     "topology": "pyconsul.cli.commands.topology:TOPOLOGY",
+    "troubleshoot ports": "pyconsul.cli.commands.troubleshoot:PORTS",
     "validate": "pyconsul.cli.commands.agent:VALIDATE",
     "version": "pyconsul.cli.commands.version:VERSION",
     "watch": "pyconsul_watch.cli:WATCH",

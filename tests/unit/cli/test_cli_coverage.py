@@ -60,6 +60,7 @@ UNRECORDED = {
     "connect proxy",
     "connect redirect-traffic",
     "secure-init",
+    "troubleshoot ports",
 }
 """What no case shows succeed; ``test_cli_acl.py`` and its like have it."""
 ASKING = {name for name in COMMANDS if not name.startswith("completion")}

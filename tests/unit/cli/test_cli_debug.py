@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tarfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -137,3 +138,20 @@ def test_durations_are_printed_as_go_does() -> None:
     assert [text(one) for one in (5.0, 90.0, 120.0, 3600.0, 0.5)] == [
         "5s", "1m30s", "2m0s", "1h0m0s", "0.5s",
     ]  # fmt: skip
+
+
+def test_since_captures_once_with_the_recent_log_lines(agent, run, short, tmp_path):
+    prepare(agent)
+    logging = {"Logging": {"LogFilePath": str(tmp_path / "agent.log")}}
+    agent.answer("GET /v1/agent/self", SELF | {"DebugConfig": logging})
+    now = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
+    rotated = f"{now}.000Z [WARN] rotated\n  continued\n"
+    current = f'{{"@level":"info","@timestamp":"{now}.000000Z"}}\n'
+    old = "2020-01-01T00:00:00.000Z [INFO] old\n  continued\n"
+    (tmp_path / "agent-1700000000.log").write_text(old + rotated)
+    (tmp_path / "agent.log").write_text(current)
+    flags = ("-capture=logs", "-capture=metrics", "-archive=false", "-output=out")
+    assert run("debug", "-since=1h", *flags)[0] == 0
+    assert (tmp_path / "out" / "consul.log").read_text() == rotated + current
+    assert (tmp_path / "out" / "metrics.json").exists()
+    assert short == []

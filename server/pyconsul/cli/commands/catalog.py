@@ -98,6 +98,7 @@ _SERVICES_FLAGS = (
         PAIR,
         multiple=True,
     ),
+    Flag("peer", "Print the services of this cluster peer. Peering is not supported."),
     Flag("tags", "Also print each service's tags.", BOOL),
 )
 
@@ -107,6 +108,8 @@ def _services(flags: Flags) -> int:
     query: dict[str, str | list[str]] = {}
     if flags.mapping("node-meta"):
         query["node-meta"] = [f"{k}:{v}" for k, v in flags.mapping("node-meta").items()]
+    if flags.text("peer"):
+        query["peer"] = flags.text("peer")
     node = flags.text("node")
     client = AgentClient(flags)
     failing = "Error listing services"

@@ -18,6 +18,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, require_arguments
+from pyconsul.cli.commands.debug_logs import lines_since, log_files
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, DURATION, Flag
@@ -57,6 +58,12 @@ _FLAGS = (
         "Name of the output directory, or of the archive without its extension. "
         "The default is consul-debug-TIMESTAMP.",
     ),
+    Flag(
+        "since",
+        "Capture once instead of at intervals, and include this much history from the "
+        "agent's log_file. Run the command on the agent's host.",
+        DURATION,
+    ),
 )
 
 
@@ -70,7 +77,10 @@ def _debug(flags: Flags) -> int:
     try:
         capture.static()
         with contextlib.suppress(KeyboardInterrupt):
-            capture.intervals()
+            if capture.since:
+                capture.history()
+            else:
+                capture.intervals()
         capture.write_index()
         if capture.archive:
             _pack(capture.directory)
@@ -95,7 +105,9 @@ class _Capture:
         self.archive = flags.switch("archive")
         self.directory = flags.text("output") or f"consul-debug-{int(time.time())}"
         self.output = self.directory + (_ARCHIVE if self.archive else "")
+        self.since = flags.seconds("since")
         self._version = ""
+        self._log_file = ""
 
     def check(self) -> None:
         """Check that the debug capture can run, and read the agent's version.
@@ -108,6 +120,8 @@ class _Capture:
             raise _invalid(f"duration must be longer than {_MIN_DURATION_S:.0f}s")
         if self._interval < _MIN_INTERVAL_S:
             raise _invalid(f"interval must be longer than {_MIN_INTERVAL_S:.0f}s")
+        if self.since < 0:
+            raise _invalid("since must not be negative")
         for target in self._targets:
             if target not in TARGETS:
                 raise _invalid(f"target not found: {target}")
@@ -119,6 +133,8 @@ class _Capture:
         ).record()
         config = cast("dict[str, str]", (about or {}).get("Config") or {})
         self._version = config.get("Version", "")
+        runtime = cast("dict[str, dict[str, str]]", (about or {}).get("DebugConfig"))
+        self._log_file = (runtime or {}).get("Logging", {}).get("LogFilePath", "")
         if "pprof" in self._targets and not self._is_available("/debug/pprof/"):
             self._targets.remove("pprof")
             line(
@@ -138,8 +154,11 @@ class _Capture:
     def describe(self) -> None:
         """Print a summary of the capture settings."""
         line(f"     Agent Version: '{self._version}'")
-        line(f"          Interval: '{self._interval_text}'")
-        line(f"          Duration: '{self._duration_text}'")
+        if self.since:
+            line(f"             Since: '{_seconds_text(self.since)}'")
+        else:
+            line(f"          Interval: '{self._interval_text}'")
+            line(f"          Duration: '{self._duration_text}'")
         line(f"            Output: '{self.output}'")
         line(f"           Capture: '{', '.join(self._targets)}'")
 
@@ -162,7 +181,31 @@ class _Capture:
             "duration": self._duration_text,
             "targets": self._targets,
         }
+        if self.since:
+            about["since"] = _seconds_text(self.since)
         self._write("index.json", json.dumps(about, indent=2).encode() + b"\n")
+
+    def history(self) -> None:
+        """Capture the current metrics and profiles, and the recent log lines."""
+        tasks: list[Callable[[], None]] = []
+        if "metrics" in self._targets:
+            tasks.append(lambda: self._get("/v1/agent/metrics", "", "metrics.json"))
+        if "logs" in self._targets:
+            tasks.append(self._recent_logs)
+        if "pprof" in self._targets:
+            tasks += [
+                lambda: self._get("/debug/pprof/heap", "", "heap.prof"),
+                lambda: self._get("/debug/pprof/goroutine", "", "goroutine.prof"),
+            ]
+        for failure in _run_concurrently(tasks):
+            line(f"==> Error capturing: {failure}")
+
+    def _recent_logs(self) -> None:
+        paths = log_files(self._log_file)
+        if not paths:
+            raise CommandError("-since needs an agent with a log_file on this host")
+        with open(os.path.join(self.directory, "consul.log"), "wb") as file:
+            file.writelines(lines_since(paths, time.time() - self.since))
 
     def intervals(self) -> None:
         """Capture metrics, logs and profiles at each interval until the duration

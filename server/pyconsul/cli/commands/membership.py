@@ -46,6 +46,7 @@ def _matching(pattern: str) -> Set[str]:
 _MEMBERS_FLAGS = (
     Flag("detailed", "Print all tags of each member.", BOOL),
     Flag("filter", "Print only the members that match this filter expression."),
+    Flag("partition", 'Admin partition to list. Only "default" exists.'),
     Flag("segment", "Print only the members of this network segment."),
     Flag(
         "status",
@@ -61,6 +62,8 @@ _MEMBERS_FLAGS = (
 
 
 def _members(flags: Flags) -> int:
+    if flags.text("partition") not in ("", "default"):
+        raise CommandError("-partition: Partitions are a Consul Enterprise feature")
     wanted = _matching(flags.text("status"))
     # Send -segment even with -wan, so that the agent rejects the combination.
     query = {"wan": "1"} if flags.switch("wan") else {"segment": "_all"}
@@ -176,6 +179,7 @@ def _leave(flags: Flags) -> int:
 
 _FORCE_LEAVE_FLAGS = (
     Flag("prune", "Remove the member from the member list immediately.", BOOL),
+    Flag("wan", "Act only on the WAN pool, where NODE is NAME.DATACENTER.", BOOL),
 )
 
 
@@ -183,7 +187,7 @@ def _force_leave(flags: Flags) -> int:
     if len(flags.operands) != 1:
         raise WrongUsageError("A single node name must be specified to force leave.")
     path = f"/v1/agent/force-leave/{flags.operands[0]}"
-    query = {"prune": "1"} if flags.switch("prune") else {}
+    query = {name: "1" for name in ("prune", "wan") if flags.switch(name)}
     AgentClient(flags).put(path, query, failing="Error force leaving")
     return 0
 

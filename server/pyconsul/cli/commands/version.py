@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-
-from pyconsul import CONSUL_VERSION, __version__
+from pyconsul import BUILD_DATE, CONSUL_VERSION, __version__
 from pyconsul.cli.base import Command, wants_json
 from pyconsul.cli.output import line, print_json
 
@@ -20,22 +18,23 @@ def _version(flags: Flags) -> int:
     if wants_json(flags):
         rpc = {"Default": _DEFAULT, "Min": _LOWEST, "Max": _HIGHEST}
         versions = {"Version": CONSUL_VERSION, "Revision": "", "Prerelease": ""}
-        return print_json({**versions, "RPC": rpc, "Pyconsul": __version__}, 3)
+        build = {"BuildDate": BUILD_DATE, "RPC": rpc, "Pyconsul": __version__}
+        return print_json(versions | build, 3)
     line(f"Consul v{CONSUL_VERSION}")
     line(
         f"Protocol {_DEFAULT} spoken by default, understands {_LOWEST} to "
         f"{_HIGHEST} (agent will automatically use protocol >{_DEFAULT} when "
         "speaking to compatible agents)"
     )
-    # Scripts compare the whole output, which ends with an empty line in Consul.
-    line(f"pyconsul v{__version__}" if sys.stdout.isatty() else "")
+    # This comes last, because scripts read Consul's lines by their position.
+    line(f"pyconsul v{__version__}")
     return 0
 
 
 VERSION = Command(
     "Usage: pyconsul version [options]\n\n"
-    "  Prints the Consul version that pyconsul is compatible with.\n"
-    "  A terminal and -format=json also show pyconsul's own version.",
+    "  Prints the Consul version that pyconsul is compatible with, and pyconsul's own\n"
+    "  version.",
     _version,
     client=False,
     listing=True,

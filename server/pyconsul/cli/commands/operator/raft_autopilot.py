@@ -33,7 +33,9 @@ def _list_peers(flags: Flags) -> int:
     servers = cast("list[Record] | None", found) or []
     if wants_json(flags):
         return print_json(servers)
-    rows = [("Node", "ID", "Address", "State", "Voter", "RaftProtocol")]
+    head = ("Node", "ID", "Address", "State", "Voter", "RaftProtocol")
+    rows: list[tuple[str, ...]] = [(*head, "Commit Index", "Trails Leader By")]
+    leader = next((server for server in servers if server.get("Leader")), None)
     for server in servers:
         state = "leader" if server.get("Leader") else "follower"
         rows.append(
@@ -44,10 +46,23 @@ def _list_peers(flags: Flags) -> int:
                 state,
                 _text(server.get("Voter")),
                 str(server.get("ProtocolVersion") or "<=1"),
+                str(server.get("LastIndex") or "-"),
+                _lag(server, leader),
             )
         )
-    table(rows, {3: STATES})
+    # Scripts parse this table, so the columns of newer Consul versions are opt-in.
+    width = None if flags.switch("detailed") else len(head)
+    table([row[:width] for row in rows], {3: STATES})
     return 0
+
+
+def _lag(server: Record, leader: Record | None) -> str:
+    """Return how many log entries a follower lacks, or ``-`` if that is unknown."""
+    own, newest = server.get("LastIndex"), (leader or {}).get("LastIndex")
+    if server is leader or not own or not newest:
+        return "-"
+    count = max(cast("int", newest) - cast("int", own), 0)
+    return f"{count} commit{'' if count == 1 else 's'}"
 
 
 def _text(value: object) -> str:
@@ -260,6 +275,7 @@ LIST_PEERS = Command(
     "Usage: pyconsul operator raft list-peers [options]\n\n"
     "  Prints the servers of the Raft configuration.",
     _list_peers,
+    (Flag("detailed", "Also print each server's log index and lag.", BOOL),),
     server=True,
     listing=True,
 )
