@@ -48,11 +48,13 @@ def as_recorded(value, exceptions):
         return {key: as_recorded(one, exceptions) for key, one in value.items()}
     if isinstance(value, list):
         added = [one["added_item"] for one in exceptions if "added_item" in one]
-        return [
-            as_recorded(item, exceptions)
+        pairs = [
+            (item, as_recorded(item, exceptions))
             for item in value
             if not any(has_fields(item, fields) for fields in added)
         ]
+        # An item that a pattern removes entirely was not in the recording.
+        return [new for old, new in pairs if new != "" or old == ""]
     if isinstance(value, bytes):
         text = as_recorded(value.decode(errors="surrogateescape"), exceptions)
         return text.encode(errors="surrogateescape")

@@ -101,10 +101,11 @@ INNER = {
         "context": "authmethod change_history lock_delay pending_writes "
         "server_features",
         "catalog_writes": "context",
+        "mesh_enabled": "context",
         "leader": "context catalog_writes",
-        "federation": "context leader",
+        "federation": "context leader mesh_enabled",
         "acl": "authmethod context federation",
-        "connect": "context leader federation",
+        "connect": "context leader federation mesh_enabled",
         ".": ALL,  # catalog, KV, sessions, and the server
     },
     "pyconsul.ui": {

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from pyconsul import __version__
 from pyconsul.agent.cluster.auto_config import fetch_auto_config
 from pyconsul.agent.cluster.log_rules import mark_unversioned_log
 from pyconsul.agent.components import Components, Shutdown
@@ -113,6 +114,7 @@ class Lifecycle:
             except OSError as error:
                 raise StartError(format_os_error(error)) from error
             if parts is not None:
+                log.info("Started pyconsul: version=%s", __version__)
                 log.info("Consul agent running!")
                 await parts.run()
                 self._systemd.stopping()

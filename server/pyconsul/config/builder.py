@@ -157,9 +157,7 @@ class _Builder:
             result_fields |= {"bootstrap": True, "bootstrap_expect": 0}
         validate(result_fields, raw, expect, self._host.max_files)
         self._warnings += warnings(result_fields, raw, expect)
-        self._warnings += unsupported_key_warnings(
-            raw, self._harmless_values(result_fields)
-        )
+        self._warnings += unsupported_key_warnings(raw)
         result_fields["warnings"] = tuple(self._warnings)
         return result_fields
 
@@ -219,7 +217,7 @@ class _Builder:
             "acl_tokens": tokens,
             # Agent certificates are signed by the service mesh CA.
             "connect_enabled": issues_agent_certificates(raw)
-            or bool(raw.get("connect", {}).get("enabled", self._dev)),
+            or bool(raw.get("connect", {}).get("enabled", True)),
             "central_service_config": raw.get("enable_central_service_config", True),
             "raw": raw,
         }
@@ -246,19 +244,6 @@ class _Builder:
         has_acls = fields["acl_enabled"]
         by_acls = fields["acl_default_policy"] if has_acls else "allow"
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
-
-    def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings that must not cause a "not implemented" warning.
-
-        The agent normally logs that warning for each configured key that pyconsul does
-        not implement. The returned dict maps a few such keys to the one value for which
-        no warning is logged, such as ``peering`` to ``{"enabled": True}``.
-        """
-        return {
-            "acl.default_policy": "allow",
-            "peering": {"enabled": True},
-            "primary_datacenter": result_fields["datacenter"],
-        }
 
     def _sections(self) -> dict[str, Any]:
         limits = self._section(Limits, "limits")

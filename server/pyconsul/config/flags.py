@@ -200,14 +200,13 @@ AGENT_FLAGS = _by_name(
     Setting(
         "join",
         "start_join",
-        "Address of an agent to join at start time. Can be specified multiple times.",
+        "Deprecated form of -retry-join. Can be specified multiple times.",
         multiple=True,
     ),
     Setting(
         "join-wan",
         "start_join_wan",
-        "Address of a server to join in the WAN pool at start time. Can be specified "
-        "multiple times.",
+        "Deprecated form of -retry-join-wan. Can be specified multiple times.",
         multiple=True,
     ),
     Setting(

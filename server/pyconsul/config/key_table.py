@@ -81,7 +81,7 @@ _TOPICS = {
     ),
     "Service mesh, CA and config entries": (
         "config_entries connect default_intention_policy "
-        "enable_central_service_config peering xds"
+        "enable_central_service_config enable_xds_load_balancing peering xds"
     ),
     "DNS": "alt_domain dns_config domain recursors",
     "HTTP API, blocking queries and caching": (

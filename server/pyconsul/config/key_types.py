@@ -31,6 +31,10 @@ WAN_GATEWAYS = KeySupport(NOT_IMPLEMENTED, "WAN federation through mesh gateways
 UI = KeySupport(NOT_IMPLEMENTED, "metrics in the web UI")
 ENTERPRISE = KeySupport("Enterprise", "ignored with a warning")
 """Marks a Consul Enterprise key, which is ignored as in Consul's community edition."""
+ENTERPRISE_DEFAULT_ONLY = KeySupport(
+    "Enterprise", 'rejected unless it is empty, false or `"default"`'
+)
+"""Marks a Consul Enterprise key that restricts access, so ignoring it is unsafe."""
 
 
 def no_effect(reason: str) -> KeySupport:

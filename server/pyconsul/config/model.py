@@ -248,7 +248,7 @@ class AgentConfig:
     acl_keeps_tokens: bool = False
     acl_copies_tokens: bool = False
     central_service_config: bool = True
-    connect_enabled: bool = False
+    connect_enabled: bool = True
     prometheus_retention: int = 0
     raft_snapshot_threshold: int = 16384
     raft_snapshot_interval: int = 30 * SECOND
@@ -271,3 +271,11 @@ class AgentConfig:
     """The merged configuration as a dict, for settings that have no field in this
     class.
     """
+
+    def catalog_node_meta(self) -> dict[str, str]:
+        """Return ``node_meta`` together with the keys that every agent adds."""
+        return {
+            **self.node_meta,
+            "consul-network-segment": self.segment,
+            "consul-version": self.version,
+        }

@@ -13,6 +13,7 @@ from pyconsul.config.key_types import (
     BYTES,
     DURATION,
     ENTERPRISE,
+    ENTERPRISE_DEFAULT_ONLY,
     GRPC,
     LS,
     MESH,
@@ -51,6 +52,9 @@ _TELEMETRY = Obj(
         ),
         "disable_hostname": B(
             "Omits the host name from the names of gauge metrics.", default="false"
+        ),
+        "disable_per_tenancy_usage_metrics": B(
+            "", no_effect("there are no namespaces or partitions to report on")
         ),
         "dogstatsd_addr": S(
             "Address (`host:port`) of a DogStatsD server that receives tagged "
@@ -100,8 +104,8 @@ _CERT_FILE = S(
 )
 _KEY_FILE = S("PEM file with the private key for `cert_file`.")
 _MIN_VERSION = S(
-    "Minimum TLS version: `tls12` or `tls13`. Older versions are not supported; "
-    "`tls10` and `tls11` are treated as `tls12`.",
+    "Minimum TLS version: `tls12` (`TLSv1_2`) or `tls13` (`TLSv1_3`). Older versions "
+    "and `TLS_AUTO` are treated as `tls12`.",
     default="tls12",
 )
 _CIPHERS = S(
@@ -197,11 +201,10 @@ _TLS = obj(
                 "", no_effect("the gRPC listeners make no outgoing connections")
             ),
             "use_auto_cert": B(
-                "",
-                no_effect(
-                    "the certificate issued by the servers is used if "
-                    "`cert_file` is not set"
-                ),
+                "Makes `ports.grpc` require TLS with the certificate issued by the "
+                "servers, if HTTPS is enabled and `ports.grpc_tls` is not set. TLS "
+                "connections always get that certificate if `cert_file` is not set.",
+                default="false",
             ),
         },
         {},
@@ -292,6 +295,10 @@ _LOG_STORE = obj(
     wal=obj(segment_size_mb=I),
     verification=obj(enabled=B, interval=S),
 )
+_INTERNAL = no_effect("Consul uses this key only for its own builds and tests")
+_HTTP_TIMEOUT = DURATION(
+    "", no_effect("HTTP timeouts are fixed and never end a blocking query")
+)
 
 
 def _gossip(*defaults: str) -> Obj:
@@ -355,6 +362,8 @@ SCHEMA = obj(
             "token's permissions for this duration instead.",
             default="`token_ttl`",
         ),
+        disabled_ttl=S("", no_effect("Consul no longer uses it")),
+        msp_disable_bootstrap=B("", ENTERPRISE_DEFAULT_ONLY),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
         enable_token_replication=B(
             "In a secondary datacenter, replicates global tokens from "
@@ -441,6 +450,7 @@ SCHEMA = obj(
         "How long other agents keep this client agent in their member lists after it "
         "fails. With 0, they use their own `reconnect_timeout`."
     ),
+    ae_interval=DURATION("", _INTERNAL),
     alt_domain=S("Additional domain that the DNS interface serves."),
     audit=ANY("", ENTERPRISE),
     auto_config=_AUTO_CONFIG,
@@ -491,6 +501,7 @@ SCHEMA = obj(
     bootstrap_expect=I(
         "Number of servers to wait for before bootstrapping the cluster."
     ),
+    build_date=S("", _INTERNAL),
     ca_file=_CA_FILE,
     ca_path=_CA_PATH,
     cache=obj(
@@ -510,6 +521,8 @@ SCHEMA = obj(
         "Health check definitions. A check belongs to the node unless it sets "
         "`service_id`."
     ),
+    check_deregister_interval_min=DURATION("", _INTERNAL),
+    check_reap_interval=DURATION("", _INTERNAL),
     check_output_max_size=BYTES(
         "Maximum size of a check's output. Longer output is truncated."
     ),
@@ -531,8 +544,9 @@ SCHEMA = obj(
     connect=obj(
         enabled=B(
             "Enables the service mesh CA, which issues certificates for services and "
-            "agents.",
-            default="false; true with `-dev`",
+            "agents. The default takes effect when no server of the datacenter runs "
+            "Consul 1.10 or earlier, or pyconsul 0.1.",
+            default="true",
         ),
         ca_provider=S(
             'CA provider that holds the root key: "consul" (built-in) or "vault".',
@@ -543,6 +557,7 @@ SCHEMA = obj(
             "`PUT /v1/connect/ca/configuration`."
         ),
         enable_mesh_gateway_wan_federation=B("", WAN_GATEWAYS),
+        enable_serverless_plugin=B("", no_effect("Consul no longer uses it")),
         test_ca_leaf_root_change_spread=S("", MESH),
     ),
     data_dir=S(
@@ -571,6 +586,9 @@ SCHEMA = obj(
     ),
     disable_keyring_file=B(
         "Keeps gossip encryption keys only in memory, without writing a keyring file."
+    ),
+    disable_kv_key_validation=B(
+        "", no_effect("KV keys can always start or end with a space")
     ),
     disable_remote_exec=B("Ignores remote execution requests from `pyconsul exec`."),
     disable_update_check=B("", no_effect("pyconsul never checks for updates")),
@@ -652,6 +670,7 @@ SCHEMA = obj(
         "caller that can register a check can then run programs on the host."
     ),
     enable_syslog=B("Sends logs to syslog in addition to the console."),
+    enable_xds_load_balancing=B("", GRPC),
     encrypt=S("Gossip encryption key, in base64. Generate one with `pyconsul keygen`."),
     encrypt_verify_incoming=B("Drops unencrypted incoming gossip."),
     encrypt_verify_outgoing=B(
@@ -672,6 +691,10 @@ SCHEMA = obj(
         max_header_bytes=BYTES(
             "Maximum size of a request line and its headers. 0 means 1 MiB."
         ),
+        idle_timeout=_HTTP_TIMEOUT,
+        read_header_timeout=_HTTP_TIMEOUT,
+        read_timeout=_HTTP_TIMEOUT,
+        write_timeout=_HTTP_TIMEOUT,
     ),
     key_file=_KEY_FILE,
     leave_on_terminate=B(
@@ -748,7 +771,8 @@ SCHEMA = obj(
     node_name=S(
         "Name of the node. It must be unique in the cluster.", default="the host name"
     ),
-    peering=obj(support=PEERING, enabled=B),
+    partition=S("", ENTERPRISE_DEFAULT_ONLY),
+    peering=obj(enabled=B("", PEERING), test_allow_peer_registrations=B("", _INTERNAL)),
     performance=obj(
         leave_drain_time=DURATION(
             "How long a server keeps serving requests after it leaves the cluster."
@@ -759,6 +783,7 @@ SCHEMA = obj(
             "failed leader."
         ),
         rpc_hold_timeout=DURATION("How long an RPC waits for a leader to be elected."),
+        enable_xds_load_balancing=B("", GRPC),
         grpc_keepalive_interval=S("", GRPC),
         grpc_keepalive_timeout=S("", GRPC),
     ),
@@ -773,8 +798,8 @@ SCHEMA = obj(
         ),
         grpc=PORT(
             "Port of the gRPC server for Envoy (xDS). -1 disables it, and `-dev` sets "
-            "it to 8502. This port uses TLS if HTTPS is enabled and `ports.grpc_tls` "
-            "is disabled."
+            "it to 8502. This port [can use TLS](../how-to/secure/tls.md#tls-for-grpc) "
+            "if HTTPS is enabled and `ports.grpc_tls` is disabled."
         ),
         grpc_tls=PORT(
             "Port of the TLS-only gRPC server for Envoy (xDS). -1 disables it."
@@ -802,6 +827,9 @@ SCHEMA = obj(
     primary_gateways=LS("", WAN_GATEWAYS),
     primary_gateways_interval=S("", WAN_GATEWAYS),
     protocol=I("", no_effect("gossip always supports protocol versions 2 and 3")),
+    raft_boltdb=obj(
+        {"nofreelistsync": "NoFreelistSync"}, _LOG_STORE.support, NoFreelistSync=B
+    ),
     raft_logstore=_LOG_STORE,
     raft_prevote_disabled=B(
         "", no_effect("pre-vote is always used with servers that support it")
@@ -828,6 +856,7 @@ SCHEMA = obj(
     ),
     recursors=LS("Upstream DNS servers that resolve names outside the Consul domain."),
     rejoin_after_leave=B("Rejoins the cluster at startup even after a graceful leave."),
+    reporting=ANY("", ENTERPRISE),
     retry_interval=DURATION("Time between `retry_join` attempts."),
     retry_interval_wan=DURATION("Time between `retry_join_wan` attempts."),
     retry_join=LS(
@@ -845,11 +874,14 @@ SCHEMA = obj(
         "Maximum number of `retry_join_wan` attempts before the agent exits. 0 "
         "retries indefinitely."
     ),
+    revision=S("", _INTERNAL),
     rpc=obj(
         support=no_effect("servers always accept subscriptions"),
         enable_streaming=B,
     ),
     segment=S("Network segment that this client agent joins."),
+    segment_limit=I("", _INTERNAL),
+    segment_name_limit=I("", _INTERNAL),
     segments=ListOf(obj(advertise=S, bind=S, name=S, port=I, rpc_listener=B))(
         "Network segments, which must be the same on all servers. Each has a `name` "
         "and a `port`, and optionally `bind`, `advertise` and `rpc_listener` (also "
@@ -892,13 +924,15 @@ SCHEMA = obj(
         ),
     ),
     start_join=LS(
-        "Addresses of agents to join at startup. The agent fails to start if it "
-        "cannot join any of them."
+        "Deprecated form of `retry_join`. The agent makes the first attempt before it "
+        "serves requests."
     ),
     start_join_wan=LS(
-        "Addresses of servers in other datacenters to join at startup. The agent "
-        "fails to start if it cannot join any of them."
+        "Deprecated form of `retry_join_wan`. The agent makes the first attempt before "
+        "it serves requests."
     ),
+    sync_coordinate_interval_min=DURATION("", _INTERNAL),
+    sync_coordinate_rate_target=RATE("", _INTERNAL),
     syslog_facility=S("Syslog facility used with `enable_syslog`."),
     tagged_addresses=MS("Additional addresses of the node, keyed by tag."),
     telemetry=_TELEMETRY,
@@ -934,6 +968,8 @@ SCHEMA = obj(
         "Consul version that the agent reports in the HTTP API, gossip tags and node "
         "metadata. It does not change which features are available."
     ),
+    version_metadata=S("", _INTERNAL),
+    version_prerelease=S("", _INTERNAL),
     watches=ListOf(ANY)(
         "Watches, which run a program or call a URL when data changes."
     ),

@@ -12,6 +12,7 @@ from typing import Any
 
 VERSIONS = ("tls10", "tls11", "tls12", "tls13")
 _STANZA_VERSIONS = {
+    "TLS_AUTO": "tls12",
     "TLSv1_0": "tls10",
     "TLSv1_1": "tls11",
     "TLSv1_2": "tls12",
@@ -91,6 +92,31 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
         verify_incoming=switch("verify_incoming", LISTENERS.get(listener, ())),
         verify_outgoing=names or switch("verify_outgoing"),
         verify_server_hostname=names,
+    )
+
+
+def grpc_accepts_tls(raw: Mapping[str, Any]) -> bool:
+    """Return whether ``ports.grpc`` accepts TLS connections, as in Consul 1.10."""
+    ports: Mapping[str, int] = raw.get("ports", {})
+    return ports.get("https", -1) > 0 and ports.get("grpc_tls", -1) <= 0
+
+
+def grpc_requires_tls(raw: Mapping[str, Any]) -> bool:
+    """Return whether ``ports.grpc`` rejects plaintext from other machines.
+
+    Since Consul 1.14, this port is plaintext. Consul refuses to start if gRPC has a
+    certificate and ``ports.grpc_tls`` is not set at all, so such a configuration was
+    written for Consul 1.10, where the port uses TLS.
+    """
+    has_certificate = (
+        tls_settings(raw, "grpc").cert_file
+        or tls_settings(raw, "https").cert_file
+        or raw.get("tls", {}).get("grpc", {}).get("use_auto_cert")
+    )
+    return (
+        grpc_accepts_tls(raw)
+        and bool(has_certificate)
+        and "grpc_tls" not in raw["ports"]
     )
 
 

@@ -1,4 +1,4 @@
-"""Warnings about configuration keys that the schema marks as having no effect."""
+"""Warnings and errors for the configuration keys that pyconsul does not support."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from pyconsul.config.key_types import (
     ENTERPRISE,
+    ENTERPRISE_DEFAULT_ONLY,
     NOT_IMPLEMENTED,
     SUPPORTED,
     KeySupport,
@@ -17,25 +18,32 @@ from pyconsul.config.schema import SCHEMA
 _WARNED_ELSEWHERE = frozenset({"read_replica"})
 
 
-def unsupported_key_warnings(
-    raw: Mapping[str, Any], defaults: Mapping[str, Any]
-) -> Iterator[str]:
+def unsupported_key_errors(raw: Mapping[str, Any]) -> Iterator[str]:
+    """Yield an error for each Enterprise key that is unsafe to ignore."""
+    for path, value, support in _set_keys(raw, SCHEMA, ""):
+        if support is ENTERPRISE_DEFAULT_ONLY and value and value != "default":
+            yield (
+                f'"{path}" is a Consul Enterprise feature that pyconsul does not '
+                "implement; remove the key"
+            )
+
+
+def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each unimplemented or Enterprise key that is set.
 
-    There is no warning for a key whose value is false, empty or negative. There is also
-    no warning for an unimplemented key whose value equals its entry in ``defaults``.
+    There is no warning for a key whose value is false, empty or negative.
     """
     for path, value, support in sorted(
         _set_keys(raw, SCHEMA, ""), key=lambda one: one[0]
     ):
         if not value or (isinstance(value, int | float) and value < 0):
             continue
-        if support.kind == NOT_IMPLEMENTED and defaults.get(path) != value:
+        if support.kind == NOT_IMPLEMENTED:
             yield (
                 f'config key "{path}" has no effect: '
                 f"pyconsul does not implement {support.reason}"
             )
-        elif support is ENTERPRISE and path not in _WARNED_ELSEWHERE:
+        elif support.kind == ENTERPRISE.kind and path not in _WARNED_ELSEWHERE:
             yield (
                 f'"{path}" is a Consul Enterprise configuration and will have no effect'
             )

@@ -15,6 +15,7 @@ from typing import Any
 from pyconsul.config.definitions import dns_name_error, validate_meta
 from pyconsul.config.model import Ports, Segment
 from pyconsul.config.tls import tls_errors, tls_settings
+from pyconsul.config.unsupported import unsupported_key_errors
 from pyconsul.types.config_entry_kinds import KINDS, invalid_kind_error
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError
@@ -79,6 +80,7 @@ def _problems(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     yield from _connect(fields, raw)
     yield from tls_errors(raw)
     yield from _ports(fields)
+    yield from unsupported_key_errors(raw)
 
 
 def _identity(fields: Fields) -> Iterator[str]:
@@ -320,7 +322,7 @@ def _connect(fields: Fields, raw: Fields) -> Iterator[str]:
     if not connect.get("enable_mesh_gateway_wan_federation"):
         return
     prefix = "'connect.enable_mesh_gateway_wan_federation = true'"
-    if not connect.get("enabled") and not fields["dev_mode"]:
+    if not fields["connect_enabled"]:
         yield (
             "'connect.enable_mesh_gateway_wan_federation=true' requires "
             "'connect.enabled=true'"
@@ -439,6 +441,12 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             "The 'acl_datacenter' field is deprecated. Use the 'primary_datacenter' "
             "field instead."
         )
+    for suffix in ("", "_wan"):
+        if raw.get(f"start_join{suffix}"):
+            yield (
+                f"The 'start_join{suffix}' field is deprecated. Use the "
+                f"'retry_join{suffix}' field instead."
+            )
     if "acl_enforce_version_8" in raw:
         yield 'config key "acl_enforce_version_8" is deprecated and should be removed'
     if raw.get("read_replica"):

@@ -160,6 +160,8 @@ class ConnectOptions:
     """The server's service mesh (Connect) settings."""
 
     enabled: bool = False
+    by_default: bool = False
+    """Whether the mesh is enabled only because that is the default."""
     provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The CA configuration with which the CA is initialized.

@@ -49,6 +49,9 @@ def raft_configuration(
     names |= {member.id: member.name for member in members.values()}
     names[server.options.node_id] = server.options.node_name
     leader = log.leader_address
+    indexes = {
+        one.id: one.last_index for one in server.cluster.autopilot.health().servers
+    }
     servers = [
         RaftServer(
             id=peer.id,
@@ -57,6 +60,7 @@ def raft_configuration(
             leader=peer.address == leader,
             protocol_version=_PROTOCOL,
             voter=peer.suffrage == VOTER,
+            last_index=indexes.get(peer.id, 0),
         )
         for peer in log.configuration.servers
     ]

@@ -274,7 +274,8 @@ class Server:
         self.ca = CAManager(self)
         self.leaf_signer = LeafSigner(self, self.ca)
         self.intentions = IntentionMigration(self)
-        self.replication = Replication(self, self._replicators())
+        mesh = (CAReplicator(self.ca), federation_state.FederationStateReplicator())
+        self.replication = Replication(self, self._replicators(), mesh)
         self.gateways = GatewaySync(self)
         self.leader_routines: list[LeaderRoutine] = [
             self.tombstones,
@@ -320,16 +321,12 @@ class Server:
         """Return the replicators that copy data from the primary to a secondary
         datacenter.
 
-        They are grouped by type of data: config entries, the CA, federation states and
-        ACLs.
+        They are grouped by type of data: config entries and ACLs.
         """
         acl = self.options.acl
         groups: list[list[Replicator]] = [
             [config_entry.ConfigEntryReplicator(self.intentions)]
         ]
-        if self.options.connect.enabled:
-            groups.append([CAReplicator(self.ca)])
-            groups.append([federation_state.FederationStateReplicator()])
         if acl.enabled:
             groups.append([PolicyReplicator(), RoleReplicator()])
             if acl.replicates_tokens:

@@ -184,7 +184,7 @@ class HttpApp:
                 return self._early(method, path, headers, moved)
         found = self.routes.find(path)
         if found is None:
-            missing = Response(404)
+            missing = _unknown_path(path)
             if self.routes.wants_slash(path):
                 missing = redirect(path + "/", raw_query, method)
             return self._early(method, path, headers, missing)
@@ -304,6 +304,13 @@ class HttpApp:
             % (lines, response.content_type, response.headers, len(body)),
             body,
         )
+
+
+def _unknown_path(path: str) -> Response:
+    hint = "HTTP API paths start with '/v1/'"
+    if path.startswith("/v1/"):
+        hint = "not a recognized HTTP API endpoint"
+    return text_response(404, f"Invalid URL path: {hint}")
 
 
 def _absolute(raw: bytes) -> bytes:

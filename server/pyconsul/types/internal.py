@@ -79,6 +79,8 @@ class RaftServer(Record, frozen=True, kw_only=True):
     leader: bool = False
     protocol_version: str = ""
     voter: bool = False
+    last_index: int = 0
+    """The server's last Raft log index as autopilot last saw it, or 0 if unknown."""
 
 
 class RaftConfiguration(Record, frozen=True, kw_only=True):

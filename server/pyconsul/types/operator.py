@@ -180,7 +180,8 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
     ``serf_status`` is Serf's status code (0 none, 1 alive, 2 leaving, 3 left, 4
     failed). ``last_contact`` is a duration in nanoseconds. ``stable_since`` is a Unix
-    time in nanoseconds, with 0 for Go's zero time.
+    time in nanoseconds, with 0 for Go's zero time. ``pyconsul`` is the server's
+    pyconsul version, which is empty for Consul and pyconsul 0.1.
     """
 
     id: str = msgspec.field(name="ID", default="")
@@ -188,6 +189,7 @@ class ServerHealth(Record, frozen=True, kw_only=True):
     address: str = ""
     serf_status: int = 0
     version: str = ""
+    pyconsul: str = ""
     leader: bool = False
     last_contact: int = 0
     last_term: int = 0
@@ -195,6 +197,13 @@ class ServerHealth(Record, frozen=True, kw_only=True):
     healthy: bool = False
     voter: bool = False
     stable_since: int = 0
+
+    @property
+    def version_text(self) -> str:
+        """The server's version for display, which names pyconsul if it runs that."""
+        if self.pyconsul:
+            return f"{self.version} (pyconsul {self.pyconsul})"
+        return self.version
 
     @property
     def serf_text(self) -> str:

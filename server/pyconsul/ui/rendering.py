@@ -16,6 +16,7 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
 from pyconsul.ui.filters import FILTERS
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
@@ -141,6 +142,7 @@ class Library:
             "form_token": CSRF_PLACEHOLDER,
             "index": _INDEX_MARK,
             "now": time(),
+            "pyconsul_version": __version__,
         }
         context |= shown.make()
         text = self._templates.get_template(shown.template).render(context)

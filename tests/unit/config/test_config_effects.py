@@ -31,7 +31,7 @@ from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.key_table import leaves
 from pyconsul.config.key_types import SUPPORTED, ListOf, S, Scalar
 from pyconsul.config.model import AgentConfig
-from pyconsul.config.tls import alternative_names
+from pyconsul.config.tls import alternative_names, grpc_requires_tls
 
 ROOT = Path(__file__).parents[3]
 HOST = HostFacts("box", lambda: ["10.0.0.7"], lambda: ["2001:db8::7"])
@@ -130,6 +130,7 @@ ALONG: dict[str, dict[str, Any]] = {
     },
     "auto_encrypt.tls": {"server": False, "ca_file": "ca"},
     "server_name": {"enable_agent_tls_for_checks": True},
+    "tls.grpc.use_auto_cert": {"ports": {"https": 8501}},
     "verify_incoming_https": CERTIFICATES,
     "verify_incoming_rpc": CERTIFICATES,
     "tls.defaults.ca_file": {"enable_agent_tls_for_checks": True},
@@ -196,6 +197,7 @@ def given(config: AgentConfig) -> dict[str, Any]:
         "https": tls_files(config, "https"),
         "rpc": tls_files(config, RPC),
         "grpc": tls_files(config, "grpc"),
+        "grpc_requires_tls": grpc_requires_tls(config.raw),
         "server_names": server_names(config, "dc1"),
         "own_certificate": alternative_names(config.raw),
         "auto_config": auto_config_options(config, pools).method,
@@ -313,7 +315,7 @@ def test_keys_of_later_features_are_taken_and_told_of() -> None:
 def test_what_is_off_or_as_it_would_be_is_not_told_of() -> None:
     assert said(acl={"enabled": False, "default_policy": "allow"}) == []
     assert said(ports={"https": -1}, verify_incoming=False) == []
-    assert said(primary_datacenter="dc1", peering={"enabled": True}) == []
+    assert said(primary_datacenter="dc1", peering={"enabled": False}) == []
 
 
 def test_enterprise_keys_are_told_of_in_consuls_words() -> None:

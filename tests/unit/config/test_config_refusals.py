@@ -158,7 +158,10 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
             "'primary_gateways' should only be configured in a secondary datacenter",
         ),
         (
-            (*SERVER, "connect { enable_mesh_gateway_wan_federation = true }"),
+            (
+                *SERVER,
+                "connect { enabled = false enable_mesh_gateway_wan_federation = true }",
+            ),
             "'connect.enable_mesh_gateway_wan_federation=true' requires "
             "'connect.enabled=true'",
         ),

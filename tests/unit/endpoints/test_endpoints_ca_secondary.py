@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from endpoints_fakes import Cluster
+from endpoints_fakes import Cluster, settle
+from endpoints_pool import server
 from test_endpoints_connect_ca import CLUSTER, ON, ask, own_root, run
 
+from pyconsul.endpoints import mesh_enabled
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.mesh.certificates import make_key, make_request
 from pyconsul.mesh.settings import Settings
+from pyconsul.serf.member import MemberEvent
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CASignRequest, IssuedCert
 
@@ -135,3 +138,56 @@ def test_only_an_authority_of_this_domain_is_signed() -> None:
             one.server.stop()
 
     run(main)
+
+
+BY_DEFAULT = ConnectOptions(enabled=True, by_default=True)
+
+
+def test_the_default_mesh_waits_for_the_last_older_server(monkeypatch):
+    monkeypatch.setattr(mesh_enabled, "POLL_S", 0.001)
+
+    async def main():
+        cluster = Cluster(connect=BY_DEFAULT)
+        older = cluster.server.older_servers
+        older.on_members(MemberEvent(kind="join", members=[server(2)]))
+        cluster.log.lead(True)
+        await settle()
+        assert cluster.server.ca.config() is None
+        assert "Connect must be enabled" in (await ask(cluster, "GET roots"))[1]
+        older.on_members(MemberEvent(kind="reap", members=[server(2)]))
+        await eventually(cluster.server.ca.roots)
+        older.on_members(MemberEvent(kind="join", members=[server(2)]))
+        assert (await ask(cluster, "GET roots"))[0] == 200
+        cluster.log.lead(False)
+
+    asyncio.run(main())
+
+
+def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
+    async def main():
+        off, on = Cluster(), Cluster(connect=ON)
+        second = Cluster(datacenter="dc2", primary_datacenter="dc1", connect=BY_DEFAULT)
+        second.server.wan = Wan(off)
+        for cluster in (off, on, second):
+            cluster.log.lead(True)
+        replication = second.server.replication
+        await settle()
+        await eventually(lambda: replication.progress["authority"].error)
+        assert "authority" not in [one.name for one in replication.status().copies]
+        assert "replication failed" not in caplog.text
+        await eventually(on.server.ca.roots)
+        second.server.wan = Wan(on)
+        replication.retry_now()
+        await eventually(lambda: replication.is_up_to_date("authority"))
+        assert "authority" in [one.name for one in replication.status().copies]
+        assert len(await issued(second)) == 2
+        for cluster in (off, on, second):
+            cluster.log.lead(False)
+
+    asyncio.run(main())
+
+
+async def eventually(condition):
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.001)

@@ -125,6 +125,7 @@ def test_raft_configuration() -> None:
                 "Leader": True,
                 "ProtocolVersion": "3",
                 "Voter": True,
+                "LastIndex": 0,
             }
         ],
         "Index": 4,

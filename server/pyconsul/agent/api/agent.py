@@ -240,9 +240,7 @@ class Agent(Registrations):
                 self._load_checks(before)
                 raise
             warn_of_conflicts(self.local)
-            self.local.set_meta(
-                {**config.node_meta, "consul-network-segment": config.segment}
-            )
+            self.local.set_meta(config.catalog_node_meta())
             self.local.options.discard_check_output = config.discard_check_output
             self.tokens.apply_config(config.acl_tokens)
         finally:

@@ -12,8 +12,10 @@ from typing import Any, cast
 
 import msgspec
 
+from pyconsul import BUILD_DATE
 from pyconsul.agent.secrets import HIDDEN, hidden, redact_join_entry
 from pyconsul.config.model import AgentConfig, Gossip
+from pyconsul.config.tls import grpc_accepts_tls, tls_settings, wants_certificate
 from pyconsul.types.durations import format_duration
 from pyconsul_client.formats.host_port import join_host_port
 
@@ -53,14 +55,18 @@ def debug_config(config: AgentConfig) -> dict[str, Any]:
 
 
 def _node(config: AgentConfig) -> dict[str, Any]:
+    locality: Mapping[str, str] = config.raw.get("locality") or {}
     return {
+        "BuildDate": BUILD_DATE,
         "DataDir": config.data_dir,
         "Datacenter": config.datacenter,
         "DevMode": config.dev_mode,
         "DisableHostNodeID": config.disable_host_node_id,
+        "Locality": _pascal(locality) or None,
         "NodeID": config.node_id,
         "NodeMeta": dict(config.node_meta),
         "NodeName": config.node_name,
+        "PeeringEnabled": False,
         "PidFile": config.pid_file,
         "PrimaryDatacenter": config.primary_datacenter,
         "Revision": "",
@@ -79,6 +85,7 @@ def _node(config: AgentConfig) -> dict[str, Any]:
         "TranslateWANAddrs": config.translate_wan_addrs,
         "UseStreamingBackend": config.use_streaming_backend,
         "Version": config.version,
+        "VersionMetadata": "",
         "VersionPrerelease": "",
     }
 
@@ -88,6 +95,10 @@ def _network(config: AgentConfig) -> dict[str, Any]:
     sockets: Mapping[str, Any] = config.raw.get("unix_sockets") or {}
     lan, wan = config.serf_lan or bind, config.serf_wan or bind
     advertise, advertise_wan = config.advertise_addr, config.advertise_addr_wan
+    tls_addrs, tls_port = config.grpc_tls_addrs, ports.grpc_tls
+    if grpc_accepts_tls(config.raw):
+        # Over HTTPS, Nomad reads only GRPCTLSPort from Consul 1.14 and later.
+        tls_addrs, tls_port = config.grpc_addrs, ports.grpc
     return {
         "AdvertiseAddrLAN": advertise,
         "AdvertiseAddrWAN": advertise_wan,
@@ -97,7 +108,8 @@ def _network(config: AgentConfig) -> dict[str, Any]:
         "ExposeMinPort": ports.expose_min_port,
         "GRPCAddrs": _listeners(config.grpc_addrs, ports.grpc),
         "GRPCPort": ports.grpc,
-        "GRPCTLSPort": ports.grpc_tls,
+        "GRPCTLSAddrs": _listeners(tls_addrs, tls_port),
+        "GRPCTLSPort": tls_port,
         "HTTPAddrs": _listeners(config.http_addrs, ports.http),
         "HTTPPort": ports.http,
         "HTTPSAddrs": _listeners(config.https_addrs, ports.https),
@@ -255,6 +267,17 @@ def _security(config: AgentConfig) -> dict[str, Any]:
         "ACLDefaultPolicy": acl.get("default_policy", "allow"),
         "ACLDownPolicy": acl.get("down_policy", "extend-cache"),
         "ACLInitialManagementToken": HIDDEN,
+        "ACLResolverSettings": {
+            "ACLDefaultPolicy": config.acl_default_policy,
+            "ACLDownPolicy": config.acl_down_policy,
+            # One cache entry covers a token with its policies and roles.
+            "ACLPolicyTTL": _time(config.acl_token_ttl),
+            "ACLRoleTTL": _time(config.acl_token_ttl),
+            "ACLTokenTTL": _time(config.acl_token_ttl),
+            "ACLsEnabled": config.acl_enabled,
+            "Datacenter": config.datacenter,
+            "NodeName": config.node_name,
+        },
         "ACLTokens": {**tokens, "EnablePersistence": _on(acl, "token_persistence")},
         "ACLsEnabled": config.acl_enabled,
         "CAFile": raw.get("ca_file", ""),
@@ -266,6 +289,17 @@ def _security(config: AgentConfig) -> dict[str, Any]:
         "EncryptVerifyIncoming": config.encrypt_verify_incoming,
         "EncryptVerifyOutgoing": config.encrypt_verify_outgoing,
         "KeyFile": HIDDEN,
+        "TLS": {
+            "AutoTLS": wants_certificate(raw),
+            "Domain": config.domain,
+            "EnableAgentTLSForChecks": bool(raw.get("enable_agent_tls_for_checks")),
+            "GRPC": _listener_tls(raw, "grpc"),
+            "HTTPS": _listener_tls(raw, "https"),
+            "InternalRPC": _listener_tls(raw, "internal_rpc"),
+            "NodeName": config.node_name,
+            "ServerMode": config.server,
+            "ServerName": raw.get("server_name", ""),
+        },
         "TLSCipherSuites": raw.get("tls_cipher_suites", ""),
         "TLSMinVersion": raw.get("tls_min_version", ""),
         "VerifyIncoming": bool(raw.get("verify_incoming")),
@@ -273,6 +307,23 @@ def _security(config: AgentConfig) -> dict[str, Any]:
         "VerifyIncomingRPC": bool(raw.get("verify_incoming_rpc")),
         "VerifyOutgoing": bool(raw.get("verify_outgoing")),
         "VerifyServerHostname": bool(raw.get("verify_server_hostname")),
+    }
+
+
+def _listener_tls(raw: Mapping[str, Any], listener: str) -> dict[str, Any]:
+    tls = tls_settings(raw, listener)
+    own: Mapping[str, Any] = raw.get("tls", {}).get(listener, {})
+    return {
+        "CAFile": tls.ca_file,
+        "CAPath": tls.ca_path,
+        "CertFile": tls.cert_file,
+        "CipherSuites": tls.cipher_suites.replace(",", " ").split(),
+        "KeyFile": HIDDEN,
+        "TLSMinVersion": "TLSv1_3" if tls.min_version == "tls13" else "TLSv1_2",
+        "UseAutoCert": bool(own.get("use_auto_cert")),
+        "VerifyIncoming": tls.verify_incoming,
+        "VerifyOutgoing": tls.verify_outgoing,
+        "VerifyServerHostname": tls.verify_server_hostname,
     }
 
 

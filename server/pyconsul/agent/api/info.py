@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from pyconsul import __version__
+from pyconsul import BUILD_DATE, __version__
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.api.agent import Agent
@@ -146,6 +146,7 @@ class FullAgent(Agent):
                 "Revision": "",
                 "Server": config.server,
                 "Version": config.version,
+                "BuildDate": BUILD_DATE,
                 "Pyconsul": __version__,
             },
             "DebugConfig": debug_config(config),
@@ -170,6 +171,7 @@ class FullAgent(Agent):
                 "prerelease": "",
                 "revision": "",
                 "version": config.version,
+                "version_metadata": "",
             },
             "consul": {
                 "acl": "enabled" if config.acl_enabled else "disabled",
@@ -305,7 +307,7 @@ class FullAgent(Agent):
         """Return the response body of ``/v1/agent/version``."""
         return {
             "SHA": "",
-            "BuildDate": "0001-01-01T00:00:00Z",
+            "BuildDate": BUILD_DATE,
             "HumanVersion": self.config.version,
             "FIPS": "",
             "Pyconsul": __version__,

@@ -20,6 +20,7 @@ from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.serf.consul import (
     ACLS_DISABLED,
     ACLS_ENABLED,
+    PYCONSUL_TAG,
     AgentTags,
     ServerTags,
     area_merge_check,
@@ -88,13 +89,7 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
             )
             for one in config.segments
         }
-        tags = lan_tags(replace(_server_tags(config), segments=listeners))
-        try:
-            encode_tags(tags)
-        except TooLargeError as error:
-            raise StartError(
-                f"segments: too many, or their names too long: {error}"
-            ) from None
+        tags = _fitted(lan_tags(replace(_server_tags(config), segments=listeners)))
     else:
         rejoin = config.advertise_reconnect_timeout
         tags = client_tags(
@@ -124,6 +119,25 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
         merge=_lan_merge(config, config.segment, known),
         disable_coordinates=config.disable_coordinates,
     )
+
+
+def _fitted(tags: dict[str, str]) -> dict[str, str]:
+    """Return a server's tags, without informational tags if segments need the space.
+
+    Raises ``StartError`` if the remaining tags still exceed the size limit.
+    """
+    optional = ["grpc_port", "grpc_tls_port", PYCONSUL_TAG]
+    while True:
+        try:
+            encode_tags(tags)
+        except TooLargeError as error:
+            if not optional:
+                raise StartError(
+                    f"segments: too many, or their names too long: {error}"
+                ) from None
+            tags.pop(optional.pop(0), None)
+        else:
+            return tags
 
 
 def segment_options(config: AgentConfig, segment: Segment, known: Known) -> PoolOptions:
@@ -223,6 +237,8 @@ def _server_tags(config: AgentConfig) -> ServerTags:
         acls=_acls(config),
         port=config.ports.server,
         wan_join_port=config.ports.serf_wan,
+        grpc_port=config.ports.grpc,
+        grpc_tls_port=config.ports.grpc_tls,
         use_tls=tls_files(config, RPC).complete,
         bootstrap=config.bootstrap,
         expect=config.bootstrap_expect,

@@ -31,7 +31,7 @@ from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import ConsulError, StartError
+from pyconsul.types.errors import ConsulError
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.formats.host_port import join_host_port
 
@@ -90,6 +90,8 @@ class Pools:
         if config.server and config.ports.serf_wan > 0:
             self.wan = GossipPool(wan_options(config), on_wan)
             self._shared.append((self.wan, in_wan))
+        self._not_joined: dict[str, Sequence[str]] = {}
+        """The ``start_join`` addresses that failed at startup, by pool name."""
         self._foreign_servers: set[str] = set()
         self._warned: set[str] = set()
         """The servers already reported as using this datacenter's name in another
@@ -144,7 +146,7 @@ class Pools:
                 )
 
     async def first_joins(self) -> None:
-        """Join the ``start_join`` addresses once; raises ``StartError`` on failure."""
+        """Try the ``start_join`` addresses once; ``keep_joining`` retries failures."""
         for wan, addresses in (
             (False, self._config.start_join),
             (True, self._config.start_join_wan),
@@ -152,10 +154,13 @@ class Pools:
             pool = self.wan if wan else self.lan
             if not addresses or pool is None:
                 continue
+            where = "WAN" if wan else "LAN"
             try:
-                await self.join(addresses, wan=wan)
+                await self.join(await discovered(addresses, where), wan=wan)
             except ConsulError as error:
-                raise StartError(str(error)) from None
+                text = 'Join cluster failed, will retry: cluster=%s error="%s"'
+                log.warning(text, where, error)
+                self._not_joined[where] = addresses
 
     async def keep_joining(self, joined: Callable[[], None]) -> None:
         """Retry ``retry_join`` and ``retry_join_wan`` until each has succeeded.
@@ -186,9 +191,10 @@ class Pools:
     async def _retry(
         self, addresses: Sequence[str], interval: int, most: int, wan: bool
     ) -> None:
+        where = "WAN" if wan else "LAN"
+        addresses = [*addresses, *self._not_joined.pop(where, ())]
         if not addresses:
             return
-        where = "WAN" if wan else "LAN"
         log.info("Joining cluster...: cluster=%s", where)
         attempt = 0
         while True:

@@ -106,6 +106,11 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
     files = tls_files(config)
     return ConnectOptions(
         enabled=config.connect_enabled,
+        by_default=not (
+            "enabled" in connect
+            or config.dev_mode
+            or issues_agent_certificates(config.raw)
+        ),
         provider=connect.get("ca_provider") or ConnectOptions().provider,
         ca_config=connect.get("ca_config") or {},
         auto_encrypt_tls=issues_agent_certificates(config.raw),

@@ -21,6 +21,7 @@ from pyconsul.agent.listener_options import listening
 from pyconsul.agent.xds.data_sources import DataSources, ProxyAgent
 from pyconsul.agent.xds.tls_detection import GrpcTls, TlsDetector, TlsMode
 from pyconsul.config.model import AgentConfig
+from pyconsul.config.tls import grpc_accepts_tls, grpc_requires_tls
 from pyconsul.mesh.envoy.inputs import InputKey, Settings
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
@@ -88,9 +89,13 @@ class XdsServer:
     def start(self) -> None:
         """Open the configured gRPC ports; raises ``StartError``."""
         config, ports = self._config, self._config.ports
-        # If a dedicated TLS port is configured, the main gRPC port stays plaintext.
-        secured = ports.https > 0 and ports.grpc_tls <= 0
-        tls_mode = TlsMode(self._tls, allow_local_plaintext=True) if secured else None
+        tls_mode = None
+        if grpc_accepts_tls(config.raw):
+            tls_mode = TlsMode(
+                self._tls,
+                allow_local_plaintext=True,
+                allow_remote_plaintext=not grpc_requires_tls(config.raw),
+            )
         self._start(ports.grpc, config.grpc_addrs, tls_mode)
         tls_mode = TlsMode(self._tls, allow_local_plaintext=False)
         self._start(ports.grpc_tls, config.grpc_tls_addrs, tls_mode)

@@ -38,19 +38,19 @@ class GrpcTls(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TlsMode:
-    """The TLS settings of a gRPC port, and whether loopback clients may skip TLS."""
+    """The TLS settings of a gRPC port, and which clients may skip TLS."""
 
     tls: GrpcTls
     allow_local_plaintext: bool
     """Whether loopback clients may use plaintext, since their traffic stays local."""
+    allow_remote_plaintext: bool = False
 
     def allows_plaintext(self, address: str) -> bool:
         """Return whether a client at ``address`` may connect without TLS."""
-        return (
-            self.allow_local_plaintext
-            and not self.tls.grpc_verifies_clients
-            and (address.startswith("127.") or address == "::1")
-        )
+        if self.tls.grpc_verifies_clients:
+            return False
+        is_local = address.startswith("127.") or address == "::1"
+        return self.allow_local_plaintext if is_local else self.allow_remote_plaintext
 
 
 class TlsDetector(asyncio.Protocol):

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from pyconsul.endpoints.connect.ca_token_renewal import TokenRenewal
 from pyconsul.endpoints.connect.ca_vault import VAULT, Provider, provider_of
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
 from pyconsul.mesh.names import trust_domain
 from pyconsul.mesh.settings import (
     BUILT_IN,
@@ -87,7 +88,7 @@ class CAManager:
 
     def check_enabled(self) -> None:
         """Raise ``ConnectDisabledError`` unless Connect is enabled."""
-        if not self._server.options.connect.enabled:
+        if not is_mesh_enabled(self._server):
             raise ConnectDisabledError
 
     @property
@@ -180,8 +181,16 @@ class CAManager:
     async def _maintain(self) -> None:
         backoff = Backoff(_RETRY_S, _RETRY_S_MAX)
         renewal_backoff = Backoff(_RETRY_S, _RENEWAL_RETRY_S_MAX)
-        if self.config() is None:
-            _warn(self._server.options.connect.ca_config)
+        await wait_for_mesh(self._server)
+        given, stored = self._server.options.connect, self.config()
+        if stored is None:
+            _warn(given.ca_config)
+        elif self._active() and given.provider not in (BUILT_IN, stored.provider):
+            _log.warning(
+                "connect.ca_provider has no effect, because the cluster already has a "
+                "CA; use 'pyconsul connect ca set-config' to change it: provider=%s",
+                stored.provider,
+            )
         while True:
             try:
                 if self._active() is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.mesh_enabled import is_mesh_enabled
 from pyconsul.filter import INTENTION, compile_filter
 from pyconsul.mesh.intentions import decide
 from pyconsul.state.memdb.watch import Read
@@ -131,7 +132,7 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
     The matching intention with the highest precedence decides, and an L7 intention
     counts as a denial. If none matches, the default ACL policy applies.
     """
-    if not server.options.connect.enabled:
+    if not is_mesh_enabled(server):
         raise ConnectDisabledError
     wanted = args.check
     if wanted is None:

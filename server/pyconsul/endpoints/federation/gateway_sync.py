@@ -13,6 +13,7 @@ from asyncio import Task
 
 from pyconsul.calls.watch import await_call, default_backoff
 from pyconsul.endpoints.federation.datacenters import FederationContext
+from pyconsul.endpoints.mesh_enabled import wait_for_mesh
 from pyconsul.state.tables.catalog import WAN_FEDERATION_META_KEY
 from pyconsul.state.tables.declared import FEDERATION_STATES
 from pyconsul.types.errors import ConsulError
@@ -51,6 +52,7 @@ class GatewaySync:
         self._changed.set()
 
     async def _run(self) -> None:
+        await wait_for_mesh(self._server)
         state, synced_index, backoff = self._server.state, 0, default_backoff()
         cells = state.services().cells
         try:

@@ -19,7 +19,9 @@ from msgspec.structs import replace
 
 from pyconsul.calls.watch import Watch, await_call
 from pyconsul.endpoints.federation.datacenters import FederationContext
+from pyconsul.endpoints.mesh_enabled import wait_for_mesh
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import CA_ROOTS
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.operator import ReplicationStatus, ReplicatorStatus
@@ -85,16 +87,29 @@ class Replication:
     """The leader routine that runs all replicators in a secondary datacenter."""
 
     def __init__(
-        self, server: FederationContext, groups: Sequence[Sequence[Replicator]]
+        self,
+        server: FederationContext,
+        groups: Sequence[Sequence[Replicator]],
+        mesh: Sequence[Replicator] = (),
     ) -> None:
         """Create the replication routine from groups of replicators.
 
         Within a group, a replicator starts only after the previous replicator has
         succeeded once. The order matters because later records refer to earlier
         records, as roles refer to policies.
+
+        The ``mesh`` replicators run only while the service mesh is enabled.
         """
         self._server = server
         self._groups = groups
+        self._mesh = mesh
+        self._optional: set[str] = set()
+        """The mesh replicators whose failure is not reported in the status.
+
+        If the mesh is enabled only by default, the primary might have it disabled, or
+        the replication token might lack its permissions. Neither is a fault of a
+        cluster that has never used the mesh.
+        """
         self._token = ""
         self._tasks: list[Task[None]] = []
         self._retry_now = asyncio.Event()
@@ -118,6 +133,16 @@ class Replication:
                     loop.create_task(self._run_replicator(replicator, earlier, done))
                 )
                 earlier = done
+        self._tasks += [loop.create_task(self._run_mesh(one)) for one in self._mesh]
+
+    async def _run_mesh(self, replicator: Replicator) -> None:
+        await wait_for_mesh(self._server)
+        name = replicator.name
+        has_ca = bool(self._server.state.table(CA_ROOTS).all())
+        if self._server.options.connect.by_default and not has_ca:
+            self._optional.add(name)
+        self.progress[name] = ReplicatorStatus(name=name, since=time.time_ns())
+        await self._run_replicator(replicator, None, asyncio.Event())
 
     def use_token(self, secret: str) -> None:
         """Set the replication token, restarting replication if the token changed."""
@@ -138,6 +163,7 @@ class Replication:
             task.cancel()
         self._tasks.clear()
         self.progress.clear()
+        self._optional.clear()
 
     def is_up_to_date(self, name: str) -> bool:
         """Return whether the named replicator's last replication attempt succeeded."""
@@ -149,7 +175,9 @@ class Replication:
         options = self._server.options
         return ReplicationStatus(
             primary_datacenter=options.primary_datacenter or options.datacenter,
-            copies=list(self.progress.values()),
+            copies=[
+                one for one in self.progress.values() if one.name not in self._optional
+            ],
         )
 
     def _record_status(self, name: str, index: int, error: str = "") -> None:
@@ -194,6 +222,7 @@ class Replication:
                 watch.fail(error)  # The next round also repairs local changes.
             else:
                 self._record_status(replicator.name, watch.index)
+                self._optional.discard(replicator.name)
                 done.set()
             finally:
                 behind.cancel()
@@ -217,7 +246,11 @@ class Replication:
         elif not self._token and self._server.options.acl.enabled:
             text += " (without a token: set acl.tokens.replication)"
         before = self.progress[name]
-        if text != before.error:
+        if text != before.error and name in self._optional:
+            _log.info(
+                'service mesh data is not replicated: what="%s" reason="%s"', name, text
+            )
+        elif text != before.error:
             _log.warning(
                 'replication failed, will retry: what="%s" error="%s"', name, text
             )

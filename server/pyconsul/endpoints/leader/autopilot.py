@@ -393,6 +393,7 @@ class Autopilot:
             address=peer.address,
             serf_status=int(status),
             version="" if member is None else member.version,
+            pyconsul="" if member is None else member.pyconsul,
             leader=own,
             last_contact=rules.contact_ns(seen.last_contact),
             last_term=seen.last_term,

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from pyconsul.serf.consul import server_info
+from pyconsul.serf.consul import PYCONSUL_TAG, server_info
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, Status
 from pyconsul.types.areas import AreaJoin
@@ -118,6 +118,8 @@ class ServerMember(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     status: Status
     version: str = ""
+    pyconsul: str = ""
+    """The server's pyconsul version, or empty for Consul and pyconsul 0.1."""
     bootstrap: bool = False
     expect: int = 0
     read_replica: bool = False
@@ -139,6 +141,7 @@ def server_of(member: Member, datacenter: str) -> ServerMember | None:
         port=info.port,
         status=info.status,
         version=member.tags.get("build", "").partition(":")[0],
+        pyconsul=member.tags.get(PYCONSUL_TAG, ""),
         bootstrap=info.bootstrap,
         expect=info.expect,
         read_replica=info.non_voter,

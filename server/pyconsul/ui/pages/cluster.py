@@ -60,7 +60,9 @@ async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
             "lost": [one.name for one in health.servers if not one.healthy],
             "tolerance": health.failure_tolerance,
             "voters": sum(one.voter for one in raft.servers),
-            "versions": sorted({one.version for one in health.servers if one.version}),
+            "versions": sorted(
+                {one.version_text for one in health.servers if one.version}
+            ),
             "settings": settings,
             "roots": sorted(roots.roots or (), key=lambda one: not one.active),
             "soon": _SOON_S,

@@ -144,8 +144,7 @@ class _Info:
     def force_leave(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Force a failed member into the "left" state."""
         require(authz.operator_write())
-        prune = "prune" in request.query
-        wan = bool(request.query.get("wan"))
+        prune, wan = "prune" in request.query, "wan" in request.query
         return empty_response_after(
             self._agent.force_leave(request.argument, prune, wan, token_of(request))
         )

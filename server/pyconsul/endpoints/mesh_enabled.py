@@ -1,0 +1,32 @@
+"""Decide whether the service mesh is enabled on a server.
+
+The mesh is enabled by default. Consul 1.10 and pyconsul 0.1 had it disabled by default,
+so the default takes effect only after the last such server has left the datacenter.
+Until then, the servers give the same responses and a rollback leaves no CA behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from pyconsul.endpoints.context import Context
+from pyconsul.state.tables.declared import CA_CONFIG
+
+POLL_S = 1.0
+"""Seconds between checks of whether the last older server has left."""
+
+
+def is_mesh_enabled(server: Context) -> bool:
+    """Return whether the server serves mesh requests and maintains a CA."""
+    options = server.options.connect
+    return options.enabled and (
+        not options.by_default
+        or server.older_servers.find() is None
+        or bool(server.state.table(CA_CONFIG).all())
+    )
+
+
+async def wait_for_mesh(server: Context) -> None:
+    """Wait until the service mesh is enabled."""
+    while not is_mesh_enabled(server):  # noqa: ASYNC110 - this happens once per upgrade
+        await asyncio.sleep(POLL_S)
