@@ -243,7 +243,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=1,
         ),
         Step(
-            "troubleshoot ports -host=127.0.0.1 -ports=http",
+            "troubleshoot ports -format=json -host=127.0.0.1 -ports=http",
             err=('-ports: "http" is not a port between 1 and 65535',),
             status=1,
         ),

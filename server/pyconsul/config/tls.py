@@ -104,7 +104,7 @@ def grpc_accepts_tls(raw: Mapping[str, Any]) -> bool:
 def grpc_requires_tls(raw: Mapping[str, Any]) -> bool:
     """Return whether ``ports.grpc`` rejects plaintext from other machines.
 
-    Since Consul 1.14, this port is plaintext. Consul refuses to start if gRPC has a
+    Since Consul 1.14, this port is plaintext. Consul does not start if gRPC has a
     certificate and ``ports.grpc_tls`` is not set at all, so such a configuration was
     written for Consul 1.10, where the port uses TLS.
     """

@@ -1,5 +1,6 @@
 """``troubleshoot ports``."""
 
+import json
 import socket
 
 from pyconsul.cli.commands import troubleshoot
@@ -24,3 +25,5 @@ def test_the_defaults_are_the_agents_host_and_consuls_ports(run, monkeypatch):
     lines = run("troubleshoot", "ports")[1].splitlines()
     assert lines[0] == "TCP: Port 8300 (server RPC) on 127.0.0.9 is open."
     assert len(lines) == 8
+    out = run("troubleshoot", "ports", "-format=json", "-ports=8300")[1]
+    assert json.loads(out) == [{"Port": 8300, "Status": "open"}]

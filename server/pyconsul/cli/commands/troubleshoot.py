@@ -7,9 +7,9 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from pyconsul.cli.base import Command, require_arguments
+from pyconsul.cli.base import Command, require_arguments, wants_json
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line
+from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import Flag, Flags
 from pyconsul_client.options import resolve
 
@@ -38,6 +38,7 @@ _FLAGS = (
 
 def _ports(flags: Flags) -> int:
     require_arguments(flags, 0)
+    as_json = wants_json(flags)
     given = flags.text("ports")
     ports = dict.fromkeys(map(_port, given.split(",")), "") if given else _DEFAULT_PORTS
     host = flags.text("host").strip("[]") or resolve(os.environ).host
@@ -46,10 +47,12 @@ def _ports(flags: Flags) -> int:
     except (OSError, UnicodeError) as error:
         raise CommandError(f'-host: cannot resolve "{host}": {error}') from None
     with ThreadPoolExecutor(_CONCURRENCY) as pool:
-        results = pool.map(partial(_probe, host), ports)
-        for (port, use), result in zip(ports.items(), results, strict=True):
-            label = f"{port} ({use})" if use else port
-            line(f"TCP: Port {label} on {host} is {result}.")
+        results = dict(zip(ports, pool.map(partial(_probe, host), ports), strict=True))
+    if as_json:
+        return print_json([{"Port": port, "Status": results[port]} for port in ports])
+    for port, use in ports.items():
+        label = f"{port} ({use})" if use else port
+        line(f"TCP: Port {label} on {host} is {results[port]}.")
     return 0
 
 
@@ -79,4 +82,5 @@ PORTS = Command(
     _ports,
     _FLAGS,
     client=False,
+    listing=True,
 )
