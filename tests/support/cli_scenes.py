@@ -313,6 +313,12 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=1,
         ),
         Step("config list -kind=service-defaults", out=("web",)),
+        Step("config list -kind=service-defaults -filter='Name != web'"),
+        Step(
+            "config delete -cas -modify-index=3 -filename=d.hcl",
+            err=("Config entry not deleted: service-defaults/web",),
+            status=1,
+        ),
         Step(
             "config delete -filename=d.hcl",
             out=("Config entry deleted: service-defaults/web",),

@@ -95,7 +95,7 @@ def test_a_write_to_a_missing_feature_is_rejected(client, request_line, body, fe
         ("peering list", "cluster peering"),
         ("services export -name=a", "cluster peering"),
         ("resource list", "the experimental resource API"),
-        ("troubleshoot proxy", "Consul's troubleshooting commands"),
+        ("troubleshoot proxy", "troubleshooting of proxies"),
     ],
 )
 def test_a_missing_command_names_its_feature(command, feature, capfd):
