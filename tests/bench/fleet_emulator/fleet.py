@@ -63,6 +63,7 @@ class Fleet:
         self.results: dict[str, float] = {}
         self.unfinished: set[str] = set()
         """The names of the results that were cut short by a limit."""
+        self._term: int | None = None
 
     async def get(self, path: str, agent: SecuredAgent | None = None):
         """Return the JSON response of a real agent, by default the first server."""
@@ -73,7 +74,26 @@ class Fleet:
         checks = await self.get(f"/v1/health/node/{agent.name}?stale")
         return any(check["CheckID"] == "serfHealth" for check in checks)
 
-    async def raft_term(self) -> int:
+    @contextlib.asynccontextmanager
+    async def counting_elections(self):
+        """Record the number of elections in a block, and in each of its phases."""
+        if self.followers:
+            self._term = await self._raft_term()
+        first_term = self._term
+        try:
+            yield
+        finally:
+            if first_term is not None:
+                self._term = None
+                self.record("Elections", await self._raft_term() - first_term)
+
+    async def _record_elections(self, phase: str) -> None:
+        if (before := self._term) is not None:
+            self._term = await self._raft_term()
+            if self._term > before:
+                self.record(f"{phase}: elections", self._term - before)
+
+    async def _raft_term(self) -> int:
         """Return the highest Raft term of all servers."""
         servers = (self.server, *self.followers)
         infos = [await self.get("/v1/agent/self", server) for server in servers]
@@ -132,6 +152,7 @@ class Fleet:
             self.record(f"{name}: CPU, ms", (cpu_s(pid) - before_s) * 1e3)
             self.record(f"{name}: longest stall, ms", longest_stall_s() * 1e3)
         self.record(f"{name}: peak RSS, MiB", max(peak_mib, rss_mb(pid)))
+        await self._record_elections(name)
         if timeout.expired():
             self.unfinished = self.results.keys() - known
             raise UnfinishedError(f"{name} (last error: {self.environment.last_error})")

@@ -27,16 +27,6 @@ def batches(items: list, size: int = CONNECTING_MAX) -> list[list]:
     return [items[at : at + size] for at in range(0, len(items), size)]
 
 
-@contextlib.asynccontextmanager
-async def counting_elections(fleet: Fleet):
-    term = await fleet.raft_term()
-    try:
-        yield
-    finally:
-        if fleet.followers:
-            fleet.record("Elections", await fleet.raft_term() - term)
-
-
 async def join(fleet: Fleet) -> None:
     """Announce the members by gossip and wait until the catalog has them."""
     async with fleet.phase("Members join"):
@@ -62,7 +52,7 @@ async def connect(fleet: Fleet) -> None:
 async def rest(fleet: Fleet) -> None:
     """Start the fleet, let it idle, and restart the server that it uses."""
     server = fleet.server
-    async with counting_elections(fleet):
+    async with fleet.counting_elections():
         await join(fleet)
         await connect(fleet)
         await watch_small_services(fleet)
@@ -130,7 +120,7 @@ class Deploy:
 
     async def run(self) -> None:
         fleet = self.fleet
-        async with counting_elections(fleet):
+        async with fleet.counting_elections():
             await join(fleet)
             await connect(fleet)
             await self.subscribe()
@@ -191,7 +181,7 @@ async def deploy(fleet: Fleet) -> None:
 async def gossip(fleet: Fleet) -> None:
     """Run push/pulls, add a real client agent, and let some members leave."""
     pool, target = fleet.pool, lan(fleet.server)
-    async with counting_elections(fleet):
+    async with fleet.counting_elections():
         await join(fleet)
         await pool.drain_broadcasts(target, fleet.options.timeout_s)
         for name, state in (
