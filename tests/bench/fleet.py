@@ -16,7 +16,6 @@ import contextlib
 import json
 import re
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -26,7 +25,7 @@ import uvloop
 from fleet_emulator import scenarios
 from fleet_emulator.fleet import Fleet, Options, UnfinishedError
 from fleet_emulator.report import Results, print_table, summarize
-from harness import BIN
+from harness import BIN, parse_with_programs
 from secured_cluster import BASE_PORT, SecuredAgent, certificates, exit_on_sigterm
 
 SCENARIOS = {
@@ -104,13 +103,6 @@ def parse_arguments() -> argparse.Namespace:
         metavar="SCENARIO",
         help=f"any of {', '.join(SCENARIOS)} (default: all except queries)",
     )
-    parser.add_argument(
-        "--against",
-        action="append",
-        metavar="PROGRAM",
-        help="a Consul or pyconsul program to compare with, or 'none'; can be "
-        "repeated (default: consul, if it is on PATH)",
-    )
     for flag, default, meaning in (
         ("--agents", 300, "emulated client agents"),
         ("--tokens", 100, "ACL tokens, which the agents share"),
@@ -120,16 +112,10 @@ def parse_arguments() -> argparse.Namespace:
     ):
         text = f"{meaning} (default: {default})"
         parser.add_argument(flag, type=int, default=default, help=text)
-    arguments = parser.parse_args()
+    arguments = parse_with_programs(parser)
     arguments.scenarios = arguments.scenarios or ["rest", "deploy", "gossip"]
     if unknown := set(arguments.scenarios) - SCENARIOS.keys():
         parser.error(f"unknown scenario {unknown.pop()}")
-    if arguments.against is None:
-        arguments.against = ["consul"] if shutil.which("consul") else []
-    arguments.against = [name for name in arguments.against if name != "none"]
-    for program in arguments.against:
-        if not shutil.which(program):
-            parser.error(f"cannot find the program {program}")
     return arguments
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import http.client
 import json
@@ -20,6 +21,27 @@ from typing import Any
 HERE = Path(__file__).parent
 BIN = Path(sys.executable).parent
 SERVER_CORE, LOAD_CORE = "0", "1"
+
+
+def parse_with_programs(
+    parser: argparse.ArgumentParser, *required: str
+) -> argparse.Namespace:
+    """Add ``--against``, parse the arguments, and check that all programs exist."""
+    parser.add_argument(
+        "--against",
+        action="append",
+        metavar="PROGRAM",
+        help="a Consul or pyconsul program to compare with, or 'none'; can be "
+        "repeated (default: consul, if it is on PATH)",
+    )
+    arguments = parser.parse_args()
+    if arguments.against is None:
+        arguments.against = ["consul"] if shutil.which("consul") else []
+    arguments.against = [name for name in arguments.against if name != "none"]
+    for program in (*required, *arguments.against):
+        if not shutil.which(program):
+            parser.error(f"cannot find the program {program}")
+    return arguments
 
 
 def free_ports(count: int) -> list[int]:

@@ -13,12 +13,11 @@ import argparse
 import contextlib
 import math
 import re
-import shutil
 import statistics
 from typing import NamedTuple
 from urllib.parse import quote
 
-from harness import BIN
+from harness import BIN, parse_with_programs
 from production_loads import (
     KEYS,
     NODES,
@@ -164,24 +163,11 @@ def cells_of(ours: Result, others: list[Result]) -> list[str]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument(
-        "--against",
-        action="append",
-        metavar="PROGRAM",
-        help="a Consul or pyconsul program to compare with, or 'none'; can be "
-        "repeated (default: consul, if it is on PATH)",
-    )
     parser.add_argument("--rows", metavar="REGEX", help="run only the matching rows")
     parser.add_argument("--all", action="store_true", help="add the optional rows")
     parser.add_argument("--rounds", type=int, default=3, help="default: 3")
     parser.add_argument("--seconds", type=int, default=1, help="per round; default: 1")
-    arguments = parser.parse_args()
-    if arguments.against is None:
-        arguments.against = ["consul"] if shutil.which("consul") else []
-    arguments.against = [name for name in arguments.against if name != "none"]
-    for program in ("wrk", "h2load", "dnsperf", *arguments.against):
-        if not shutil.which(program):
-            parser.error(f"cannot find the program {program}")
+    arguments = parse_with_programs(parser, "wrk", "h2load", "dnsperf")
     return arguments
 
 
