@@ -19,6 +19,9 @@ RECORD = 1 << 14
 
 HANDSHAKE_TIMEOUT_S = 60.0
 
+Offload = Callable[[Callable[[], None]], "asyncio.Future[None]"]
+"""Runs one step of a handshake in another thread."""
+
 
 async def start_tls(
     plain: asyncio.Transport,
@@ -29,16 +32,22 @@ async def start_tls(
     server_hostname: str | None = None,
     timeout_s: float = HANDSHAKE_TIMEOUT_S,
     received: bytes = b"",
+    offload: Offload | None = None,
 ) -> TlsConnection:
     """Upgrade the connection ``plain`` to TLS and return the new transport.
 
     ``protocol`` receives no data before the caller's next ``await``, so the caller can
     verify the peer and must then call ``protocol.connection_made``. On failure, the
     connection is closed and ``OSError`` is raised. ``received`` holds the handshake
-    bytes that were already read from ``plain``.
+    bytes that were already read from ``plain``. With ``offload``, the handshake's
+    cryptography does not run on the event loop.
     """
     tls = TlsConnection(
-        context, _Paused, server_side=server_side, server_hostname=server_hostname
+        context,
+        _Paused,
+        server_side=server_side,
+        server_hostname=server_hostname,
+        offload=offload,
     )
     plain.set_protocol(tls)
     tls.connection_made(plain)
@@ -79,6 +88,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     __slots__ = (
         "_error",
         "_loop",
+        "_offload",
         "_paused",
         "_protocol",
         "_protocol_factory",
@@ -96,6 +106,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         *,
         server_side: bool = True,
         server_hostname: str | None = None,
+        offload: Offload | None = None,
     ) -> None:
         super().__init__()
         self._loop = asyncio.get_running_loop()
@@ -108,6 +119,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._raw: asyncio.Transport = cast("asyncio.Transport", None)
         self._protocol: asyncio.Protocol | None = None
         self._paused = False
+        self._offload = offload  # Cleared when the handshake is complete.
         self.ready: asyncio.Future[None] = self._loop.create_future()
         """Completes after the handshake, or fails with ``OSError``."""
 
@@ -117,12 +129,18 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         """Store the underlying TCP transport; a client also starts the handshake."""
         self._raw = cast("asyncio.Transport", transport)
         if not self._tls.server_side:
-            self._continue_handshake()
+            self._continue_handshake(self._tls.do_handshake)
 
     def data_received(self, data: bytes) -> None:
         """Process received TLS data: continue the handshake, or decrypt it."""
         self._received.write(data)
-        if self._protocol is None and not self._continue_handshake():
+        if self._offload is not None:
+            self._raw.pause_reading()  # Only one thread may use the TLS object.
+            self._offload(self._tls.do_handshake).add_done_callback(self._on_step_done)
+            return
+        if self._protocol is None and not self._continue_handshake(
+            self._tls.do_handshake
+        ):
             return
         self._read(min(len(data), RECORD))
 
@@ -152,10 +170,21 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if self._protocol is not None:
             self._protocol.resume_writing()
 
-    def _continue_handshake(self) -> bool:
-        """Continue the handshake and return whether it is complete."""
+    def _on_step_done(self, step: asyncio.Future[None]) -> None:
+        if step.cancelled():
+            return
+        step.exception()  # Mark it as retrieved, even if the connection has closed.
+        if self._raw.is_closing():
+            return
+        self._raw.resume_reading()
+        if self._continue_handshake(step.result):
+            self._offload = None
+            self._read()
+
+    def _continue_handshake(self, step: Callable[[], None]) -> bool:
+        """Run ``step``, a step of the handshake, and return whether it is complete."""
         try:
-            self._tls.do_handshake()
+            step()
         except ssl.SSLWantReadError:
             self._flush()
             return False

@@ -3,13 +3,15 @@
 import asyncio
 import socket
 import ssl
+import threading
 
 import pytest
 from certificates import server_files
-from net_rpc_fakes import METHODS, PlainMethod, loopback, run, until
+from net_rpc_fakes import METHODS, PlainMethod, loopback, run
 
 from pyconsul.lib.request_queue import request_queue
-from pyconsul.net.rpc import admission, dispatch
+from pyconsul.net.rpc import dispatch
+from pyconsul.net.rpc.admission import HandshakeQueue
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.server import RpcServerLimits
 from pyconsul.net.tls import OutgoingTls
@@ -25,9 +27,20 @@ def files(tmp_path_factory):
     return server_files(tmp_path_factory.mktemp("tls"), "dc1")[0]
 
 
-@pytest.fixture
-def slots_are_held(monkeypatch):
-    monkeypatch.setattr(admission, "HOLD_S", 60)
+class Gate:
+    """Blocks the handshake thread of client agents until it is opened."""
+
+    def __init__(self, there):
+        self._open = threading.Event()
+        there.server._client_handshakes._thread.submit(self._open.wait, 15)
+
+    def open(self):
+        self._open.set()
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
 
 
 async def dial(there, count, data=PARTIAL_HELLO):
@@ -48,52 +61,62 @@ def close(writers):
         writer.close()
 
 
-@pytest.mark.usefixtures("slots_are_held")
-def test_the_newest_handshake_is_admitted_first(files):
-    async def scenario():
-        async with loopback(tls=files) as there:
-            stalled = await dial(there, 6)
-            await until(lambda: there.server.waiting_handshakes == 2)
-            call = asyncio.create_task(call_over_tls(there, files))
-            await until(lambda: there.server.waiting_handshakes == 3)
-            stalled[0].close()
-            assert await call == 1
-            close(stalled)
+def test_the_newest_handshake_is_admitted_first():
+    admitted = []
 
-    run(scenario)
+    class Handshake:
+        def __init__(self, number):
+            self.number = number
+
+        async def run(self, offload):
+            admitted.append(self.number)
+            await offload(lambda: None)
+
+    async def main():
+        async with asyncio.TaskGroup() as group:
+            queue = HandshakeQueue(group.create_task)
+            for number in range(7):
+                queue.add(Handshake(number))
+            await until(lambda: len(admitted) == 7)
+        queue.close()
+
+    asyncio.run(main())
+    assert admitted == [0, 1, 2, 3, 6, 5, 4]
 
 
-@pytest.mark.usefixtures("slots_are_held")
 def test_a_client_that_gives_up_leaves_the_queue(files):
     async def scenario():
         async with loopback(tls=files) as there:
+            gate = Gate(there)
             stalled = await dial(there, 4)
             waiting = await dial(there, 3)
             await until(lambda: there.server.waiting_handshakes == 3)
             close(waiting)
             await until(lambda: there.server.connections == 4)
             assert there.server.waiting_handshakes == 0
+            gate.open()
             close(stalled)
 
     run(scenario)
 
 
-@pytest.mark.usefixtures("slots_are_held")
 def test_servers_do_not_wait_behind_client_agents(files):
     async def scenario():
         limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)
         async with loopback(tls=files, server_limits=limits) as there:
             there.server.is_server = "127.0.0.2".__eq__
+            gate = Gate(there)
             stalled = await dial(there, 5)
             await until(lambda: there.server.waiting_handshakes == 1)
             assert await call_over_tls(there, files, "127.0.0.2") == 1
             assert there.server.waiting_handshakes == 1
+            gate.open()
             close(stalled)
 
     run(scenario)
 
 
-def test_stalled_handshakes_do_not_keep_their_slots(files):
+def test_idle_peers_do_not_keep_their_slots(files):
     async def scenario():
         limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)
         async with loopback(tls=files, server_limits=limits) as there:
@@ -104,11 +127,11 @@ def test_stalled_handshakes_do_not_keep_their_slots(files):
     run(scenario)
 
 
-@pytest.mark.usefixtures("slots_are_held")
 def test_the_handshake_timeout_does_not_run_in_the_queue(files):
     async def scenario():
         loop = asyncio.get_running_loop()
         async with loopback(tls=files) as there:
+            gate = Gate(there)
             stalled = await dial(there, 4)
             sent = ssl.MemoryBIO()
             with pytest.raises(ssl.SSLWantReadError):
@@ -117,6 +140,8 @@ def test_the_handshake_timeout_does_not_run_in_the_queue(files):
             await until(lambda: there.server.waiting_handshakes == 1)
             now = loop.time
             loop.time = lambda: now() + 6  # The four running handshakes time out.
+            await until(lambda: there.server.connections == 1)
+            gate.open()
             assert await reader.read(1) == b"\x16"
             close([writer, *stalled])
 

@@ -1,8 +1,8 @@
 """Accept connections on the RPC port, and admit their TLS handshakes a few at a time.
 
 After a restart, every agent of the datacenter connects at once, and each handshake
-takes milliseconds of CPU. Unbounded, they would block the event loop and then all miss
-their timeout together.
+takes milliseconds of CPU. The handshakes run in a thread, because OpenSSL releases the
+GIL. If all were admitted together, all would miss their timeout.
 """
 
 from __future__ import annotations
@@ -11,20 +11,17 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from pyconsul.lib.tls_connection import Offload
 from pyconsul_client.limits import Limit
 
 _log = logging.getLogger(__name__)
 
 HANDSHAKES_MAX = Limit(4, "rpc_tls_handshakes")
-"""Concurrent TLS handshakes of client agents on the RPC port; additional connections
-wait, and their handshake timeout starts when they are admitted.
-"""
-HOLD_S = 0.05
-"""Seconds after which an unfinished handshake stops counting toward the limit.
-
-It is then waiting for a distant or idle peer, which must not delay the others.
+"""TLS handshakes of client agents that use or wait for the CPU on the RPC port;
+additional connections wait, and their handshake timeout starts when they are admitted.
 """
 _HELLO_BYTES_MAX = 1 << 16
 _BACKLOG = 4096
@@ -104,42 +101,54 @@ class HandshakeQueue:
 
     The newest is admitted first. In a long queue, the client of the oldest is about to
     give up, so serving in arrival order would complete almost no handshake.
+
+    A handshake that waits for its peer does not count toward the limit, so distant or
+    idle peers do not delay the others.
     """
 
     def __init__(self, spawn: Spawn) -> None:
         self._spawn = spawn
         self._waiting: dict[PendingHandshake, None] = {}
-        self._running: dict[PendingHandshake, asyncio.TimerHandle] = {}
+        self._running = 0
+        self._thread = ThreadPoolExecutor(1, "tls-handshakes")
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def add(self, handshake: PendingHandshake) -> None:
         """Start a handshake now, or as soon as fewer are running."""
-        if HANDSHAKES_MAX.is_full(len(self._running)):
-            self._waiting[handshake] = None
-        else:
-            self._start(handshake)
+        self._waiting[handshake] = None
+        if not HANDSHAKES_MAX.is_full(self._running):
+            self._admit()
 
     def discard(self, handshake: PendingHandshake) -> None:
         """Remove a closed connection from the queue."""
         self._waiting.pop(handshake, None)
 
-    def clear(self) -> None:
-        """Admit none of the waiting connections."""
+    def close(self) -> None:
+        """Admit none of the waiting connections, and stop the thread."""
         self._waiting.clear()
+        self._thread.shutdown(wait=False)
 
-    def _start(self, handshake: PendingHandshake) -> None:
-        task = self._spawn(handshake.run())
-        timer = task.get_loop().call_later(HOLD_S, self._release, handshake)
-        self._running[handshake] = timer
-        task.add_done_callback(lambda _: self._release(handshake))
+    def _admit(self) -> None:
+        while self._waiting and self._running < HANDSHAKES_MAX:
+            self._running += 1
+            self._spawn(self._run(self._waiting.popitem()[0]))
 
-    def _release(self, handshake: PendingHandshake) -> None:
-        if (timer := self._running.pop(handshake, None)) is not None:
-            timer.cancel()
-            if self._waiting:
-                self._start(self._waiting.popitem()[0])
+    async def _run(self, handshake: PendingHandshake) -> None:
+        # By the next iteration, the handshake's first step has taken over its slot.
+        asyncio.get_running_loop().call_soon(self._release)
+        await handshake.run(self._offload)
+
+    def _offload(self, step: Callable[[], None]) -> asyncio.Future[None]:
+        done = asyncio.get_running_loop().run_in_executor(self._thread, step)
+        self._running += 1
+        done.add_done_callback(self._release)
+        return done
+
+    def _release(self, _: object = None) -> None:
+        self._running -= 1
+        self._admit()
 
 
 class PendingHandshake(asyncio.Protocol):
@@ -154,7 +163,7 @@ class PendingHandshake(asyncio.Protocol):
         transport: asyncio.Transport,
         queue: HandshakeQueue,
         timeout_s: float,
-        handshake: Callable[[bytes], Coroutine[Any, Any, None]],
+        handshake: Callable[[bytes, Offload], Coroutine[Any, Any, None]],
         forget: Callable[[asyncio.Transport], None],
     ) -> None:
         """Wait ``timeout_s`` seconds for the ClientHello.
@@ -185,7 +194,7 @@ class PendingHandshake(asyncio.Protocol):
         self._queue.discard(self)
         self._forget(self._transport)
 
-    async def run(self) -> None:
+    async def run(self, offload: Offload) -> None:
         """Perform the handshake, unless the connection has closed."""
         if not self._transport.is_closing():
-            await self._handshake(self._hello)
+            await self._handshake(self._hello, offload)

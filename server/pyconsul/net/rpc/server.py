@@ -21,7 +21,7 @@ from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import method_names
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
-from pyconsul.lib.tls_connection import start_tls
+from pyconsul.lib.tls_connection import Offload, start_tls
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul.net.rpc.admission import HandshakeQueue, Listener, PendingHandshake
 from pyconsul.net.rpc.connections import (
@@ -202,13 +202,13 @@ class RpcServer:
             await asyncio.sleep(_POLL_S)
         if self._timer is not None:
             self._timer.cancel()
-        self._server_handshakes.clear()
-        self._client_handshakes.clear()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         for transport in list(self._transports):
             transport.close()
+        self._server_handshakes.close()
+        self._client_handshakes.close()
         await asyncio.gather(*tasks, return_exceptions=True)
         # A peer that stops reading must not delay the shutdown.
         for _ in range(100):
@@ -324,7 +324,13 @@ class RpcServer:
         plain.set_protocol(pending)
 
     async def _start_tls(
-        self, plain: asyncio.Transport, tls: IncomingTls, hello: bytes, *, new: bool
+        self,
+        plain: asyncio.Transport,
+        tls: IncomingTls,
+        hello: bytes,
+        offload: Offload,
+        *,
+        new: bool,
     ) -> None:
         """Upgrade the unencrypted RPC connection ``plain`` to TLS.
 
@@ -343,6 +349,7 @@ class RpcServer:
                 server_side=True,
                 timeout_s=timeout_s,
                 received=hello,
+                offload=offload,
             )
         except OSError as error:
             peer = plain.get_extra_info("peername")
