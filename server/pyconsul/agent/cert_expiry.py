@@ -17,6 +17,7 @@ from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.tls_files import tls_files
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import LISTENERS
+from pyconsul.lib.pem_expiry import earliest_expiry
 
 log = logging.getLogger("agent")
 DAY_S = 86400
@@ -104,11 +105,7 @@ class CertExpiryMonitor:
         changed = os.stat(path).st_mtime_ns
         known = self._read.get(path)
         if known is None or known[0] != changed:
-            # Imported lazily so that agents without certificates start faster.
-            from cryptography import x509
-
             with open(path, "rb") as file:
-                chain = x509.load_pem_x509_certificates(file.read())
-            end = min(one.not_valid_after_utc.timestamp() for one in chain)
+                end = earliest_expiry(file.read())
             known = self._read[path] = changed, end
         return known[1]

@@ -23,7 +23,6 @@ from pyconsul.agent.cluster.coordinates import CoordinateSender
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools, log_members
 from pyconsul.agent.cluster.rejoin_age import RejoinAge
-from pyconsul.agent.cluster.server import ServerDelegate
 from pyconsul.agent.listeners import Listeners
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.collectors import Collectors
@@ -103,6 +102,9 @@ class Components:
         pools = self._pools = Pools(config, self._on_lan, self._on_wan)
         side: AgentDelegate
         if config.server:
+            # Client agents save memory by not importing the server.
+            from pyconsul.agent.cluster.server import ServerDelegate
+
             side = ServerDelegate(config, pools, tls)
             resolver = side.server.resolver
         else:

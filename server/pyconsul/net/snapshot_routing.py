@@ -19,8 +19,7 @@ from pyconsul.endpoints.server import Server
 from pyconsul.lib.tempfiles import dispose, scratch, temporary
 from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.net.raft.snapshots import write_slices
-from pyconsul.net.rpc.errors import RpcConnectionError
-from pyconsul.net.rpc.server_list import ServerList
+from pyconsul.net.rpc.client_snapshots import STALE_RESTORE
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.snapshot_archive import (
@@ -36,13 +35,11 @@ from pyconsul.types.errors import (
     ConsulError,
     NoLeaderError,
     NoPathToDatacenterError,
-    NoServersError,
 )
 from pyconsul.types.gomsgpack import MsgpackError, pack
 from pyconsul.types.snapshots import SavedSnapshot, SnapshotReply, SnapshotRequest
 
 _log = logging.getLogger("server.snapshot")
-STALE_RESTORE = "stale not allowed for restore"
 _LEADER_POLL_S = 0.05
 _MS = 1_000_000
 
@@ -185,43 +182,6 @@ class ServerSnapshots:
             known_leader=bool(self._driver.leader_address),
             last_contact=self._driver.last_contact_ms() * _MS,
         )
-
-
-class ClientSnapshots:
-    """Sends a client agent's snapshot requests to the first reachable server."""
-
-    def __init__(self, servers: ServerList, client: SnapshotClient) -> None:
-        self._servers = servers
-        self._client = client
-
-    async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """Request a snapshot from each server in turn until one is reachable."""
-        last: ConsulError = NoServersError()
-        for address in self._servers.addresses:
-            try:
-                return await self._client.save(address, request)
-            except RpcConnectionError as error:
-                last = error
-        raise last
-
-    async def restore(
-        self, request: SnapshotRequest, archive: BinaryIO
-    ) -> SnapshotReply:
-        """Upload an archive to the first reachable server for a restore.
-
-        If the connection fails after the request was sent, no other server is tried.
-        """
-        if request.allow_stale:
-            raise ConsulError(STALE_RESTORE)
-        last: ConsulError = NoServersError()
-        for address in self._servers.addresses:
-            try:
-                return await self._client.restore(address, request, archive)
-            except RpcConnectionError as error:
-                if error.sent:
-                    raise
-                last = error
-        raise last
 
 
 def _archive_meta(

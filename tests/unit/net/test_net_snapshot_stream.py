@@ -11,11 +11,11 @@ from typing import BinaryIO
 import pytest
 
 from pyconsul.lib.tempfiles import temporary
+from pyconsul.net.rpc.client_snapshots import ClientSnapshots
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.server import RpcServer
 from pyconsul.net.rpc.server_list import ServerList
 from pyconsul.net.rpc.snapshots import FileSnapshot, SnapshotClient, serve_snapshots
-from pyconsul.net.snapshot_routing import ClientSnapshots
 from pyconsul.types.errors import ConsulError, NoServersError, PermissionDeniedError
 from pyconsul.types.gomsgpack import from_plain, pack, to_plain, unpack
 from pyconsul.types.messages import Reply

@@ -21,10 +21,10 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.leader.gossip_pools import server_of
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc.client_caller import ClientCaller
+from pyconsul.net.rpc.client_snapshots import ClientSnapshots
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.snapshots import SnapshotClient
 from pyconsul.net.rpc.subscriber import Subscriber
-from pyconsul.net.snapshot_routing import ClientSnapshots
 from pyconsul.serf.consul import PYCONSUL_TAG, build_version
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.durations import SECOND
