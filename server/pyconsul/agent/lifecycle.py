@@ -17,8 +17,6 @@ from dataclasses import replace
 from typing import Any
 
 from pyconsul import __version__
-from pyconsul.agent.cluster.auto_config import fetch_auto_config
-from pyconsul.agent.cluster.log_rules import mark_unversioned_log
 from pyconsul.agent.components import Components, Shutdown
 from pyconsul.agent.data_dir import lock_data_dir
 from pyconsul.agent.host import host_node_id
@@ -144,10 +142,16 @@ class Lifecycle:
         watches = validate_config(config, warning_texts)
         for warning in warning_texts:
             log.warning("%s", warning)
-        mark_unversioned_log(config.data_dir)
+        # These two modules import the server, which most client agents do not need.
+        if _has_raft_directory(config.data_dir):
+            from pyconsul.agent.cluster.log_rules import mark_unversioned_log
+
+            mark_unversioned_log(config.data_dir)
         await lock_data_dir(config.data_dir, closing)
         auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
+            from pyconsul.agent.cluster.auto_config import fetch_auto_config
+
             auto_config = await fetch_auto_config(config)
             config = replace(self._load_config(auto_config), node_id=config.node_id)
         parts = Components(
@@ -216,6 +220,10 @@ class Lifecycle:
         except TimeoutError:
             log.error("Timed out on graceful leave")
             self._shutdown.now(1)
+
+
+def _has_raft_directory(data_dir: str) -> bool:
+    return os.path.isdir(os.path.join(data_dir, "raft"))
 
 
 def _has_started(starting: asyncio.Task[Components]) -> bool:

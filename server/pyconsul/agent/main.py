@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import logging
+import resource
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -45,12 +47,18 @@ def agent_main(flags: ParsedFlags) -> int:
     return _run(config, lambda auto_config: build(flags, host, auto_config))
 
 
-GC_THRESHOLDS = (10_000, 3, 1500)
+GC_THRESHOLDS = (4000, 1, 6000)
 """The garbage collector's generation thresholds.
 
-A young-generation collection normally scans 10,000 objects. After thousands of new
-connections, it scans 50,000, which takes 30 ms. A full collection takes 100 ms with a
-thousand Envoys, so the last threshold is high to make full collections rare.
+A collection of the middle generation scans about 12,000 objects, which takes up to
+10 ms. A full collection takes 100 ms with a thousand Envoys, so the last threshold is
+high to make full collections rare.
+"""
+
+OPEN_FILES = 1 << 16
+"""The soft limit on open files that a server sets, if its hard limit permits.
+
+Each client agent has two connections, and the usual soft limit is 1,024.
 """
 
 SWITCH_S = 0.0005
@@ -67,6 +75,15 @@ def tune_interpreter() -> None:
     # default thresholds passes over them dominate a profile of 10,000 blocked queries.
     gc.set_threshold(*GC_THRESHOLDS)
     sys.setswitchinterval(SWITCH_S)
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit on open files toward ``OPEN_FILES``; never lower it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _run(config: AgentConfig, load_config: LoadConfig) -> int:
@@ -91,6 +108,9 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
         return _fail(f"==> Could not open log file: {format_os_error(error)}")
     except ValueError as error:
         return _fail(f"==> {error}")
+
+    if config.server:
+        raise_open_files_limit()
 
     async def serve() -> int:
         life = Lifecycle(config, output, load_config)
