@@ -110,6 +110,7 @@ class Performance:
     """The factor that scales Raft timers. Configuration files allow an integer from 1
     to 10, but tests use smaller values.
     """
+    raft_realtime_priority: bool = True
     leave_drain_time: int = 5 * SECOND
     rpc_hold_timeout: int = 7 * SECOND
 

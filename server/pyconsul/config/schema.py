@@ -782,6 +782,10 @@ SCHEMA = obj(
             "leadership stable on slow machines but delays the replacement of a "
             "failed leader."
         ),
+        raft_realtime_priority=B(
+            "Runs the thread that writes the Raft log with real-time priority, if the "
+            "system permits it. Consul does not have this key."
+        ),
         rpc_hold_timeout=DURATION("How long an RPC waits for a leader to be elected."),
         enable_xds_load_balancing=B("", GRPC),
         grpc_keepalive_interval=S("", GRPC),

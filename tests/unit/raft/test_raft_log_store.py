@@ -527,3 +527,31 @@ def test_a_log_that_is_gone_from_beside_its_snapshot_is_told(
     store.close()
     assert found.last_index == 3
     assert "a snapshot but no log" in caplog.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="real-time priority needs Linux")
+@pytest.mark.parametrize(
+    ("realtime", "is_permitted", "logged"),
+    [
+        (True, True, "priority=real-time"),
+        (True, False, 'priority=normal reason="Operation not permitted; '),
+        (False, True, 'priority=normal reason="performance.raft_realtime_priority'),
+    ],
+)
+def test_the_writer_logs_its_priority(
+    tmp_path, monkeypatch, caplog, realtime, is_permitted, logged
+):
+    requests = []
+
+    def set_scheduler(*arguments):
+        requests.append(arguments)
+        if not is_permitted:
+            raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(os, "sched_setscheduler", set_scheduler)
+    store = DiskStore(tmp_path, realtime=realtime)
+    with caplog.at_level("INFO"):
+        store.open()
+        store.close()
+    assert logged in caplog.text
+    assert len(requests) == realtime

@@ -151,7 +151,9 @@ class ServerDelegate:
         if config.data_dir:
             folder = Path(config.data_dir) / "raft"
             folder.mkdir(parents=True, exist_ok=True)
-            store = DiskStore(folder)
+            store = DiskStore(
+                folder, realtime=config.performance.raft_realtime_priority
+            )
             peers_file = folder / PEERS_FILE
         self.driver = RaftDriver(
             store,

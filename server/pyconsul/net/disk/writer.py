@@ -11,7 +11,6 @@ called from the event loop.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
@@ -36,19 +35,25 @@ from pyconsul.raft.messages import Entry, HardState
 from pyconsul_client.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
+_REALTIME_OFF = "performance.raft_realtime_priority is false"
 
 
-def _raise_priority() -> None:
-    """Give the calling thread real-time priority, if the system permits it.
+def _raise_priority() -> str:
+    """Give the calling thread real-time priority; return the reason if that fails.
 
     The log writer thread runs for microseconds and then waits for the disk. At normal
     priority on a busy machine, its wait for a CPU would be ten times as long as a disk
     sync, which would delay every write. Threads that it starts have normal priority.
     """
-    if sys.platform == "linux":
-        policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
-        with contextlib.suppress(OSError):
-            os.sched_setscheduler(0, policy, os.sched_param(1))
+    if sys.platform != "linux":
+        return "real-time priority requires Linux"
+    try:
+        os.sched_setscheduler(
+            0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(1)
+        )
+    except OSError as error:
+        return f"{error.strerror}; real-time priority requires LimitRTPRIO=1 or root"
+    return ""
 
 
 class _Job(msgspec.Struct):
@@ -64,7 +69,15 @@ class DiskStore:
 
     durable = True
 
-    def __init__(self, directory: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        segment_bytes: int = SEGMENT_BYTES,
+        *,
+        realtime: bool = True,
+    ) -> None:
+        """Create the store; ``realtime`` requests real-time priority for its thread."""
+        self._realtime = realtime
         self.directory = directory
         self._snapshots = SnapshotFiles(directory / "snapshots")
         self.snapshots: Snapshots = self._snapshots
@@ -135,7 +148,11 @@ class DiskStore:
     # --- the writer thread ----------------------------------------------------------
 
     def _write_loop(self) -> None:
-        _raise_priority()
+        reason = _raise_priority() if self._realtime else _REALTIME_OFF
+        if reason:
+            _log.info('raft: log writer started: priority=normal reason="%s"', reason)
+        else:
+            _log.info("raft: log writer started: priority=real-time")
         jobs = self._jobs
         closing = False
         while not closing:
