@@ -1,6 +1,6 @@
 """Accept connections on the RPC port, and admit their TLS handshakes a few at a time.
 
-After a restart, every agent of the datacenter connects at once, and each handshake
+After a restart, every agent of the datacenter connects together, and each handshake
 takes milliseconds of CPU. The handshakes run in a thread, because OpenSSL releases the
 GIL. If all were admitted together, all would miss their timeout.
 """
