@@ -189,6 +189,13 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     create_index: _RaftIndex = 0
     modify_index: _RaftIndex = 0
 
+    def follows(self, session: Session) -> bool:
+        """Return whether this is a session check for a session on the check's node."""
+        return (
+            self.type == SESSION_CHECK
+            and self.definition.session_name == session.name != ""
+        )
+
 
 class DirEntry(Record, frozen=True, kw_only=True):
     """An entry in the KV store."""

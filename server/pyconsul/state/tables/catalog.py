@@ -37,7 +37,7 @@ from pyconsul.state.tables.catalog_rows import (
 from pyconsul.state.tables.coordinates import CoordinateTable
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest, Row
-from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
+from pyconsul.types.records import HealthCheck, Node, NodeService, Session, Weights
 
 EXTINCTION = "service_last_extinction"
 SERF_CHECK = "serfHealth"
@@ -118,6 +118,14 @@ class Catalog:
         """Return a health check by node name and check ID, or ``None``."""
         entry = self.nodes.get(node.lower())
         return entry.check(check_id) if entry is not None else None
+
+    def session_checks(self, session: Session) -> list[HealthCheck]:
+        """Return the health checks that follow a session, sorted by ID."""
+        entry = self.nodes.get(session.node.lower())
+        if entry is None or not session.name:
+            return []
+        checks = (entry.checks[key].record for key in sorted(entry.session_checks))
+        return [check for check in checks if check.follows(session)]
 
     def serf_nodes(self) -> list[Node]:
         """Return the nodes that have a ``serfHealth`` check."""

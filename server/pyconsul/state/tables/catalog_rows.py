@@ -43,6 +43,7 @@ class NodeEntry:
         "instances",
         "key",
         "row",
+        "session_checks",
     )
 
     def __init__(self, node: Node, fold: Callable[[str], str]) -> None:
@@ -52,6 +53,8 @@ class NodeEntry:
         self.instances: dict[str, Instance] = {}
         self.checks: dict[str, Row] = {}
         """The node's checks; modify them only through ``put_check``."""
+        self.session_checks: tuple[str, ...] = ()
+        """The keys of the checks that follow a session, which few nodes have."""
         self._checks_of: dict[str, dict[str, Row]] = {}
         self._own_checks: list[HealthCheck] | None = None
 
@@ -83,6 +86,8 @@ class NodeEntry:
         self._own_checks = None
         check_id = self.fold(check_id)
         old = self.checks.pop(check_id, None)
+        if check_id in self.session_checks:
+            self.session_checks = tuple(k for k in self.session_checks if k != check_id)
         if old is not None:
             service_id = self.fold(old.record.service_id)
             group = self._checks_of[service_id]
@@ -91,6 +96,8 @@ class NodeEntry:
                 del self._checks_of[service_id]
         if row is not None:
             self.checks[check_id] = row
+            if row.record.definition.session_name:
+                self.session_checks += (check_id,)
             service_id = self.fold(row.record.service_id)
             self._checks_of.setdefault(service_id, {})[check_id] = row
 
@@ -99,6 +106,7 @@ class NodeEntry:
         rows = [*self.checks.values()]
         self.checks.clear()
         self._checks_of.clear()
+        self.session_checks = ()
         for row in rows:
             self.put_check(row.record.check_id, row)
         self.invalidate_rows()

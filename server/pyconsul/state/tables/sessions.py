@@ -1,4 +1,8 @@
-"""The session table, including session invalidation and the release of locks."""
+"""The session table, including session invalidation and the release of locks.
+
+A catalog check of type ``session`` passes while its node has a session with the name in
+``Definition.SessionName``. Logs of earlier releases never contain that field.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _STRICT_UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
 class CatalogLookup(Protocol):
-    """The catalog lookups that validate a new session."""
+    """The catalog operations that sessions need."""
 
     def has_node(self, name: str) -> bool:
         """Return whether the node is registered."""
@@ -33,11 +37,19 @@ class CatalogLookup(Protocol):
         """Return a health check by node name and check ID, or ``None``."""
         ...
 
+    def session_checks(self, session: Session) -> list[HealthCheck]:
+        """Return the health checks that follow a session."""
+        ...
+
+    def set_check(self, index: int, check: HealthCheck) -> HealthCheck:
+        """Create or replace a health check."""
+        ...
+
 
 class SessionTable(Table[Session]):
     """Stores sessions by ID, with a secondary index by node."""
 
-    __slots__ = ("_catalog", "_release", "rules")
+    __slots__ = ("_catalog", "_just_ended", "_release", "rules")
 
     def __init__(
         self,
@@ -50,6 +62,7 @@ class SessionTable(Table[Session]):
         self.rules = rules
         self._catalog = catalog
         self._release = release
+        self._just_ended: list[Session] = []
 
     def look_up(self, session_id: str) -> Session | None:
         """Return the session with this ID, or ``None``.
@@ -101,9 +114,13 @@ class SessionTable(Table[Session]):
             check = self._catalog.get_check(session.node, check_id)
             if check is None:
                 raise CommandError(f"Missing check '{check_id}' registration")
-            if check.status == "critical":
+            # A check that follows this session is about to pass.
+            if check.status == "critical" and not check.follows(session):
                 raise CommandError(f"Check '{check_id}' is in critical state")
-        return self.put(index, replace(session, behavior=behavior)).id
+        stored = self.put(index, replace(session, behavior=behavior))
+        for check in self._catalog.session_checks(stored):
+            self._set_status(index, check, "passing", "is active")
+        return stored.id
 
     def on_node_deleted(self, index: int, node: str) -> None:
         """Invalidate all sessions of a deregistered node."""
@@ -123,8 +140,31 @@ class SessionTable(Table[Session]):
         return self.where("node", node.lower())
 
     def _invalidate(self, index: int, session: Session) -> None:
+        if self.find(session.id) is None:
+            return  # It depended on the check of a session that has just ended.
         self.delete(index, session.id)
         self.journal.ended_sessions.append((session, self._release(index, session)))
+        self._just_ended.append(session)
+        # A failing check can end further sessions. The outermost call handles all of
+        # them, so that a long chain cannot overflow the stack.
+        if len(self._just_ended) == 1:
+            try:
+                for ended in self._just_ended:
+                    self._fail_checks(index, ended)
+            finally:
+                self._just_ended.clear()
+
+    def _fail_checks(self, index: int, ended: Session) -> None:
+        checks = self._catalog.session_checks(ended)
+        if checks and all(one.name != ended.name for one in self.of_node(ended.node)):
+            for check in checks:
+                self._set_status(index, check, "critical", "has ended")
+
+    def _set_status(
+        self, index: int, check: HealthCheck, status: str, why: str
+    ) -> None:
+        output = f"Session '{check.definition.session_name}' {why}"
+        self._catalog.set_check(index, replace(check, status=status, output=output))
 
 
 def check_ids(session: Session) -> list[str]:
