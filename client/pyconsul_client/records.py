@@ -52,6 +52,21 @@ class Weights(Record, frozen=True, kw_only=True):
     warning: int = 1
 
 
+class Locality(Record, frozen=True, kw_only=True):
+    """The region and zone in which a node or service instance runs."""
+
+    region: str = ""
+    zone: str = ""
+
+
+class ServicePort(Record, frozen=True, kw_only=True):
+    """A named port of a service that has several."""
+
+    name: str = ""
+    port: int = 0
+    default: bool = False
+
+
 class CatalogNode(Record, frozen=True, kw_only=True):
     """A node in the catalog."""
 
@@ -61,6 +76,7 @@ class CatalogNode(Record, frozen=True, kw_only=True):
     datacenter: str = ""
     tagged_addresses: dict[str, str] | None = None
     meta: dict[str, str] | None = None
+    locality: Locality | None = None
     create_index: int = 0
     modify_index: int = 0
 
@@ -82,6 +98,8 @@ class AgentService(Record, frozen=True, kw_only=True):
     datacenter: str = ""
     proxy: dict[str, Any] | None = None
     connect: dict[str, Any] | None = None
+    ports: list[ServicePort] | None = None
+    locality: Locality | None = None
     create_index: int = 0
     modify_index: int = 0
 
@@ -105,6 +123,8 @@ class CatalogService(Record, frozen=True, kw_only=True):
     service_meta: dict[str, str] | None = None
     service_port: int = 0
     service_enable_tag_override: bool = False
+    service_ports: list[ServicePort] | None = None
+    service_locality: Locality | None = None
     create_index: int = 0
     modify_index: int = 0
 

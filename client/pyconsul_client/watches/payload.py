@@ -49,6 +49,8 @@ _SERVICE_IF_SET = (
     "CreateIndex",
     "ModifyIndex",
     "ContentHash",
+    "Ports",
+    "Locality",
 )
 _DEFINITION = {
     "Interval": "0s",
@@ -113,7 +115,7 @@ def shape(type: str, data: Json) -> Json:
         case "keyprefix":
             return [_pick(pair, _KV) for pair in _list(data)] or None
         case "nodes":
-            return [_pick(node, _NODE) for node in _list(data)]
+            return [_node(node) for node in _list(data)]
         case "service":
             return [_entry(_object(entry)) for entry in _list(data)]
         case "checks":
@@ -153,9 +155,14 @@ def _pick(value: Json, defaults: dict[str, Any]) -> dict[str, Json]:
     return {name: members.get(name, default) for name, default in defaults.items()}
 
 
+def _node(node: Json) -> Json:
+    locality = _object(node).get("Locality")
+    return _pick(node, _NODE) | ({"Locality": locality} if locality else {})
+
+
 def _entry(entry: dict[str, Json]) -> Json:
     return {
-        "Node": _pick(entry.get("Node"), _NODE),
+        "Node": _node(entry.get("Node")),
         "Service": _service(_object(entry.get("Service"))),
         "Checks": [_check(check) for check in _list(entry.get("Checks"))],
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 _KEYWORDS = frozenset(("service", "connect", "ingress", "node", "query", "addr"))
@@ -13,13 +13,15 @@ class Lookup:
     """The parts of a DNS query name under the Consul domain.
 
     ``kind`` is the lookup type, such as ``service`` or ``node``, or ``none`` for a
-    malformed name. ``datacenter`` is empty for the local datacenter.
+    malformed name. ``datacenter`` is empty for the local datacenter. ``port`` is the
+    name of the selected port of a service that has several.
     """
 
     kind: str
     subject: str = ""
     tag: str = ""
     datacenter: str = ""
+    port: str = ""
 
 
 NOTHING = Lookup("none")
@@ -43,6 +45,17 @@ def parse_name(prefix: str, *, is_srv: bool) -> Lookup:
     ``prefix`` must be in lower case. Its labels are read from right to left.
     """
     labels = prefix.split(".") if prefix else []
+    # In ``SERVICE.service.NAME.port[.DC]``, the port's name can be any label.
+    for at in range(len(labels) - 1, 2, -1):
+        if labels[at] == "port" and labels[at - 2] == "service":
+            rest = labels[at + 1 :]
+            found = _parse_labels(labels[: at - 1] + rest, is_srv)
+            if found.kind == "service" and _KEYWORDS.isdisjoint(rest):
+                return replace(found, port=labels[at - 1])
+    return _parse_labels(labels, is_srv)
+
+
+def _parse_labels(labels: list[str], is_srv: bool) -> Lookup:
     for at in range(len(labels) - 1, -1, -1):
         label = labels[at]
         rfc2782_short = is_srv and label.startswith("_")

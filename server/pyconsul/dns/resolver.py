@@ -35,6 +35,7 @@ from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.result import CHAIN_RECORDS_MAX, Resolved
 from pyconsul.dns.service_records import (
     address_records,
+    at_port,
     ip_versions,
     service_records,
     translate_addresses,
@@ -402,11 +403,13 @@ class Resolver:
             kind=lookup.kind,
             to=resolved,
         )
-        if not instances:
-            return self._negative_response(codec.NXDOMAIN, resolved)
         instances = await self._translate_addresses(
             instances, lookup.datacenter, qtype, resolved
         )
+        if lookup.port:
+            instances = await resolved.await_sliced(at_port(instances, lookup.port))
+        if not instances:
+            return self._negative_response(codec.NXDOMAIN, resolved)
         ttl = self._options.ttl_for_service(lookup.subject)
         if qtype == codec.SRV:
             await self._service_srv(instances, name, ttl, depth, resolved)

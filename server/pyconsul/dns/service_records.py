@@ -40,6 +40,22 @@ def usable(rows: list[Row], only_passing: bool) -> SlicedWork[list[CheckServiceN
     return found
 
 
+def at_port(
+    instances: list[CheckServiceNode], name: str
+) -> SlicedWork[list[CheckServiceNode]]:
+    """Return the instances that have a port called ``name``, set to that port."""
+    found: list[CheckServiceNode] = []
+    for instance in instances:
+        yield
+        service = instance.service
+        for one in service.ports or ():
+            if one.name.lower() == name:
+                # A tagged WAN port replaces only the default port.
+                port = service.port if one.default else one.port
+                found.append(replace(instance, service=replace(service, port=port)))
+    return found
+
+
 def address_records(
     instances: list[CheckServiceNode],
     name: str,

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.catalog_writes import propose_deregister, propose_register
+from pyconsul.endpoints.central_config import CentralConfig, merge_instances
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
@@ -66,8 +67,15 @@ def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
     return read
 
 
+def unknown_peer(empty: object) -> Read:
+    """Return the result of a query for a cluster peer's data, which is always empty."""
+    return Read(empty, 1, ())
+
+
 def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ListNodes``: return the readable nodes as ``Node`` rows."""
+    if args.peer_name:
+        return unknown_peer([])
     read = server.state.nodes(args.node_meta_filters)
     if not authz.allows_all:
         read.value = [r for r in read.value if authz.node_read(r.record.node)]
@@ -76,9 +84,32 @@ def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> R
 
 def list_services(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ListServices``: return each readable service name with its tags."""
+    if args.peer_name:
+        return unknown_peer({})
+    if args.filter:
+        return _matching_services(server, args, authz)
     read = server.state.services(args.node_meta_filters)
     if not authz.allows_all:
         read.value = {n: t for n, t in read.value.items() if authz.service_read(n)}
+    return read
+
+
+def _matching_services(
+    server: Context, args: DCSpecificRequest, authz: Authorizer
+) -> Read:
+    """Return the names and tags of the instances that match the request's filter.
+
+    An instance on an unreadable node never matches, because the filter could otherwise
+    reveal that node's address and metadata.
+    """
+    read = server.state.all_instances(args.node_meta_filters)
+    if not authz.allows_all:
+        read.value = [row for row in read.value if can_read_instance(authz, row.record)]
+    found: dict[str, dict[str, None]] = {}
+    for row in apply_filter(read, args.filter, SERVICE_NODE).value:
+        service: NodeService = row.record.service
+        found.setdefault(service.service, {}).update(dict.fromkeys(service.tags or ()))
+    read.value = {name: list(tags) for name, tags in found.items()}
     return read
 
 
@@ -93,6 +124,8 @@ def service_nodes(
     server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Catalog.ServiceNodes``: return a service's ``ServiceInstance`` rows."""
+    if args.peer_name:
+        return unknown_peer([])
     if args.service_address:
         read = server.state.services_at(args.service_address)
     else:
@@ -102,8 +135,21 @@ def service_nodes(
             args.node_meta_filters,
             args.connect,
         )
-    read = apply_filter(filter_by_acl(read, args, authz), args.filter, SERVICE_NODE)
-    return sort_instances(server, args.source, read)
+    return select_instances(server, read, args, authz, SERVICE_NODE)
+
+
+def select_instances(
+    server: Context,
+    read: Read,
+    args: ServiceSpecificRequest,
+    authz: Authorizer,
+    schema: Schema,
+) -> Read:
+    """Apply a request's ACLs, central config, filter and order to instance rows."""
+    read = filter_by_acl(read, args, authz)
+    if args.merge_central_config:
+        read = merge_instances(server, read)
+    return sort_instances(server, args.source, apply_filter(read, args.filter, schema))
 
 
 def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -> Read:
@@ -146,6 +192,8 @@ def node_services(
     """``Catalog.NodeServices``: return a node with its services, or ``None``."""
     # An invalid filter is reported even if the node does not exist.
     selects = compile_filter(args.filter, NODE_SERVICE) if args.filter else None
+    if args.peer_name:
+        return unknown_peer(None)
     read = server.state.node_services(args.node)
     found = read.value
     if found is None:
@@ -156,6 +204,9 @@ def node_services(
             return read
         seen = [s for s in found.services if authz.service_read(s.service)]
         found = replace(found, services=seen)
+    if args.merge_central_config:
+        merged = CentralConfig(server, read).merged
+        found = replace(found, services=[merged(one) for one in found.services])
     if selects is not None:
         found = replace(found, services=[s for s in found.services if selects(s)])
     read.value = found

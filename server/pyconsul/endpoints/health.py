@@ -5,12 +5,20 @@ health.
 from __future__ import annotations
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import apply_filter, can_read_check, filter_by_acl
+from pyconsul.endpoints.catalog import (
+    apply_filter,
+    can_read_check,
+    select_instances,
+    unknown_peer,
+)
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
+from pyconsul.endpoints.rtt_sort import sort_records
 from pyconsul.filter import CHECK_SERVICE_NODE, HEALTH_CHECK
 from pyconsul.state.memdb.watch import Read
+from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import (
+    EXCLUDE_CRITICAL,
+    ONLY_PASSING,
     ChecksInStateRequest,
     NodeSpecificRequest,
     ServiceSpecificRequest,
@@ -25,6 +33,8 @@ def _checks(read: Read, expression: str, authz: Authorizer) -> Read:
 
 def node_checks(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Health.NodeChecks``: return a node's checks as ``HealthCheck`` rows."""
+    if args.peer_name:
+        return unknown_peer([])
     return _checks(server.state.node_checks(args.node), args.filter, authz)
 
 
@@ -32,6 +42,8 @@ def service_checks(
     server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Health.ServiceChecks``: return a service's checks as ``HealthCheck`` rows."""
+    if args.peer_name:
+        return unknown_peer([])
     read = server.state.service_checks(args.service_name, args.node_meta_filters)
     return sort_records(server, args.source, _checks(read, args.filter, authz))
 
@@ -40,6 +52,8 @@ def checks_in_state(
     server: Context, args: ChecksInStateRequest, authz: Authorizer
 ) -> Read:
     """``Health.ChecksInState``: return the ``HealthCheck`` rows with a given status."""
+    if args.peer_name:
+        return unknown_peer([])
     read = server.state.checks_in_state(args.state, args.node_meta_filters)
     return sort_records(server, args.source, _checks(read, args.filter, authz))
 
@@ -48,9 +62,14 @@ def service_nodes(
     server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Health.ServiceNodes``: return a service's ``CheckServiceNode`` rows."""
+    if args.peer_name:
+        return unknown_peer([])
+    health = ONLY_PASSING if args.passing_only else args.health_filter_type
+    if health not in (0, EXCLUDE_CRITICAL, ONLY_PASSING):
+        raise BadRequestError(f"HealthFilterType must be 0, 1 or 2, not {health}")
     if args.ingress:
         read = server.state.ingress_nodes(
-            args.service_name, args.node_meta_filters, args.passing_only
+            args.service_name, args.node_meta_filters, health == ONLY_PASSING
         )
     else:
         read = server.state.check_service_nodes(
@@ -58,12 +77,15 @@ def service_nodes(
             args.service_tags if args.tag_filter else None,
             args.node_meta_filters,
             args.connect,
-            args.passing_only,
+            health == ONLY_PASSING,
         )
-    read = apply_filter(
-        filter_by_acl(read, args, authz), args.filter, CHECK_SERVICE_NODE
-    )
-    return sort_instances(server, args.source, read)
+    if health == EXCLUDE_CRITICAL:
+        read.value = [
+            row
+            for row in read.value
+            if all(check.status != "critical" for check in row.record.checks)
+        ]
+    return select_instances(server, read, args, authz, CHECK_SERVICE_NODE)
 
 
 HANDLERS = {

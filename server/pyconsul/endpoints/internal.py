@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.watch import await_call
-from pyconsul.endpoints.catalog import apply_filter, can_read_instance
+from pyconsul.endpoints.catalog import apply_filter, can_read_instance, unknown_peer
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
     FederationContext,
@@ -34,6 +34,8 @@ from pyconsul.types.operator import EventFireRequest, KeyringRequest, KeyringRes
 
 def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.NodeDump``: return all nodes with their services and checks."""
+    if args.peer_name:
+        return unknown_peer([])
     return _visible(server.state.node_dump(), args.filter, authz)
 
 
@@ -42,6 +44,8 @@ def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> 
 
     The result is a list, which is empty if the node is unknown or unreadable.
     """
+    if args.peer_name:
+        return unknown_peer([])
     return _visible(server.state.node_dump(args.node), args.filter, authz)
 
 
@@ -75,6 +79,8 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
 
     The reply also lists the services that are linked to each gateway.
     """
+    if args.peer_name:
+        return unknown_peer(ServiceDump([], []))
     read, linked = server.state.service_dump(), server.state.all_gateway_services()
     gateways: list[GatewayService] = linked.value
     if not authz.allows_all:

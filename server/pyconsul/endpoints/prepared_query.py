@@ -43,6 +43,7 @@ from pyconsul.types.prepared_queries import (
     PreparedQueryExecuteRequest,
     PreparedQueryRequest,
     PreparedQuerySpecificRequest,
+    QueryFailover,
     QueryResult,
     ServiceQuery,
 )
@@ -82,6 +83,8 @@ def apply(
     if args.op != "delete":
         _check(query)
         _check_template(query)
+        if query.service.failover.targets:
+            server.older_servers.check("Failover.Targets")
     claims = writes.claims if args.op == "update" else {}  # A new ID is still secret.
     command = commands.encode_prepared_query(replace(args, query=query))
     return then_shielded(
@@ -130,9 +133,7 @@ def _check(query: PreparedQuery) -> None:
         )
     if not query.service.service:
         raise _invalid("Must provide a Service name to query")
-    nearest = query.service.failover.nearest_n
-    if nearest < 0:
-        raise _invalid(f"Bad NearestN '{nearest}', must be >= 0")
+    _check_failover(query.service.failover)
     try:
         validate_meta(query.service.node_meta, reserved=False)
     except BadRequestError as error:
@@ -147,6 +148,17 @@ def _check(query: PreparedQuery) -> None:
             raise _invalid(f"DNS TTL '{duration}', must be >=0")
         if duration > DNS_TTL_S_MAX * SECOND:
             raise _invalid(f"DNS TTL '{ttl}', must be at most {DNS_TTL_S_MAX}s")
+
+
+def _check_failover(failover: QueryFailover) -> None:
+    if failover.nearest_n < 0:
+        raise _invalid(f"Bad NearestN '{failover.nearest_n}', must be >= 0")
+    if failover.targets and (failover.nearest_n or failover.datacenters):
+        raise _invalid("Targets cannot be combined with NearestN or Datacenters")
+    if any(target.peer for target in failover.targets or ()):
+        raise _invalid(
+            "Peer must be empty in Targets: cluster peerings are not supported"
+        )
 
 
 def _invalid(reason: str) -> ConsulError:
@@ -222,9 +234,8 @@ def _execute(
     authz: Authorizer,
 ) -> Reply | Future[Reply]:
     nodes = _matching_instances(server, query, args.connect, authz)
-    if not nodes and (
-        query.service.failover.datacenters or query.service.failover.nearest_n
-    ):
+    failover = query.service.failover
+    if not nodes and (failover.datacenters or failover.nearest_n or failover.targets):
         here = _result(server, query, nodes, args.limit)
         failover_result = execute_failover(server, query, args, here)
         return then(

@@ -31,10 +31,13 @@ def targets(failover: QueryFailover, known: list[str]) -> Iterator[str]:
     list follows. ``known`` has all known datacenters, nearest first, starting with the
     local datacenter. A name in ``Datacenters`` is skipped if it is local, unknown or
     among the closest datacenters. A name that is listed twice is tried twice.
+
+    ``Targets`` is treated like ``Datacenters``, and a target that is a peer is skipped.
     """
     nearest = known[1 : 1 + failover.nearest_n]
     yield from nearest
-    for name in failover.datacenters or ():
+    listed = [one.datacenter for one in failover.targets or () if not one.peer]
+    for name in (*(failover.datacenters or ()), *listed):
         if name in known[1:] and name not in nearest:
             yield name
 

@@ -161,4 +161,4 @@ MEMBER: Schema = {
     "Status": _key("Status", Kind.INT),
     "Tags": Field(_item("Tags"), Kind.MAP, inner=_TEXT),
 }
-"""The fields of an ``agent/members`` entry that the CLI's filters can select."""
+"""The fields of an ``agent/members`` entry that filter expressions can select."""

@@ -7,8 +7,9 @@ with index headers.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -63,6 +64,8 @@ View = Callable[[Request, Reply, bytes], HandlerResult]
 """
 
 
+_log = logging.getLogger("http")
+_PARTITION_HEADER = b"x-consul-partition"
 _SCOPES = (
     ("peer", "Cluster peerings"),
     ("partition", "Admin partitions"),
@@ -71,7 +74,17 @@ _SCOPES = (
 
 
 def check_edition(request: Request) -> None:
-    """Reject a request that specifies a namespace, which is an Enterprise feature."""
+    """Reject a request that specifies a namespace, which is an Enterprise feature.
+
+    A write or KV read that selects a peer or partition is applied to local data, as in
+    Consul 1.10. Existing programs depend on that, so the agent only logs a warning.
+    """
+    if (
+        (request.query or _PARTITION_HEADER in request.headers)
+        and _ignores_scope(request)
+        and (problem := _foreign_scope(request))
+    ):
+        _warn_of_scope(problem)
     if request.query and request.query.get("ns"):
         raise BadRequestError(
             'Bad request: Invalid query parameter: "ns" - '
@@ -84,22 +97,42 @@ def check_edition(request: Request) -> None:
         )
 
 
-def _check_scope(request: Request) -> None:
-    """Raise ``BadRequestError`` if the query selects a peer or a non-default partition.
+def _foreign_scope(request: Request) -> str:
+    """Return why a request's peer, partition or sameness group cannot be served.
 
-    Cluster peering and admin partitions are not supported. If the parameters were
-    ignored, the client would silently get local data. KV reads are an exception: they
-    ignore these parameters, as in Consul 1.10.
+    The result is empty if the request selects the local, default scope.
     """
-    if request.path.startswith("/v1/kv/"):
-        return
-    for name, feature in _SCOPES:
+    for name, feature in _SCOPES if request.query else ():
         value = request.query.get(name)
         if value and (name, value) != ("partition", "default"):
-            raise BadRequestError(
-                f'Bad request: Invalid query parameter: "{name}" - '
-                f"{feature} are not supported"
-            )
+            return f'Invalid query parameter: "{name}" - {feature} are not supported'
+    if request.header(_PARTITION_HEADER) not in ("", "default"):
+        return (
+            'Invalid header: "X-Consul-Partition" - Admin partitions are not supported'
+        )
+    return ""
+
+
+def _ignores_scope(request: Request) -> bool:
+    return request.method != "GET" or request.path.startswith("/v1/kv/")
+
+
+def _check_scope(request: Request) -> None:
+    """Raise ``BadRequestError`` if a read selects a peer or a non-default partition.
+
+    The client would otherwise silently get local data. KV reads are not rejected, for
+    the same reason as writes (see ``check_edition``).
+    """
+    if not _ignores_scope(request) and (problem := _foreign_scope(request)):
+        raise BadRequestError(f"Bad request: {problem}")
+
+
+@cache
+def _warn_of_scope(problem: str) -> None:
+    """Log a problem of ``_foreign_scope`` once."""
+    _log.warning(
+        "a write or KV read is applied to local data despite this: %s", problem
+    )
 
 
 def write_options(request: Request) -> dict[str, Any]:
@@ -134,7 +167,7 @@ def read_options(
     if b"cache-control" in request.headers:
         cache_control(request)
     max_stale = request.app.options.discovery_max_stale if discovery else 0
-    if not query:
+    if not query and _PARTITION_HEADER not in request.headers:
         if max_stale:
             options["allow_stale"] = True
             options["max_stale_duration"] = max_stale

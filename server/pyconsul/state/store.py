@@ -382,6 +382,10 @@ class StateStore:
         """Read all service names, as a dict from each name to its distinct tags."""
         return self._reads.services(meta_filters)
 
+    def all_instances(self, meta_filters: Meta = None) -> Read:
+        """Read the instances of all services, as ``ServiceInstance`` rows."""
+        return self._reads.all_instances(meta_filters)
+
     def service_nodes(
         self,
         name: str,

@@ -152,3 +152,23 @@ class StartError(ConsulError):
 
 class CorruptLogError(StartError):
     """The Raft log is damaged in a way that an interrupted write cannot explain."""
+
+
+class UnknownServiceError(NotFoundError):
+    """The agent has no service with the requested ID."""
+
+    def __init__(self, service_id: str) -> None:
+        super().__init__(
+            f'Unknown service ID "{service_id}". '
+            "Ensure that the service ID is passed, not the service name."
+        )
+
+
+class UnknownCheckError(NotFoundError):
+    """The agent has no health check with the requested ID."""
+
+    def __init__(self, check_id: str) -> None:
+        super().__init__(
+            f'Unknown check ID "{check_id}". '
+            "Ensure that the check ID is passed, not the check name."
+        )

@@ -250,7 +250,8 @@ def test_maint(cluster: Cluster) -> None:
     assert (status, err) == (
         1,
         "Error enabling service maintenance: Unexpected response code: 404 "
-        '(No service registered with ID "nope")\n',
+        '(Unknown service ID "nope". Ensure that the service ID is passed, not the '
+        "service name.)\n",
     )
 
 

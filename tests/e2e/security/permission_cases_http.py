@@ -163,6 +163,7 @@ _CATALOG = [
     Case("GET health/node/db-node", shows="orders-check"),
     Case("GET health/service/orders", shows="orders"),
     Case("GET health/state/any", shows="orders-check"),
+    Case("GET internal/ui/catalog-overview", shows="orders"),
     Case("GET internal/ui/changes", needs="key:read", shows="database-url"),
     Case("GET internal/ui/changes", needs="node:read service:read", shows="orders"),
     Case("GET internal/ui/node/db-node", shows="orders"),

@@ -126,7 +126,7 @@ def test_reports_move_a_ttl_check_and_nothing_else() -> None:
         agent.update_ttl("service:web", "passing", "fine", "")
         check = agent.checks()["service:web"]
         assert (check.status, check.output) == ("passing", "fine")
-        with pytest.raises(ConsulError, match="does not have associated TTL"):
+        with pytest.raises(NotFoundError, match='Unknown check ID "nope"'):
             agent.update_ttl("nope", "passing", "", "")
         await agent.register_service(ttl_service("web"), "", replace_checks=False)
         assert agent.checks()["service:web"].status == "passing"
@@ -208,7 +208,7 @@ def test_maintenance_keeps_its_first_reason() -> None:
         assert agent.checks()["_node_maintenance"].notes == "disk"
         await agent.node_maintenance(False, "", "")
         assert agent.checks() == {}
-        with pytest.raises(NotFoundError, match='No service registered with ID "x"'):
+        with pytest.raises(NotFoundError, match='Unknown service ID "x"'):
             agent.service_maintenance("x", True, "", "")
 
     asyncio.run(run())

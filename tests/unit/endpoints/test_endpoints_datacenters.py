@@ -28,6 +28,7 @@ from pyconsul.types.prepared_queries import (
     PreparedQueryExecuteRequest,
     PreparedQueryRequest,
     QueryFailover,
+    QueryFailoverTarget,
     QueryResult,
     ServiceQuery,
 )
@@ -134,6 +135,16 @@ def test_a_server_tells_what_its_pings_took():
         ({"datacenters": ["d", "a", "nowhere", "b", "d"]}, ["d", "b", "d"]),
         ({"nearest_n": 1, "datacenters": ["c", "b"]}, ["b", "c"]),
         ({"nearest_n": 9}, ["b", "c", "d"]),
+        (
+            {
+                "targets": [
+                    QueryFailoverTarget(datacenter="d"),
+                    QueryFailoverTarget(peer="p", datacenter="c"),
+                    QueryFailoverTarget(datacenter="b"),
+                ]
+            },
+            ["d", "b"],
+        ),
     ],
 )
 def test_where_a_query_looks(failover: dict[str, Any], tried: list[str]):
@@ -149,6 +160,8 @@ def test_a_query_finds_the_first_datacenter_with_an_instance():
         await register(world.there["dc3"])
         found = await execute(here, nearest_n=2)
         assert (len(found.nodes), found.datacenter, found.failovers) == (1, "dc3", 2)
+        found = await execute(here, targets=[QueryFailoverTarget(datacenter="dc3")])
+        assert (len(found.nodes), found.datacenter, found.failovers) == (1, "dc3", 1)
         world.cut.add("dc2")
         found = await execute(here, nearest_n=2)
         assert (len(found.nodes), found.failovers) == (1, 2)

@@ -380,11 +380,11 @@ def test_txn_rolled_back(caller: FakeCaller) -> None:
 
 def test_txn_limits(caller: FakeCaller) -> None:
     app = make_face(caller, kv_max_value_size=3)
-    many = b"[" + b",".join([b"{}"] * 65) + b"]"
+    many = b"[" + b",".join([b"{}"] * 129) + b"]"
     response = ask(app, "PUT /v1/txn", many)
     assert response.status == 413
     assert caller.calls == []
-    assert response.body == b"Transaction contains too many operations (65 > 64)"
+    assert response.body == b"Transaction contains too many operations (129 > 128)"
     big = b'[{"KV":{"Verb":"set","Key":"k","Value":"YWJjZA=="}}]'
     response = ask(app, "PUT /v1/txn", big)
     assert response.body == b'Value for key "k" is too large (4 > 3 bytes)'

@@ -55,14 +55,13 @@ def debug_config(config: AgentConfig) -> dict[str, Any]:
 
 
 def _node(config: AgentConfig) -> dict[str, Any]:
-    locality: Mapping[str, str] = config.raw.get("locality") or {}
     return {
         "BuildDate": BUILD_DATE,
         "DataDir": config.data_dir,
         "Datacenter": config.datacenter,
         "DevMode": config.dev_mode,
         "DisableHostNodeID": config.disable_host_node_id,
-        "Locality": _pascal(locality) or None,
+        "Locality": config.locality and msgspec.to_builtins(config.locality),
         "NodeID": config.node_id,
         "NodeMeta": dict(config.node_meta),
         "NodeName": config.node_name,

@@ -57,7 +57,8 @@ from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     ConsulError,
-    NotFoundError,
+    UnknownCheckError,
+    UnknownServiceError,
 )
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import HealthCheck, NodeService
@@ -518,6 +519,8 @@ class Registrations:
         """
         runner = self._runners.get(check_id)
         if not isinstance(runner, TtlRunner):
+            if self.local.check(check_id) is None:
+                raise UnknownCheckError(check_id)
             raise ConsulError(f'CheckID "{check_id}" does not have associated TTL')
         kept = runner.update(status, output)
         expires = int(time.time() + runner.ttl)
@@ -549,7 +552,7 @@ class Registrations:
         """Enable or disable maintenance mode for a service."""
         service = self.local.service(service_id)
         if service is None:
-            raise NotFoundError(f'No service registered with ID "{service_id}"')
+            raise UnknownServiceError(service_id)
         check_id = SERVICE_MAINTENANCE + service_id
         if enable:
             return self._begin_maintenance(

@@ -161,13 +161,13 @@ def entry_json(entry: DirEntry) -> bytes:
     )
 
 
-def newer_view(record: Node | NodeService, prefix: str = "") -> dict[str, Any]:
+def newer_view(record: msgspec.Struct, prefix: str = "") -> dict[str, Any]:
     """Return those of a record's fields that are newer than Consul 1.10 and are set."""
-    return {
-        prefix + field.name: msgspec.to_builtins(value)
-        for field in newer_fields(type(record))
-        if (value := getattr(record, field.attribute))
-    }
+    view: dict[str, Any] = {}
+    for field in newer_fields(type(record)):
+        if value := getattr(record, field.attribute):
+            view[prefix + field.name] = msgspec.to_builtins(value)
+    return view
 
 
 def node_view(node: Node) -> dict[str, Any]:

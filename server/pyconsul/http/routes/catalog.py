@@ -49,6 +49,8 @@ from pyconsul.types.records import Node, NodeService, NodeServices, ServiceInsta
 from pyconsul.types.service_validation import port_problem
 from pyconsul.types.tagged_addresses import wan_instance, wan_node, wan_node_services
 
+_MERGE = "merge-central-config"
+
 
 def add_routes(routes: Routes) -> None:
     """Add the catalog routes."""
@@ -184,7 +186,8 @@ def nodes(request: Request) -> HandlerResult:
 def services(request: Request) -> HandlerResult:
     """Return the names of services with their tags."""
     args = DCSpecificRequest(
-        node_meta_filters=node_meta(request), **read_options(request, discovery=True)
+        node_meta_filters=node_meta(request),
+        **read_options(request, discovery=True, filtered=True),
     )
     return read(
         request,
@@ -214,6 +217,7 @@ def service_request(
         node_meta_filters=node_meta(request),
         connect=connect,
         ingress=ingress,
+        merge_central_config=_MERGE in request.query,
         source=source_of(request),
         **read_options(request, discovery=True, filtered=True),
     )
@@ -244,7 +248,9 @@ def _node_request(request: Request) -> NodeSpecificRequest:
     if not request.argument:
         raise BadRequestError("Missing node name")
     return NodeSpecificRequest(
-        node=request.argument, **read_options(request, discovery=True, filtered=True)
+        node=request.argument,
+        merge_central_config=_MERGE in request.query,
+        **read_options(request, discovery=True, filtered=True),
     )
 
 

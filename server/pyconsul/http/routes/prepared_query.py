@@ -24,6 +24,7 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.bodies.encoding import (
     body_response,
     json_response,
+    newer_view,
     node_view,
     stored_check_view,
     stored_service_view,
@@ -71,7 +72,13 @@ _QUERY = Shape(
             {
                 "Service": STRING,
                 "Failover": Shape(
-                    {"NearestN": INT, "Datacenters": list_of(STRING)},
+                    {
+                        "NearestN": INT,
+                        "Datacenters": list_of(STRING),
+                        "Targets": list_of(
+                            Shape({"Peer": STRING, "Datacenter": STRING})
+                        ),
+                    },
                     go_type="structs.QueryDatacenterOptions",
                 ),
                 "OnlyPassing": BOOL,
@@ -146,6 +153,7 @@ def query_view(query: PreparedQuery) -> dict[str, Any]:
             "Failover": {
                 "NearestN": service.failover.nearest_n,
                 "Datacenters": service.failover.datacenters,
+                **newer_view(service.failover),
             },
             "OnlyPassing": service.only_passing,
             "IgnoreCheckIDs": service.ignore_check_ids,

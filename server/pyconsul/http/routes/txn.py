@@ -28,7 +28,7 @@ from pyconsul.types.messages import (
 from pyconsul.types.records import DirEntry
 from pyconsul_client.limits import Limit
 
-MAX_OPERATIONS = Limit(64, "txn_operations")
+MAX_OPERATIONS = Limit(128, "txn_operations")
 """Operations in one transaction; more get status 413."""
 
 _PREFIX = "Failed to parse body: "

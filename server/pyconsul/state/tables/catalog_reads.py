@@ -81,6 +81,16 @@ class CatalogReads:
                 names |= group.tags()
         return names
 
+    def all_instances(self, meta: Meta) -> Read:
+        """Return the instances on the nodes that match ``meta``, by service name."""
+        rows = [
+            instance.service_row()
+            for group in sorted(self._catalog.groups.values(), key=_group_name)
+            for instance in group.ordered()
+            if not meta or _matches(instance.node_entry.node, meta)
+        ]
+        return self._read(rows, "nodes", "services")
+
     def service_nodes(
         self, name: str, tags: Sequence[str] | None, meta: Meta, connect: bool
     ) -> Read:

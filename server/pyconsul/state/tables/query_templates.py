@@ -157,6 +157,16 @@ def map_strings(
         failover=replace(
             failover,
             datacenters=listed(".Failover.Datacenters", failover.datacenters),
+            targets=failover.targets
+            and [
+                replace(
+                    one,
+                    datacenter=change(
+                        f".Failover.Targets[{at}].Datacenter", one.datacenter
+                    ),
+                )
+                for at, one in enumerate(failover.targets)
+            ],
         ),
         near=change(".Near", service.near),
         tags=listed(".Tags", service.tags),

@@ -23,7 +23,7 @@ from pyconsul.http.routes.agent.api import (
 from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
 from pyconsul.http.routing import HandlerResult, Request, Routes, token_of
-from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError, UnknownCheckError
 from pyconsul.types.records import HealthCheck
 
 _READ_CHECKS = requires(
@@ -48,7 +48,7 @@ class _Checks:
             writes = self._agent.record_writes(authz)
             require_write(writes.check(self._agent.node_name, check_id), authz)
         elif self._agent.acl_enabled:
-            raise ConsulError(f'Unknown check "{check_id}"')
+            raise UnknownCheckError(check_id)
 
     def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the local checks that the token can read, keyed by check ID."""

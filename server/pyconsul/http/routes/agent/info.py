@@ -16,6 +16,7 @@ from pyconsul.acl.permissions import (
     OPERATOR_WRITE,
     public,
 )
+from pyconsul.filter import MEMBER, compile_filter
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import bool_parameter
@@ -59,6 +60,8 @@ class _Info:
             raise BadRequestError("Cannot provide a segment with wan=true")
         members = self._agent.members(wan, token_of(request), segment)
         visible = [one for one in members if authz.node_read(_node_of(one, wan))]
+        if expression := request.query.get("filter"):
+            visible = list(filter(compile_filter(expression, MEMBER), visible))
         # The result is null without a WAN pool, as on client agents.
         return json_response(request, visible if members else None)
 

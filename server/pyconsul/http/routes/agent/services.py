@@ -48,7 +48,12 @@ from pyconsul.http.routing import (
 )
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
+from pyconsul.types.errors import (
+    BadRequestError,
+    ConsulError,
+    NotFoundError,
+    UnknownServiceError,
+)
 from pyconsul.types.records import HealthCheck, NodeService
 
 DEFAULT_WAIT_S = 300.0
@@ -238,7 +243,7 @@ class _Services:
             writes = self._agent.record_writes(authz)
             require_write(writes.service(self._agent.node_name, service_id), authz)
         elif self._agent.acl_enabled:
-            raise ConsulError(f'Unknown service "{service_id}"')
+            raise UnknownServiceError(service_id)
 
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a service."""

@@ -17,6 +17,7 @@ from pyconsul.http.bodies.encoding import (
 )
 from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.reads import listing_view, read, read_options, value_view
+from pyconsul.http.routes.ui.overview import catalog_overview
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
@@ -40,6 +41,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("internal/ui/nodes", GET=nodes, acl=BY_INSTANCE)
     routes.add("internal/ui/node/", GET=node, acl=BY_INSTANCE)
     routes.add("internal/ui/services", GET=services, acl=BY_INSTANCE)
+    routes.add("internal/ui/catalog-overview", GET=catalog_overview, acl=BY_INSTANCE)
     routes.add("internal/ui/changes", GET=changes, acl=rpc_acl("Internal.Changes"))
 
 

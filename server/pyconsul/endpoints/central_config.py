@@ -1,0 +1,56 @@
+"""``?merge-central-config``: merge config entries into the proxies of a query result.
+
+The token needs no permission for the config entries. As with ``agent/service/ID``, a
+caller that can read a proxy can see the proxy's effective configuration.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import ALLOW_ALL
+from pyconsul.endpoints.connect.service_config import resolve
+from pyconsul.endpoints.context import Context
+from pyconsul.mesh.proxy_settings import configured, service_config_request
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.mesh import ServiceConfig
+from pyconsul.types.messages import Row
+from pyconsul.types.records import NodeService
+
+
+class CentralConfig:
+    """Merges proxies for one read, and makes that read watch the config entries."""
+
+    def __init__(self, server: Context, read: Read) -> None:
+        self._server = server
+        self._read = read
+        self._resolved: dict[bytes, ServiceConfig] = {}
+
+    def merged(self, service: NodeService) -> NodeService:
+        """Return a proxy or gateway with its central config, and others unchanged."""
+        request = service_config_request(service)
+        if request is None:
+            return service
+        # The instances of one service usually send equal requests.
+        key = msgspec.msgpack.encode(request)
+        if key not in self._resolved:
+            found, read = resolve(self._server, request, ALLOW_ALL), self._read
+            self._resolved[key] = found.value
+            read.index = max(read.index, found.index)
+            read.cells = (*read.cells, *found.cells)
+            read.cacheable = read.cacheable and found.cacheable
+        return configured(service, self._resolved[key])
+
+
+def merge_instances(server: Context, read: Read) -> Read:
+    """Merge the central config into the instance rows of ``read``, and return it."""
+    merged = CentralConfig(server, read).merged
+    rows: list[Row] = read.value
+    read.value = [
+        Row(replace(row.record, service=merged(row.record.service)))
+        if row.record.service.kind
+        else row
+        for row in rows
+    ]
+    return read

@@ -1,0 +1,70 @@
+"""Catalog checks of type ``session`` follow the sessions of their node."""
+
+from catalog_api import with_api
+
+
+def check(name):
+    return {"Name": name, "Definition": {"SessionName": name}}
+
+
+async def create(api, name, node="n1", checks=()):
+    body = {"Name": name, "Node": node, "NodeChecks": list(checks)}
+    return (await api.ok("PUT session/create", body))["ID"]
+
+
+async def statuses(api, node="n1"):
+    return [one["Status"] for one in await api.get(f"health/node/{node}")]
+
+
+def test_a_check_passes_while_its_node_has_a_session_of_that_name():
+    @with_api
+    async def _(api):
+        await api.register(Checks=[check("a"), check("b")])
+        await api.register("n2", Check=check("a"))
+        first, second = await create(api, "a"), await create(api, "a")
+        assert await statuses(api) == ["passing", "critical"]
+        assert await statuses(api, "n2") == ["critical"]
+        api.restore_own_snapshot()
+        await api.ok(f"PUT session/destroy/{first}")
+        assert await statuses(api) == ["passing", "critical"]
+        await api.ok(f"PUT session/destroy/{second}")
+        found = (await api.get("health/node/n1"))[0]
+        assert (found["Type"], found["Status"]) == ("session", "critical")
+        assert found["Output"] == "Session 'a' has ended"
+
+
+def test_a_check_of_another_type_or_a_removed_check_is_left_alone():
+    @with_api
+    async def _(api):
+        await api.register(Checks=[check("a") | {"Type": "http"}, check("b")])
+        await api.ok("PUT catalog/deregister", {"Node": "n1", "CheckID": "b"})
+        await create(api, "a")
+        await create(api, "b")
+        assert await statuses(api) == ["critical"]
+
+
+def test_a_long_chain_of_dependent_sessions_ends_at_once():
+    @with_api
+    async def _(api):
+        names = [f"s{number}" for number in range(300)]
+        await api.register(Checks=[check(name) for name in names])
+        # The first session depends on its own check, which is still critical.
+        ids = [
+            await create(api, name, checks=[names[max(at - 1, 0)]])
+            for at, name in enumerate(names)
+        ]
+        await api.ok(f"PUT session/destroy/{ids[0]}")
+        assert await api.get("session/list") == []
+        assert await api.get("health/state/passing") == []
+
+
+def test_a_session_that_depends_on_two_failing_checks_ends_once():
+    @with_api
+    async def _(api):
+        await api.register(Checks=[check("a"), {"Name": "x", "Status": "passing"}])
+        await create(api, "a", checks=["x"])
+        for _ in range(8):  # Random IDs put some of these after the first session.
+            await create(api, "", checks=["x", "a"])
+        await api.register(Check={"Name": "x", "Status": "critical"})
+        assert await api.get("session/list") == []
+        assert await statuses(api) == ["critical", "critical"]
