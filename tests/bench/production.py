@@ -69,17 +69,22 @@ class Row(NamedTuple):
 
 
 ROWS = [
-    Row("KV GET, 10,000 keys", wrk(KV), "server"),
-    Row("KV GET, 1,000 tokens", wrk(KV, token=f"R({TOKENS})")),
+    Row("KV GET, 10,000 keys", wrk(KV), "server", warm_up=3 * KEYS),
+    Row("KV GET, 1,000 tokens", wrk(KV, token=f"R({TOKENS})"), warm_up=4 * TOKENS),
     Row("KV GET ?stale", wrk(KV + ' .. "?stale"'), "server", True),
     Row("KV GET, 1 connection", wrk(KV, connections=1), "server", True),
     Row("KV GET, HTTPS", wrk(KV, tls=True), "server", True),
-    Row("KV GET, HTTP/2", h2load(KV_PATH, KEYS), "server"),
+    Row("KV GET, HTTP/2", h2load(KV_PATH, KEYS), "server", warm_up=2 * KEYS),
     Row(
         "KV GET, HTTPS, at a server", wrk(KV, tls=True, at_server=True), "server", True
     ),
-    Row("KV GET, HTTP/2, at a server", h2load(KV_PATH, KEYS, at_server=True), "server"),
-    Row("Health, 1,000 services", wrk(HEALTH), "server"),
+    Row(
+        "KV GET, HTTP/2, at a server",
+        h2load(KV_PATH, KEYS, at_server=True),
+        "server",
+        warm_up=3 * KEYS,
+    ),
+    Row("Health, 1,000 services", wrk(HEALTH), "server", warm_up=8 * SERVICES),
     Row("Health ?filter", wrk(HEALTH + f' .. "&filter={FILTER}"'), "server", True),
     Row(
         "Health, HTTP/2, at a server",

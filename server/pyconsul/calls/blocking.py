@@ -19,6 +19,7 @@ from random import Random
 from typing import Protocol
 
 from pyconsul.lib.futures import EagerFuture, fail, link_futures, succeed
+from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timer_wheel import RESOLUTION_S, TimerWheel
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Cell, Reply
@@ -124,7 +125,9 @@ class _Group:
         """
         if not self.is_outdated:
             self.is_outdated = True
-            self._owner.loop.call_soon(self.run)
+            # One write can wake thousands of queries with different tokens.
+            loop = self._owner.loop
+            loop.call_soon(request_queue(loop).run, self.run)
 
     def _watch(self, cells: Sequence[Cell]) -> None:
         for cell in self.cells:

@@ -13,7 +13,6 @@ write has to wait for another.
 from __future__ import annotations
 
 from asyncio import Future
-from collections import Counter
 from collections.abc import Collection
 
 from pyconsul.acl.record_writes import (
@@ -38,7 +37,7 @@ class PendingWrites:
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
-        self._claims: dict[RecordKey, Counter[str]] = {}
+        self._claims: dict[RecordKey, dict[str, int]] = {}
         self.internal_key_write: Future[object] | None = None
         """The future of the latest Raft proposal that writes a ``.pyconsul/`` key."""
 
@@ -91,14 +90,18 @@ class PendingWrites:
         """
         if claims:
             for key, owners in claims.items():
-                self._claims.setdefault(key, Counter()).update(owners)
+                counts = self._claims.setdefault(key, {})
+                for owner in owners:
+                    counts[owner] = counts.get(owner, 0) + 1
             when_done(proposal, lambda _: self._release(claims))
         return proposal
 
     def _release(self, claims: Claims) -> None:
         for key, owners in claims.items():
-            remaining = self._claims[key] - Counter(owners)
-            if remaining:
-                self._claims[key] = remaining
-            else:
+            counts = self._claims[key]
+            for owner in owners:
+                counts[owner] -= 1
+                if not counts[owner]:
+                    del counts[owner]
+            if not counts:
                 del self._claims[key]

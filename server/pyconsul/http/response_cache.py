@@ -55,10 +55,10 @@ class CachedResponse(CacheEntry):
     The response to a stale read needs a new ``X-Consul-LastContact`` value each time
     that it is served. In such a response, ``head`` ends just before that value, and the
     ``tail`` attribute holds the bytes after it. For a read in the default consistency
-    mode, ``tail`` is ``None``.
+    mode, ``tail`` is ``None``, and HTTP/2 keeps the encoded headers in ``hpack``.
     """
 
-    __slots__ = ("body", "head", "max_contact_ms", "status", "tail")
+    __slots__ = ("body", "head", "hpack", "max_contact_ms", "status", "tail")
 
     def __init__(
         self,
@@ -83,6 +83,7 @@ class CachedResponse(CacheEntry):
             assert value.isdigit()
             head, self.tail = before + name, b"\r\n" + rest
         self.head = head
+        self.hpack = b""
 
 
 class ResponseCache(Cache[CachedResponse]):
@@ -94,6 +95,12 @@ class ResponseCache(Cache[CachedResponse]):
     def __init__(self, max_bytes: int = 32 << 20) -> None:
         super().__init__(max_bytes=max_bytes)
         self._repeats = RepeatFilter()
+
+    def store_hpack(self, entry: CachedResponse, block: bytes) -> None:
+        """Keep the HPACK encoding of an entry's headers, and count its size."""
+        entry.hpack = block
+        entry.size += len(block)
+        self.size_bytes += len(block)
 
     def offer(
         self,

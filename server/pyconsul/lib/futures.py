@@ -62,8 +62,13 @@ class EagerFuture(Future[Any]):
     def set_result(self, result: Any) -> None:
         """Set the result and run the eager callbacks immediately."""
         _set_result(self, result)
-        if self._eager_callbacks:
-            self._run_callbacks()
+        # This repeats ``_run_callbacks`` because every request passes here often.
+        callbacks, self._eager_callbacks = self._eager_callbacks, ()
+        for callback in callbacks:
+            try:
+                callback(self)
+            except Exception as error:
+                self._report(error)
 
     def set_exception(self, exception: type | BaseException) -> None:
         """Set the exception; callbacks run in the next loop iteration."""
@@ -83,10 +88,13 @@ class EagerFuture(Future[Any]):
             try:
                 callback(self)
             except Exception as error:
-                # One failing callback must not prevent the others from running.
-                self.get_loop().call_exception_handler(
-                    {"message": "a callback failed", "exception": error}
-                )
+                self._report(error)
+
+    def _report(self, error: Exception) -> None:
+        """Log a callback's error, which must not prevent the others from running."""
+        self.get_loop().call_exception_handler(
+            {"message": "a callback failed", "exception": error}
+        )
 
 
 def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> None:

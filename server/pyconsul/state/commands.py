@@ -21,6 +21,7 @@ from pyconsul.types.gomsgpack import (
     pack,
     reusable_packer,
     to_plain,
+    try_decode,
     unpack,
 )
 from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
@@ -230,37 +231,17 @@ def encode_prepared_query(request: PreparedQueryRequest) -> bytes:
 
 def encode_txn(request: TxnRequest) -> bytes:
     """Encode a transaction as a Raft command."""
-    body = {
-        "Datacenter": request.datacenter,
-        "Ops": [_operation(one) for one in request.ops] or None,
-        "Token": request.token,
-    }
-    return _command(TXN, pack(body))
-
-
-def _operation(operation: TxnOp) -> Plain:
-    """Convert a transaction operation to the dict that is encoded in the Raft log.
-
-    KV operations take a fast path.
-    """
-    kv = operation.kv
-    if kv is None:
-        return to_plain(operation)
-    return {
-        "Check": None,
-        "Intention": None,
-        "KV": {"DirEnt": entry_to_plain(kv.dir_ent), "Verb": kv.verb},
-        "Node": None,
-        "Service": None,
-        "Session": None,
-    }
+    ops = [op if op.kv is None else TxnOp(kv=op.kv) for op in request.ops]
+    return _command(TXN, encode(msgspec.structs.replace(request, ops=ops)))
 
 
 def decode_txn(body: bytes | memoryview) -> list[TxnOp]:
     """Decode a transaction's body (without the type byte) into its operations.
 
-    KV operations avoid the generic decoder for speed. Raises ``MsgpackError``.
+    An operation that has a KV part consists of only that part. Raises ``MsgpackError``.
     """
+    if (request := try_decode(body, TxnRequest)) is not None:
+        return [op if op.kv is None else TxnOp(kv=op.kv) for op in request.ops]
     plain = unpack(body)
     if isinstance(plain, dict):
         ops = cast(Plain, plain).get("Ops")

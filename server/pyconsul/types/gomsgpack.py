@@ -98,26 +98,36 @@ def pack(value: Any, *, single_floats: bool = False) -> bytes:
     Both ``bytes`` and strings are encoded with the "raw" type of the old msgpack
     specification. If ``single_floats`` is true, floats use 32 bits instead of 64.
     """
-    return cast(
-        bytes,
-        msgpack.packb(
-            value,
-            use_bin_type=False,
-            unicode_errors="surrogateescape",
-            use_single_float=single_floats,
-            buf_size=4096,  # The default allocates 256 KiB.
-        ),
-    )
+    options = {"use_bin_type": False, "use_single_float": single_floats}
+    try:
+        return _Packer(buf_size=4096, **options).pack(value)
+    except UnicodeEncodeError:
+        # With an error handler, the packer copies every string, so it is half as fast.
+        return _Packer(unicode_errors="surrogateescape", **options).pack(value)
 
 
 def reusable_packer() -> Callable[[Any], bytes]:
-    """Return a function that encodes like ``pack`` but is twice as fast.
+    """Return a function that encodes like ``pack`` but is faster for small values.
 
-    The function reuses one msgpack packer, so it is not thread-safe. It is meant for
-    small values.
+    The function reuses one msgpack packer, so it is not thread-safe.
     """
-    packer = msgpack.Packer(use_bin_type=False, unicode_errors="surrogateescape")
-    return cast(Callable[[Any], bytes], packer.pack)
+    packer = _Packer(use_bin_type=False, buf_size=_PACKER_BYTES)
+
+    def pack_again(value: Any) -> bytes:
+        nonlocal packer
+        try:
+            encoded = packer.pack(value)
+        except UnicodeEncodeError:
+            encoded = pack(value)
+        if len(encoded) > _MAX_PACKER_BYTES:  # Release the grown buffer.
+            packer = _Packer(use_bin_type=False, buf_size=_PACKER_BYTES)
+        return encoded
+
+    return pack_again
+
+
+_Packer: Any = msgpack.Packer
+_PACKER_BYTES, _MAX_PACKER_BYTES = 64 << 10, 1 << 20
 
 
 def unpack(data: bytes | memoryview) -> Any:
@@ -288,6 +298,11 @@ def _writer_for(hint: Any) -> _Convert | None:
         return to_plain
     if all(part in _SCALARS for part in get_args(hint) or (Any,)):
         return get_origin(hint)  # A shallow copy is enough.
+    item = get_args(hint)[0] if get_origin(hint) is list else None
+    if isinstance(item, type) and issubclass(item, msgspec.Struct):
+        return lambda items: [
+            to_plain(one) if one.__class__ is item else _plain(one) for one in items
+        ]
     return _plain
 
 

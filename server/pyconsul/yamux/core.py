@@ -319,7 +319,18 @@ class Session:
                 break
             version, kind, flags, ident, length = HEADER.unpack_from(data, position)
             position += HEADER_SIZE
-            if version != 0 or kind > GO_AWAY:
+            stream = None if version or kind or flags else self._streams.get(ident)
+            if (
+                stream is not None
+                and 0 < length <= stream.receive_window
+                and position + length <= size
+                and not stream.remote_ended
+            ):
+                # Nearly every frame is a complete data frame without flags.
+                stream.receive_window -= length
+                events.append(StreamData(ident, data[position : position + length]))
+                position += length
+            elif version != 0 or kind > GO_AWAY:
                 self._fail("invalid frame", events)
             elif kind <= WINDOW_UPDATE:
                 self._on_stream_frame(kind, flags, ident, length, events)

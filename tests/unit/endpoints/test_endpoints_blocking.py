@@ -6,12 +6,14 @@ import asyncio
 import tracemalloc
 from asyncio import Future
 from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
 
 from pyconsul.acl import authorizer
 from pyconsul.acl.resolver import AllowAllResolver
+from pyconsul.lib.request_queue import request_queue
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import DCSpecificRequest, KeyRequest, Reply
 
@@ -46,6 +48,28 @@ def test_only_its_own_key_wakes_a_reader() -> None:
         assert reply.index == cluster.log.index
         assert cluster.waiting() == 0
         assert len(cluster.server.blocking) == 0
+
+    run(main)
+
+
+def test_queries_that_one_write_wakes_are_spread_over_iterations() -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.put("a")
+        index = cluster.log.index
+        futures = [
+            waits(cluster.call("KVS.Get", KeyRequest(key="a", **options)))
+            for options in ({"min_query_index": index, "token": t} for t in "abcdefgh")
+        ]
+        request_queue(asyncio.get_running_loop()).limit(1e-9)
+        write = asyncio.ensure_future(cluster.put("a", b"new"))
+        counts = [0]
+        while counts[-1] < len(futures):
+            await asyncio.sleep(0)
+            counts.append(sum(future.done() for future in futures))
+        await write
+        assert max(after - before for before, after in pairwise(counts)) <= 2
+        assert {future.result().value.record.value for future in futures} == {b"new"}
 
     run(main)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,6 +28,24 @@ def only_link(rpc: Loopback) -> Any:
 def conversations(rpc: Loopback) -> dict[int, Any]:
     (link,) = rpc.server._links  # pyright: ignore[reportPrivateUsage]
     return link._dispatchers  # pyright: ignore[reportPrivateUsage]
+
+
+def test_a_burst_of_calls_is_sent_in_growing_batches() -> None:
+    async def scenario() -> None:
+        async with loopback() as rpc:
+            await rpc.call("KVS.Get")
+            link, writes = only_link(rpc), []
+            transport = link.transport
+            link.transport = SimpleNamespace(write=writes.append)
+            calls = [rpc.call("KVS.Get", Value=number) for number in range(60)]
+            link.flush()
+            link.transport = transport
+            assert [data.count(b"KVS.Get") for data in writes] == [8, 16, 32, 4]
+            transport.write(b"".join(writes))
+            replies = await asyncio.gather(*calls)
+            assert [reply.value for reply in replies] == list(range(60))
+
+    run(scenario)
 
 
 def test_replies_and_values() -> None:

@@ -109,6 +109,16 @@ def test_unchanged_rows_and_lists_are_reused_but_metadata_is_current() -> None:
     assert first.value[1].record.checks[0].status == "critical"
 
 
+def test_an_identical_body_is_decoded_once_per_filter_and_mode() -> None:
+    decoder = ReplyDecoder()
+    body = encode(HEALTH, Reply([instance(1), instance(2, "critical")], 4))
+    first = decoder.decode(HEALTH, body, HEALTH.kind(token="a"))
+    assert decoder.decode(HEALTH, body, HEALTH.kind(token="b")) is first
+    assert len(decoder.decode(HEALTH, body, HEALTH.kind(passing_only=True)).value) == 1
+    consistent = decoder.decode(HEALTH, body, HEALTH.kind(require_consistent=True))
+    assert (first.consistency, consistent.consistency) == ("leader", "consistent")
+
+
 def test_decoded_rows_are_limited_in_size_and_time(monkeypatch) -> None:
     monkeypatch.setattr(Limit, "known", {})
     monkeypatch.setattr(reply_decoder, "DECODED_BYTES", Limit(50_000, "test"))

@@ -64,7 +64,7 @@ class CoalescedRead:
         ``Response``.
         """
         self._flights.remove(self)
-        if not self.now and not self.next:
+        if not (self.now or self.next):
             return
         subscribers = [
             subscriber for subscriber in self.now if subscriber.subscribed_to is self

@@ -809,7 +809,10 @@ class Connection(asyncio.Protocol):
         elif flight is not None:
             data = b"%b%b\r\n%b" % (lead, head, body)
             if keep_alive:
-                self._write(b"", data)
+                if len(data) <= _MAX_JOINED_BODY:
+                    transport.write(data)
+                else:
+                    self._write(b"", data)
                 flight.complete(request, data)
                 return
             flight.complete(request, data)

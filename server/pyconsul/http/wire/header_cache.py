@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 MAX_HEAD = 2048
 """Size in bytes above which a request's headers are not cached."""
-_MAX_KNOWN = 1024
+_MAX_KNOWN = 4096  # Each token needs its own entry.
 
 # Anything unusual is left to the full parser.
 _FIRST_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[!\"$-~]*) HTTP/1\.1\r\n")

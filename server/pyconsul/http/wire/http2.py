@@ -47,6 +47,10 @@ _INLINE_S = 0.001
 to later event loop iterations.
 """
 _FRAMES_PER_STEP = 8
+_STEPS_BEFORE_WRITE = 2
+"""The steps after which the first responses to a large read are written, so that the
+client can send more requests while the agent handles the rest.
+"""
 _SLOW_BYTES = 1 << 16
 """Number of unsent bytes at which a streamed response pauses."""
 _CONTINUE = hpack.encode([(b":status", b"100")])
@@ -113,7 +117,12 @@ class Http2Connection(asyncio.Protocol):
         self._will_flush = True
         ends = time.perf_counter() + _INLINE_S
         is_overloaded = not self._requests.has_time()
+        steps = 0
         while is_overloaded or self._process():
+            steps += 1
+            if steps == _STEPS_BEFORE_WRITE:
+                self._flush()
+                self._will_flush = True
             if is_overloaded or time.perf_counter() > ends:
                 self._has_input = True
                 self._update_reading()
@@ -323,7 +332,15 @@ class Http2Connection(asyncio.Protocol):
         began = 0.0 if cached.hits % TIMED_HITS else time.perf_counter()
         cached.hits += 1
         head, _, body = head.partition(b"\r\n\r\n")
-        self._send(stream_id, head, cached.body or body)
+        encode = self._server.head_encoder.encode
+        if cached.tail is None:
+            if not cached.hpack:
+                block = encode(cached.head.partition(b"\r\n\r\n")[0])
+                self._app.response_cache.store_hpack(cached, block)
+            block = encode(self._server.status_prefix(cached.status)) + cached.hpack
+        else:
+            block = encode(head)
+        self._send_block(stream_id, block, cached.body or body)
         if began:
             cached.seconds = time.perf_counter() - began
         return True
@@ -400,7 +417,11 @@ class Http2Connection(asyncio.Protocol):
         self._send(exchange.stream_id, data[:end], memoryview(data)[end + 4 :])
 
     def _send(self, stream_id: int, head: bytes, body: bytes | memoryview) -> None:
-        block = self._server.head_encoder.encode(head)
+        self._send_block(stream_id, self._server.head_encoder.encode(head), body)
+
+    def _send_block(
+        self, stream_id: int, block: bytes, body: bytes | memoryview
+    ) -> None:
         self.core.send_headers(stream_id, block, is_last=not body)
         if body:
             self.core.send_data(stream_id, body, is_last=True)

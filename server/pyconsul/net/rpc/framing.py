@@ -15,11 +15,10 @@ import msgspec
 from pyconsul.net.rpc.codec.bodies import MALFORMED, MAX_ITEMS, Body, decode_value
 from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import MsgpackError, msgpack
+from pyconsul.types.gomsgpack import MsgpackError, msgpack, reusable_packer
 from pyconsul.types.messages import Reply
 
 MIB = 1 << 20
-_KEEP = MIB  # The encoder's buffer is released after a larger message.
 _SMALL = 64 << 10  # Messages up to this size are copied freely.
 
 
@@ -209,25 +208,7 @@ def _decoded(
         raise FramingError(f"malformed message: {error}") from error
 
 
-class _Encoder:
-    """Holds one msgpack packer that all RPC streams share.
-
-    Creating a packer takes longer than encoding a typical message.
-    """
-
-    __slots__ = ("pack",)
-
-    def __init__(self) -> None:
-        self.renew()
-
-    def renew(self) -> None:
-        """Replace the packer to release its grown buffer."""
-        self.pack = msgpack.Packer(
-            use_bin_type=False, unicode_errors="surrogateescape", buf_size=64 * 1024
-        ).pack
-
-
-_encoder = _Encoder()
+_pack = reusable_packer()
 
 
 def encode_value(value: Any) -> bytes:
@@ -236,12 +217,9 @@ def encode_value(value: Any) -> bytes:
     Raises ``ConsulError`` for values that msgpack cannot represent.
     """
     try:
-        encoded = cast(bytes, _encoder.pack(value))
+        return _pack(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise ConsulError(f"msgpack encode error: {error}") from error
-    if len(encoded) > _KEEP:
-        _encoder.renew()
-    return encoded
 
 
 def encode_pair(header: Mapping[str, Any], body: Any) -> bytes:

@@ -1,7 +1,7 @@
 """The RPC client: one multiplexed connection per server, dialed on demand.
 
-``RpcPool.call`` returns a plain future. Calls made in one event loop iteration are sent
-in one write. Each call in flight has its own yamux stream, and idle streams are reused.
+``RpcPool.call`` returns a future. The calls of one event loop iteration are sent in a
+few writes. Each call in flight has its own yamux stream, and idle streams are reused.
 Cancelling a future resets its stream, which makes the server drop the call.
 """
 
@@ -53,6 +53,13 @@ from pyconsul_client.formats.host_port import split_host_port
 _log = logging.getLogger(__name__)
 
 _TAG = b"\x04"
+_FIRST_BATCH = 8
+"""The number of calls after which a connection writes before the loop iteration ends.
+
+Without this, all concurrent requests of an agent end up in one batch, and the agent and
+the server take turns instead of working at the same time. Each further batch in the
+iteration is twice as large, so that a burst needs few writes.
+"""
 
 
 class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -283,6 +290,7 @@ class _ClientLink(YamuxLink):
         self._idle_low = 0  # Minimum idle count since the last tick.
         self._idle_since = loop.time()
         self._running = 0
+        self._unsent, self._batch = 0, _FIRST_BATCH
         self._dialed_at = loop.time()
         self._begun_at = 0.0
         """The time at which the last call was sent.
@@ -320,7 +328,8 @@ class _ClientLink(YamuxLink):
         session = self.session
         if self._idle:
             ident = self._idle.pop()
-            self._idle_low = min(self._idle_low, len(self._idle))
+            if len(self._idle) < self._idle_low:
+                self._idle_low = len(self._idle)
             stream = self._streams[ident]
         elif session.can_open:
             ident = session.open(self.loop.time())
@@ -329,12 +338,20 @@ class _ClientLink(YamuxLink):
             return False
         stream.call = call
         call.stream = ident
-        self._count(1)
+        self._running += 1
         session.send(ident, call.request)
         self._begun_at = self.loop.time()
         call.request = b""
+        self._unsent += 1
+        if self._unsent >= self._batch:
+            self._unsent, self._batch = 0, 2 * self._batch
+            self.write_output()
         self.schedule_flush()
         return True
+
+    def flush(self) -> None:
+        self._unsent, self._batch = 0, _FIRST_BATCH
+        super().flush()
 
     def _begin_waiting(self) -> None:
         waiting = self._waiting
@@ -497,8 +514,8 @@ class _ClientLink(YamuxLink):
         call.link = None
         self._count(-1)
         text: str = header.get("Error", "")
-        ending = text.startswith(STREAM_CLOSING_ERRORS) or self.session.pending(ident)
-        if ending or stream.reader.buffered:
+        is_closing = text and text.startswith(STREAM_CLOSING_ERRORS)
+        if is_closing or self.session.pending(ident) or stream.reader.buffered:
             self._discard(ident)  # The stream is closing or has extra data.
         else:
             self._idle.append(ident)

@@ -1,10 +1,10 @@
 """Decode the bodies of RPC replies.
 
 Successive replies mostly repeat the same rows. The decoder therefore remembers recent
-rows and lists of rows by their msgpack. An unchanged row keeps its JSON, and an
-unchanged list keeps its finished HTTP body (``Reply.encoded``). The key is the data
-that the server has just sent, so a hit is never stale and never reveals more than the
-server returned for this request's token.
+replies and rows by their msgpack. An unchanged row keeps its JSON, and an unchanged
+list of rows keeps its finished HTTP body (``Reply.encoded``). The key is the data that
+the server has just sent, so a hit is never stale and never reveals more than the server
+returned for this request's token.
 
 A large body is decoded in time slices.
 """
@@ -60,10 +60,18 @@ class ReplyDecoder:
 
     def decode(self, method: RpcMethod, body: Body, args: Any) -> Reply | Future[Reply]:
         """Decode the reply to a call with ``args``; raises ``ConsulError``."""
-        is_small = len(body) <= SMALL_BODY_BYTES
-        if (is_small and method.rows is None) or not method.many or body[0] not in _MAP:
+        is_small, rows = len(body) <= SMALL_BODY_BYTES, method.rows
+        if (is_small and rows is None) or not method.many or body[0] not in _MAP:
             return method.decode_reply(body, args)
-        work = self._decode_list(method, body, args)
+        if rows is None:
+            return run_sliced(_decode_items(method, body, args))
+        key = None
+        if len(body) <= _MAX_CACHED_BODY:
+            body, mode = bytes(body), (args.allow_stale, args.require_consistent)
+            key = rows, rows.filter_for(args), mode, body
+            if (reply := self._find(key, len(body))) is not None:
+                return reply
+        work = self._decode_list(method, rows, body, args, key)
         return run_to_end(work) if is_small else run_sliced(work)
 
     def tick(self, now: float) -> None:
@@ -73,31 +81,27 @@ class ReplyDecoder:
             self._rotate()
 
     def _decode_list(
-        self, method: RpcMethod, body: Body, args: Any
+        self, method: RpcMethod, rows: RowFormat, body: Body, args: Any, key: Hashable
     ) -> SlicedWork[Reply]:
+        """Decode a reply that lists rows, and cache it unless ``key`` is ``None``."""
         plain, offsets = yield from _split(body, method.many)
-        if not offsets:
-            return method.reply_from_plain(plain, args)
-        rows = method.rows
-        if rows is None:
-            return (yield from _decode_items(method, plain, body, offsets, args))
         reply = method.reply_from_plain(plain, args)
-        keep = rows.filter_for(args)
-        is_cached = len(body) <= _MAX_CACHED_BODY
-        key = (rows, keep, bytes(body[offsets[0] : offsets[-1]])) if is_cached else None
-        last: Reply | None = self._newer.get(key) or self._older.get(key)
-        if last is None:
-            found = yield from self._decode_rows(rows, body, offsets, is_cached)
-            if keep is not None:
-                found[:] = filter(keep, found)
-        else:
-            found = rows.rows_of(last.value)
+        if not offsets:
+            return reply
+        found = yield from self._decode_rows(rows, body, offsets, key is not None)
+        if (keep := rows.filter_for(args)) is not None:
+            found[:] = filter(keep, found)
         reply.value = rows.with_rows(reply.value, found)
-        if last is not None and reply.value == last.value:
+        if key is None:
+            return reply
+        # The rows can be unchanged although the index or the last contact differs.
+        same_rows = rows, tuple(found)
+        last: Reply | None = self._find(same_rows, len(body))
+        if last is not None and last.value == reply.value:
             reply.encoded = last.encoded
-        if key is not None:
-            # The list is held as msgpack and as an HTTP body.
-            self._remember(key, reply, 2 * len(body))
+        self._remember(same_rows, reply, len(body))
+        if not reply.last_contact_ms:  # Otherwise the same bytes hardly ever recur.
+            self._remember(key, reply, len(body))
         return reply
 
     def _decode_rows(
@@ -110,14 +114,22 @@ class ReplyDecoder:
                 continue
             if not is_cached:
                 row = Row(rows.decode(data))
-            elif (row := self._newer.get(key := (rows.decode, data))) is None:
-                row = self._older.get(key) or Row(rows.decode(data), data)
+            else:
                 # The row is held as msgpack, as a record and as JSON.
-                self._remember(key, row, 3 * len(data))
+                key, size = (rows.decode, data), 3 * len(data)
+                if (row := self._find(key, size)) is None:
+                    row = Row(rows.decode(data), data)
+                    self._remember(key, row, size)
             found.append(row)
             if at % _BATCH == _BATCH - 1:
                 yield
         return found
+
+    def _find(self, key: Hashable, size: int) -> Any:
+        value = self._newer.get(key)
+        if value is None and (value := self._older.get(key)) is not None:
+            self._remember(key, value, size)
+        return value
 
     def _remember(self, key: Hashable, value: Any, size: int) -> None:
         if key not in self._newer:
@@ -154,7 +166,11 @@ def _split(body: Body, member: str) -> SlicedWork[tuple[Plain, array[int]]]:
     """
     plain: Plain = {}
     offsets = array("Q")
-    unpacker = new_unpacker(len(body), _BodyFile(body))
+    if len(body) <= SMALL_BODY_BYTES:
+        unpacker = new_unpacker(len(body))
+        unpacker.feed(body)
+    else:
+        unpacker = new_unpacker(len(body), _BodyFile(body))
     unpack, skip, tell = unpacker.unpack, unpacker.skip, unpacker.tell
     try:
         for _ in range(unpacker.read_map_header()):
@@ -173,10 +189,11 @@ def _split(body: Body, member: str) -> SlicedWork[tuple[Plain, array[int]]]:
     return plain, offsets
 
 
-def _decode_items(
-    method: RpcMethod, plain: Plain, body: Body, offsets: array[int], args: Any
-) -> SlicedWork[Reply]:
+def _decode_items(method: RpcMethod, body: Body, args: Any) -> SlicedWork[Reply]:
     """Decode a reply whose list does not consist of rows."""
+    plain, offsets = yield from _split(body, method.many)
+    if not offsets:
+        return method.reply_from_plain(plain, args)
 
     def decode(first: int, end: int) -> Reply:
         data = array_header(end - first) + body[offsets[first] : offsets[end]]

@@ -109,10 +109,12 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write the yamux session's output now, unless the socket's write buffer is
-        full.
-        """
+        """Write the session's output now, in place of a scheduled write."""
         self._scheduled = False
+        self.write_output()
+
+    def write_output(self) -> None:
+        """Write the session's output, unless the socket's write buffer is full."""
         if self._paused or self.transport is None:
             return
         output = self.session.take_output()

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from pyconsul.calls.method_spec import Method
 from pyconsul.net.rpc.codec.bodies import Body, decode_value
@@ -75,20 +75,25 @@ _NOT_FIELDS = frozenset(("passing_only",))
 def _set_fields(kind: type[msgspec.Struct]) -> Write:
     """Return an encoder for the request struct ``kind`` that omits default values."""
     fields = [
-        (field.encode_name, field.name, field.default)
-        for field in msgspec.structs.fields(kind)
+        (position, field.encode_name, field.default)
+        for position, field in enumerate(msgspec.structs.fields(kind))
         if field.name not in _NOT_FIELDS
     ]
 
     def write(args: Any) -> Plain:
-        plain: Plain = {}
-        for wire, name, zero in fields:
-            value = getattr(args, name)
-            if value != zero:
-                plain[wire] = _plain(value)
-        return plain
+        values = astuple(args) if args.__class__ is kind else _values(args, kind)
+        return {
+            wire: value if value.__class__ is str else _plain(value)
+            for position, wire, zero in fields
+            if (value := values[position]) is not zero and value != zero
+        }
 
     return write
+
+
+def _values(args: Any, kind: type[msgspec.Struct]) -> tuple[Any, ...]:
+    """Return the fields of ``kind`` from a request of another type."""
+    return tuple(getattr(args, name) for name in kind.__struct_fields__)
 
 
 def _plain(value: Any) -> Any:
