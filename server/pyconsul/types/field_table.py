@@ -22,7 +22,7 @@ import msgspec
 
 
 class Trait(Flag):
-    """A way in which a field differs from what its name and type imply."""
+    """A property of a field that its name and type do not imply."""
 
     NONE = 0
     DURATION = auto()

@@ -102,3 +102,10 @@ def test_a_registration_from_a_file_survives_a_restart(agents, tmp_path):
     assert (found["Port"], found["Ports"], found["Locality"]) == (80, PORTS, LOCALITY)
     [flat] = agent.eventually("/v1/catalog/service/web", bool)
     assert (flat["ServicePorts"], flat["ServiceLocality"]) == (PORTS, LOCALITY)
+    watch = agent.run("watch", "-type=services", "-filter=ServicePorts.Name == Admin")
+    assert json.loads(watch.stdout) == {"web": []}
+    [entry] = json.loads(agent.run("watch", "-type=service", "-service=web").stdout)
+    assert (entry["Service"]["Ports"], entry["Service"]["Locality"]) == (
+        PORTS,
+        LOCALITY,
+    )

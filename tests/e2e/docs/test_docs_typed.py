@@ -130,7 +130,9 @@ def test_the_service_definitions(tmp_path: Path) -> None:
     found = [
         line[:9] for line in done.stdout.splitlines() if line[:4] in ("1 1 ", "1 3 ")
     ]
-    assert sorted(found) == [canary, canary, canary, heavy]
+    default, metrics = "1 1 8081 ", "1 1 9102 "
+    assert sorted(found) == [default, canary, canary, canary, metrics, heavy]
+    assert '"shop": [\n        "canary"\n    ]' in done.stdout
     assert '"Output": "7 jobs done"' in done.stdout
     assert done.stdout.endswith("Deregistered service: shop-2\n")
 

@@ -35,8 +35,8 @@ def catalog_overview(request: Request) -> HandlerResult:
 def _overview(dump: list[NodeInfo]) -> SlicedWork[dict[str, Any]]:
     """Return the totals for all nodes, per service name and per check name.
 
-    A node has the worst status of its node checks. An instance has the worst status of
-    its own checks and its node's checks.
+    A node has the worst status of its node checks. An instance has the worst status
+    among its service checks and its node's checks.
     """
     nodes: _Totals = {}
     services: _Totals = {}
