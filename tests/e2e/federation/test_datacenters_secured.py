@@ -98,8 +98,11 @@ def test_rights_are_known_while_the_primary_is_away(world: dict[str, Cluster]) -
     first, second = world["dc1"].nodes[0], world["dc2"].nodes[0]
     secret = made(first, 'key_prefix "a" { policy = "write" }')
     second.eventually(f"/v1/acl/token/self?token={secret}", bool, 10)
-    copies = second.get("/v1/operator/replication")["Copies"]
-    assert [one["Error"] for one in copies] == [""] * 4
+    # The mesh is enabled by default, so its two replicators appear once they succeed.
+    copies = second.eventually(
+        "/v1/operator/replication", lambda status: len(status["Copies"]) == 6, 30
+    )["Copies"]
+    assert [one["Error"] for one in copies] == [""] * 6
     first.kill()
     try:
         assert second.put(f"/v1/kv/a?token={secret}", b"2") is True
