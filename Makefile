@@ -28,7 +28,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 .DEFAULT_GOAL := test
 .PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs \
-	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-tls bench-wan bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -128,6 +128,9 @@ bench-cluster: $(VENV)/.dev
 
 bench-acl: $(VENV)/.dev
 	$(BIN)/python tests/bench/acl.py $(ARGS)
+
+bench-advice: $(VENV)/.dev
+	$(BIN)/python tests/bench/advice.py $(ARGS)
 
 bench-tls: $(VENV)/.dev
 	$(BIN)/python tests/bench/tls.py $(ARGS)

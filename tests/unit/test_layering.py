@@ -27,6 +27,7 @@ FLOORS = {
     "serf": 1.5,  # on top of gossip
     "state": 2,
     "calls": 2,
+    "advice": 2.5,
     "endpoints": 3,
     "net": 4,
     "http": 4,
@@ -106,6 +107,7 @@ INNER = {
         "federation": "context leader mesh_enabled",
         "acl": "authmethod context federation",
         "connect": "context leader federation mesh_enabled",
+        "advice": "context leader acl",
         ".": ALL,  # catalog, KV, sessions, and the server
     },
     "pyconsul.ui": {
@@ -145,6 +147,7 @@ INNER = {
         "xds": "mesh listener_options",
         "checks": "secrets local tls_files",
         "metrics": "logs",
+        "advice": "metrics",
         "cluster": "secrets tls_files local mesh join_providers metrics",
         "api": "secrets logs local mesh checks cluster metrics",
         ".": ALL,  # start, reload and stop

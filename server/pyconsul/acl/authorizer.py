@@ -163,6 +163,7 @@ class Authorizer:
         "denial_log_times",
         "last_denied",
         "read_denied",
+        "trace",
     )
 
     def __init__(self, rules: Iterable[Rule], *, default_allow: bool) -> None:
@@ -178,6 +179,11 @@ class Authorizer:
         """The time at which each permission denial was last logged.
 
         It keeps repeated denials from being logged too often.
+        """
+        self.trace: list[tuple[str, Level, str]] | None = None
+        """While this is a list, each permission check is appended to it.
+
+        A resource type that ends in ``_prefix`` stands for a check of a whole prefix.
         """
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
@@ -240,6 +246,10 @@ class Authorizer:
                 lowest = Decision(rule.level, rule)
         return lowest
 
+    def rules_under(self, resource: str, prefix: str) -> Iterable[Rule]:
+        """Return the rules of a resource type whose names start with ``prefix``."""
+        return self._names[resource].below(prefix)
+
     def can_write_any(self, resource: str) -> bool:
         """Return whether the token may write at least one resource of this type."""
         names = self._names.get(resource)
@@ -256,6 +266,8 @@ class Authorizer:
     # -- permissions
 
     def _check(self, resource: str, level: Level, name: str) -> bool:
+        if self.trace is not None:
+            self.trace.append((resource, level, name))
         if self._names[resource].level(name) >= level:
             return True
         self.last_denied = MissingPermission(resource, level, name)
@@ -264,6 +276,8 @@ class Authorizer:
         return False
 
     def _check_unnamed(self, resource: str, level: Level) -> bool:
+        if self.trace is not None:
+            self.trace.append((resource, level, ""))
         if self.decide(resource).level >= level:
             return True
         self.last_denied = MissingPermission(resource, level, "")
@@ -366,6 +380,8 @@ class Authorizer:
         For ``*``, write access to the intentions of all services is required.
         """
         if service == "*":
+            if self.trace is not None:
+                self.trace.append((f"{INTENTION}_prefix", _WRITE, ""))
             if self.decide_prefix(INTENTION, "").level is _WRITE:
                 return True
             self.last_denied = MissingPermission(INTENTION, _WRITE, service)

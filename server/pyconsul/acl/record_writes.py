@@ -25,7 +25,7 @@ ABSENT: Final = ""
 ``Owners.owners`` returns it in place of a stored node name.
 """
 INTENTIONS_KIND: Final = "service-intentions"
-_SERVICE_ENTRY_KINDS: Final = frozenset(
+SERVICE_ENTRY_KINDS: Final = frozenset(
     ("service-defaults", "service-resolver", "service-router", "service-splitter")
 )
 _NODE_CHECK_IDS: Final = frozenset(("serfhealth", "_node_maintenance"))
@@ -255,7 +255,7 @@ class RecordWrites:
         self._claim(name, RecordKind.CONFIG_ENTRY, name, kind)
         if kind == INTENTIONS_KIND:
             return all(map(self._authz.intention_write, names))
-        if kind in _SERVICE_ENTRY_KINDS:
+        if kind in SERVICE_ENTRY_KINDS:
             return all(map(self._authz.service_write, names))
         return self._authz.mesh_write()
 

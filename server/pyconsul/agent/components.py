@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul.agent.api.info import FullAgent, Process
 from pyconsul.agent.cert_expiry import CertExpiryMonitor
@@ -41,6 +41,9 @@ from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_client.tool.notify import Notifier
 from pyconsul_client.tool.reaper import reap_orphans
 from pyconsul_client.watches.plans import WatchPlan
+
+if TYPE_CHECKING:
+    from pyconsul.agent.advice.tasks import AdviceTasks
 
 log = logging.getLogger("agent")
 LEAVE_RESPONSE_S = 0.05
@@ -106,10 +109,10 @@ class Components:
             from pyconsul.agent.cluster.server import ServerDelegate
 
             side = ServerDelegate(config, pools, tls)
-            resolver = side.server.resolver
+            server, resolver = side.server, side.server.resolver
         else:
             side = ClientDelegate(config, pools, tls)
-            resolver = side.resolver
+            server, resolver = None, side.resolver
         self._delegate = side
         process = Process(
             delegate=side,
@@ -133,9 +136,21 @@ class Components:
         agent.more_stats["certificate_days"] = self._cert_expiry.stats
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
         caller = side.register_metrics(self._collectors)
+        self._advice: AdviceTasks | None = None
+        if config.acl_advice.enabled:
+            from pyconsul.agent.advice import tasks
+
+            self._advice = tasks.AdviceTasks(
+                config, side.caller, server, pools.alive, self._collectors
+            )
+            caller = self._advice.reporter.observe(caller)
         faces = Listeners(
             config, caller, agent, side, self._collectors, agent.tokens, tls, resolver
         )
+        if self._advice is not None:
+            faces.record_uses(self._advice.reporter.recorder)
+            if side.views is not None:
+                side.views.on_reply = self._advice.reporter.recorder.on_reply
         self._listeners = faces
         self._xds = XdsServer(config, agent, caller, tls)
         agent.xds_info = xds_info(config)
@@ -182,6 +197,8 @@ class Components:
         await self._pools.start()
         await self._delegate.start(closing)
         agent.start_telemetry()  # its collectors need the pools and Raft
+        if self._advice is not None:
+            self._advice.start(closing)
         await self._pools.first_joins()
         await self._listeners.start(closing)
         closing.push_async_callback(self._xds.stop)
@@ -359,6 +376,8 @@ class Components:
             entries = BootstrapEntries(fresh)
             self._config = self._reloader.reload(self._config, fresh)
             self._entries.replace(entries)
+            if self._advice is not None:
+                self._advice.reconfigure(self._config)
             if self._delegate.is_leader():
                 self._entries.write(self._agent.caller)
         except ConsulError as error:

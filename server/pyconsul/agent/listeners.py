@@ -6,6 +6,7 @@ import contextlib
 import logging
 import sys
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.cluster.delegate import AgentDelegate
@@ -30,6 +31,9 @@ from pyconsul.http.wire.server import HttpServer
 from pyconsul.types.durations import SECOND
 from pyconsul.types.messages import Caller
 from pyconsul.ui import routes as ui
+
+if TYPE_CHECKING:
+    from pyconsul.advice.recorder import Recorder
 
 log = logging.getLogger("agent")
 
@@ -76,6 +80,13 @@ class Listeners:
 
         tokens.on_change.append(self._apply_tokens)
         self._apply_tokens()
+
+    def record_uses(self, recorder: Recorder) -> None:
+        """Record the ACL uses of requests that the listeners answer by themselves."""
+        self.http.app.recorder = recorder
+        self.http.app.agent_cache.on_reply = recorder.on_reply
+        for server in self._dns:
+            server.query_cache.on_reply = recorder.on_reply
 
     def _apply_tokens(self) -> None:
         """Apply the agent's current default token and DNS token to the listeners."""

@@ -20,6 +20,7 @@ from pyconsul.types.errors import StartError
 log = logging.getLogger("agent")
 RELOADABLE = frozenset(
     {
+        "acl_advice_shadow",
         "acl_tokens",
         "auto_reload_config",
         "cache",
@@ -63,7 +64,12 @@ _TLS = frozenset(
     }
 )
 _RELOADABLE_RAW = frozenset({"config_entries", "telemetry", "watches"}) | _TLS
-_SHOWN = {"dns": "dns_config", "http": "http_config", "acl_tokens": "acl.tokens"}
+_SHOWN = {
+    "dns": "dns_config",
+    "http": "http_config",
+    "acl_tokens": "acl.tokens",
+    "acl_advice": "acl.advice",
+}
 _DERIVED = frozenset({"raw", "prometheus_retention", "node_id", "dev_mode"})
 
 

@@ -61,6 +61,7 @@ from pyconsul.types.acl import (
     ACLTokenSetRequest,
     RemoteACLAuthorizationRequest,
 )
+from pyconsul.types.advice import AdviceRequest, RecordedUsesRequest, UseReport
 from pyconsul.types.areas import AreaJoinRequest, AreaQuery, AreaRequest
 from pyconsul.types.auto_config import AutoConfigRequest
 from pyconsul.types.config_entries import ConfigEntryQuery, ConfigEntryRequest
@@ -139,6 +140,34 @@ _UNNAMED = "a query without a name needs only its ID"
 _PER_OPERATION = "each operation is authorized separately"
 
 _TABLE = (
+    Method(
+        "ACL.AdviceCheck",
+        AdviceRequest,
+        "list[RecordedUse]",
+        READ,
+        ACL_READ,
+        NON_BLOCKING,
+    ),
+    Method(
+        "ACL.AdviceList",
+        AdviceRequest,
+        "list[AdviceSummary]",
+        READ,
+        ACL_READ,
+        NON_BLOCKING,
+    ),
+    Method("ACL.AdviceRead", AdviceRequest, "Advice", READ, ACL_READ, NON_BLOCKING),
+    Method(
+        "ACL.AdviceReport",
+        UseReport,
+        "bool",
+        WRITE,
+        public("it adds uses only for the request's own token"),
+        LOCAL,
+    ),
+    Method(
+        "ACL.AdviceUses", RecordedUsesRequest, "RecordedUses", READ, ACL_READ, LOCAL
+    ),
     Method("ACL.Apply", ACLRequest, "str", WRITE, ACL_WRITE, PRIMARY),
     Method(
         "ACL.AuthMethodDelete", ACLAuthMethodDeleteRequest, "bool", WRITE, ACL_WRITE
@@ -548,6 +577,22 @@ _TABLE = (
         "list[Row[CheckServiceNode]]",
         READ,
         BY_INSTANCE,
+    ),
+    Method(
+        "Intention.Advice",
+        AdviceRequest,
+        "list[IntentionAdvice]",
+        READ,
+        BY_INTENTION,
+        NON_BLOCKING,
+    ),
+    Method(
+        "Intention.AdviceUses",
+        RecordedUsesRequest,
+        "RecordedUses",
+        READ,
+        BY_INTENTION,
+        LOCAL,
     ),
     Method("Intention.Apply", IntentionRequest, "str", WRITE, INTENTION_WRITE, PRIMARY),
     Method("Intention.Check", IntentionQueryRequest, "bool", READ, SERVICE_READ),

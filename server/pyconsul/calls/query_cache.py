@@ -95,6 +95,9 @@ Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
 class CachedViews(Protocol):
     """Live copies of data, which answer some lookups without a cache entry."""
 
+    on_reply: Callable[[str, Any, Reply, int], None] | None
+    """Receives each reply that a view gives outside the agent cache."""
+
     def cached(
         self,
         method: str,
@@ -195,6 +198,8 @@ class QueryCache(Cache[CachedQuery]):
         super().__init__()
         self.views: CachedViews | None = None
         """The views of a client agent, which take the place of entries for health."""
+        self.on_reply: Callable[[str, Any, Reply, int], None] | None = None
+        """Receives the method, the arguments, the reply, and 1 for a hit or else 0."""
         self._caller = caller
         self._resolver = resolver or AllowAllResolver()
         self._clock = clock
@@ -223,9 +228,18 @@ class QueryCache(Cache[CachedQuery]):
         index exceeds the requested index.
         """
         if self.views is None:
-            return self._lookup(method, args, max_age_s, stale_if_error)
-        miss = partial(self._lookup, method, args, max_age_s, stale_if_error)
-        return self.views.cached(method, args, max_age_s, stale_if_error, miss)
+            found = self._lookup(method, args, max_age_s, stale_if_error)
+        else:
+            miss = partial(self._lookup, method, args, max_age_s, stale_if_error)
+            found = self.views.cached(method, args, max_age_s, stale_if_error, miss)
+        if (on_reply := self.on_reply) is None:
+            return found
+
+        def report(result: CacheResult) -> CacheResult:
+            on_reply(method, args, result.reply, result.age_s is not None)
+            return result
+
+        return then(found, report)
 
     def _lookup(
         self,

@@ -8,6 +8,10 @@ if TYPE_CHECKING:
 
 _SYNOPSES = {
     "acl": "Manages ACL tokens, policies, roles and auth methods",
+    "acl advice": "Proposes policies from what tokens really use",
+    "acl advice check": "Tests rules against a token's recorded uses",
+    "acl advice list": "Lists the tokens that have recorded uses",
+    "acl advice read": "Prints the proposed policy of a token",
     "acl auth-method": "Manages auth methods",
     "acl auth-method create": "Creates an auth method",
     "acl auth-method delete": "Deletes an auth method",
@@ -76,6 +80,7 @@ _SYNOPSES = {
     "health": "Lists service instances with their health",
     "info": "Prints the agent's runtime statistics",
     "intention": "Manages intentions, which authorize service connections",
+    "intention advice": "Proposes intentions from upstreams and connections",
     "intention check": "Checks whether a connection is allowed",
     "intention create": "Allows or denies connections",
     "intention delete": "Deletes an intention",

@@ -25,6 +25,9 @@ UNKNOWN_COMMAND = 127
 """Exit status when there is no such command."""
 
 COMMANDS = {
+    "acl advice check": "pyconsul.cli.commands.acl.advice:CHECK",
+    "acl advice list": "pyconsul.cli.commands.acl.advice:LIST",
+    "acl advice read": "pyconsul.cli.commands.acl.advice:READ",
     "acl auth-method create": "pyconsul.cli.commands.acl.auth_method:CREATE",
     "acl auth-method delete": "pyconsul.cli.commands.acl.auth_method:DELETE",
     "acl auth-method list": "pyconsul.cli.commands.acl.auth_method:LIST",
@@ -83,6 +86,7 @@ COMMANDS = {
     "force-leave": "pyconsul.cli.commands.membership:FORCE_LEAVE",
     "health": "pyconsul.cli.commands.health:HEALTH",
     "info": "pyconsul.cli.commands.info:INFO",
+    "intention advice": "pyconsul.cli.commands.acl.advice:INTENTIONS",
     "intention check": "pyconsul.cli.commands.intention:CHECK",
     "intention create": "pyconsul.cli.commands.intention:CREATE",
     "intention delete": "pyconsul.cli.commands.intention:DELETE",

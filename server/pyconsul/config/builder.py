@@ -22,6 +22,7 @@ from pyconsul.config.definitions import (
 )
 from pyconsul.config.flags import ParsedFlags
 from pyconsul.config.model import (
+    AclAdvice,
     AgentConfig,
     CacheConfig,
     DnsConfig,
@@ -171,6 +172,7 @@ class _Builder:
         server = bool(raw.get("server", False))
         datacenter = str(raw.get("datacenter", "dc1")).lower()
         acl: Mapping[str, Any] = raw.get("acl", {})
+        advice: Mapping[str, Any] = acl.get("advice") or {}
         primary = raw.get("primary_datacenter") or raw.get("acl_datacenter")
         tokens = {
             name: str(raw[key]) for key, name in _ACL_TOKENS.items() if raw.get(key)
@@ -210,6 +212,11 @@ class _Builder:
                 acl.get("enable_key_list_policy")
                 or raw.get("acl_enable_key_list_policy")
             ),
+            "acl_advice": AclAdvice(
+                enabled=bool(advice.get("enabled")),
+                max_names=advice.get("max_names", AclAdvice().max_names),
+            ),
+            "acl_advice_shadow": advice.get("shadow") or "",
             "acl_keeps_tokens": bool(acl.get("enable_token_persistence")),
             "acl_copies_tokens": bool(
                 acl.get("enable_token_replication") or raw.get("enable_acl_replication")

@@ -116,6 +116,14 @@ class Performance:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AclAdvice:
+    """The keys of the ``acl.advice`` section that need a restart."""
+
+    enabled: bool = False
+    max_names: int = 100_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Gossip:
     """The ``gossip_lan`` or ``gossip_wan`` section.
 
@@ -246,6 +254,8 @@ class AgentConfig:
     """The decision for mesh connections that match no intention."""
     acl_token_ttl: int = 30 * SECOND
     acl_key_lists: bool = False
+    acl_advice: AclAdvice = AclAdvice()
+    acl_advice_shadow: str = ""
     acl_keeps_tokens: bool = False
     acl_copies_tokens: bool = False
     central_service_config: bool = True

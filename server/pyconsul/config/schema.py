@@ -364,6 +364,22 @@ SCHEMA = obj(
         ),
         disabled_ttl=S("", no_effect("Consul no longer uses it")),
         msp_disable_bootstrap=B("", ENTERPRISE_DEFAULT_ONLY),
+        advice=obj(
+            enabled=B(
+                "Records the permissions that tokens use, for least-privilege advice. "
+                "Set it on every agent."
+            ),
+            max_names=I(
+                "Names that the agent records before it folds or discards them. "
+                "100,000 names take up to 25 MiB.",
+                default="100000",
+            ),
+            shadow=S(
+                "Name of a policy against which servers test each new use, to log "
+                "those that it would not allow. `${accessor}` stands for the token's "
+                "accessor ID."
+            ),
+        ),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
         enable_token_replication=B(
             "In a secondary datacenter, replicates global tokens from "

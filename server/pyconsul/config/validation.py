@@ -199,6 +199,10 @@ def _settings(fields: Fields, raw: Fields) -> Iterator[str]:
             "check_output_max_size must be positive, to discard check output "
             "use the discard_check_output flag"
         )
+    if (names := fields["acl_advice"].max_names) < 1000:
+        yield f"acl.advice.max_names cannot be {names}. Must be at least 1000"
+    if fields["acl_advice_shadow"] and not fields["acl_advice"].enabled:
+        yield "acl.advice.shadow requires acl.advice.enabled = true"
     dns: Mapping[str, Any] = raw.get("dns_config", {})
     for name in ("udp_answer_limit", "a_record_limit"):
         if dns.get(name, 0) < 0:

@@ -153,8 +153,8 @@ class DnsServer:
         """A metrics callback, called with the number of responses, the milliseconds per
         response, and whether the queries were reverse lookups.
         """
-        self._query_cache = QueryCache(caller, tokens)
-        self._query_cache.views = views
+        self.query_cache = QueryCache(caller, tokens)
+        self.query_cache.views = views
         self.cache = DnsResponseCache(Packing(), self._random)
         self.reconfigure(options)
         self._socket: socket.socket | None = None
@@ -171,14 +171,14 @@ class DnsServer:
             self._random if options.recursor_random else None,
         )
         self.cache.clear()
-        self._query_cache.clear()
-        self._query_cache.limit(options.cache_fetch_rate)
+        self.query_cache.clear()
+        self.query_cache.limit(options.cache_fetch_rate)
         self._resolver = Resolver(
             self._caller,
             options,
             self._recursor,
             self._unix_time,
-            self._query_cache if options.use_cache else None,
+            self.query_cache if options.use_cache else None,
         )
         self._packing = Packing(
             udp_answer_limit=options.udp_answer_limit,
@@ -239,7 +239,7 @@ class DnsServer:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self.cache.clear()
-        self._query_cache.clear()
+        self.query_cache.clear()
 
     def _read_burst(self) -> None:
         receive, send, get = self._receive, self._send_back, self.cache.get

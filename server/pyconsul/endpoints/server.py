@@ -81,6 +81,8 @@ from pyconsul.endpoints.acl.replication import (
     TokenReplicator,
 )
 from pyconsul.endpoints.acl.resolver import TokenResolver
+from pyconsul.endpoints.advice import handlers as advice
+from pyconsul.endpoints.advice.recording import Recording
 from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.connect import (
@@ -165,6 +167,7 @@ _HANDLERS: dict[str, Any] = {
     **acl_policies.HANDLERS,
     **acl_replication_status.HANDLERS,
     **acl_tokens.HANDLERS,
+    **advice.HANDLERS,
     **areas.HANDLERS,
     **auto_config.HANDLERS,
     **ca.HANDLERS,
@@ -261,6 +264,8 @@ class Server:
             self.read_coalescer.call,
             self._applied_index,
         )
+        self.advice: Recording | None = None
+        """Records what ACL tokens use. The agent assigns it if advice is enabled."""
         self.pending = PendingWrites(state)
         self.lock_delays = LockDelays(self.now)
         self.jwks_cache = JwksCache()
@@ -394,7 +399,11 @@ class Server:
         authz = self.resolver.resolve(token)
         authz.last_denied, authz.read_denied = None, False
         try:
-            result = handler(self, args, authz)
+            if self.advice is None:
+                result = handler(self, args, authz)
+            else:
+                recorder = self.advice.recorder
+                result = recorder.call(method, handler, self, args, authz, token)
         except PermissionDeniedError as error:
             accessor = self.resolver.accessor_id(token)
             denial_log.log_denial(authz, f"method={method}", accessor)

@@ -11,6 +11,7 @@ import gzip
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from ipaddress import ip_address
+from typing import TYPE_CHECKING
 
 from pyconsul.acl.permissions import (
     NO_DATA,
@@ -45,6 +46,9 @@ from pyconsul.http.routing import (
 from pyconsul.lib.futures import then
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller
+
+if TYPE_CHECKING:
+    from pyconsul.advice.recorder import Recorder
 
 GZIP_LINE = b"Content-Encoding: gzip\r\n"
 
@@ -92,6 +96,8 @@ class HttpApp:
         self.response_cache = ResponseCache()
         self.agent_cache = QueryCache(caller, self.resolver)
         self.agent_cache.limit(options.cache_fetch_rate, options.cache_fetch_burst)
+        self.recorder: Recorder | None = None
+        """Records the ACL uses of agent API requests, if advice is enabled."""
         self.has_lease: Callable[[], bool] = lambda: False
         """A function that returns whether this agent's server holds the leader lease.
 

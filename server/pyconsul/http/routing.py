@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import html
 from collections.abc import Callable, Mapping, Sequence
-from typing import BinaryIO, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Protocol, TypeAlias, TypeVar
 from urllib.parse import quote, quote_plus, unquote_to_bytes
 
 from pyconsul.acl.permissions import Permission
@@ -27,6 +27,9 @@ from pyconsul.http.options import HttpOptions
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller, Cell
 from pyconsul_client.limits import Limit
+
+if TYPE_CHECKING:
+    from pyconsul.advice.recorder import Recorder
 
 JSON = b"Content-Type: application/json\r\n"
 TEXT = b"Content-Type: text/plain; charset=utf-8\r\n"
@@ -423,6 +426,7 @@ class AppContext(Protocol):
     options: HttpOptions
     agent_cache: QueryCache
     resolver: Resolver
+    recorder: Recorder | None
 
     @property
     def default_token(self) -> str:

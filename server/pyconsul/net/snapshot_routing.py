@@ -146,6 +146,8 @@ class ServerSnapshots:
 
     def _check(self, request: SnapshotRequest) -> None:
         require_acl_access(self._server.resolver, request.token, Level.WRITE)
+        if (advice := self._server.advice) is not None:
+            advice.recorder.record(request.token, (("acl:write", ""),))
 
     def _datacenter(self, request: SnapshotRequest) -> str:
         """Return the RPC address of a server in the request's datacenter.

@@ -347,6 +347,10 @@ class StateStore:
         """Read the KV entries under a prefix, as ``DirEntry`` rows in key order."""
         return self._kv.list(prefix)
 
+    def first_keys(self, prefix: str, limit: int) -> list[str]:
+        """Return the names of the first ``limit`` KV keys under a prefix."""
+        return self._kv.rows.first_keys(prefix, limit)
+
     def hidden_keys(self, prefix: str) -> Sequence[DirEntry]:
         """Return the internal KV entries under ``prefix`` that a key listing omits.
 

@@ -64,6 +64,7 @@ def seeded_agent(directory):
         "key_file": files.key_file,
         "encrypt": GOSSIP_KEY,
         "enable_debug": True,
+        "acl": {"advice": {"enabled": True}},
         "auto_encrypt": {"allow_tls": True},
         "auto_config": {"authorization": {"enabled": True, "static": static}},
     }
@@ -116,6 +117,7 @@ class SeededAgent:
         ):
             self.put("config", {"Kind": kind, "Name": name, **fields})
         self.put("kv/app/database-url", b"stored-value")
+        self.put("health/connect/billing", method="GET")
         self.put("event/fire/deployed")
         self.put("coordinate/update", {"Node": "db-node", "Coord": COORD})
         gateway = {"Node": {"Node": "far-node"}, "Service": {"Service": "far-gateway"}}
@@ -284,6 +286,12 @@ class Variables:
     @property
     def secret(self):
         return self._token["SecretID"]
+
+    @cached_property
+    def advised(self):
+        """The accessor ID of a token that has a recorded use."""
+        self._seeded.http("GET", "/v1/kv/app/database-url", None, self.secret)
+        return self.accessor
 
     @property
     def other_secret(self):

@@ -29,6 +29,10 @@ def _txn(kind, verb, **fields):
 
 _ACL = [
     Case("PUT acl/auth-method", AUTH_METHOD),
+    Case("GET acl/advice"),
+    Case("GET acl/advice/$advised"),
+    Case("PUT acl/advice/check", {"AccessorID": "$advised", "Rules": ""}),
+    Case("GET connect/intentions/advice", shows="billing"),
     Case("GET acl/auth-method/$method"),
     Case("PUT acl/auth-method/$method", AUTH_METHOD),
     Case("DELETE acl/auth-method/$method"),

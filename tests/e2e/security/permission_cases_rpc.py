@@ -40,6 +40,13 @@ def _ops(kind, verb, **fields):
 
 
 RPC_CASES = [
+    Case("ACL.AdviceCheck", {"AccessorID": "$advised", "Rules": ""}),
+    Case("ACL.AdviceList"),
+    Case("ACL.AdviceRead", {"AccessorID": "$advised"}),
+    Case("ACL.AdviceReport", {"Uses": b"\x91\xa0"}),
+    Case("ACL.AdviceUses"),
+    Case("Intention.Advice", shows="billing"),
+    Case("Intention.AdviceUses", shows="billing"),
     Case("ACL.Apply", {"Op": "set", "ACL": {"Type": "client"}}),
     Case("ACL.AuthMethodDelete", {"AuthMethodName": "$method"}),
     Case("ACL.AuthMethodList"),

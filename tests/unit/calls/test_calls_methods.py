@@ -15,7 +15,7 @@ from pyconsul.types.messages import KeyRequest, QueryOptions
 WRITE_VERBS = (
     *("Apply", "Register", "Deregister", "Delete", "Update", "Fire", "Set", "Remove"),
     *("Keyring", "Transfer", "Bootstrap", "Clone", "Sign", "Join", "Renew"),
-    *("InitialConfiguration", "Login", "Logout"),
+    *("InitialConfiguration", "Login", "Logout", "Report"),
 )
 
 

@@ -49,6 +49,10 @@ CLUSTER = {
 }
 """What only several agents show at its best, and the test that does."""
 UNRECORDED = {
+    "acl advice check",
+    "acl advice list",
+    "acl advice read",
+    "intention advice",
     "acl auth-method read",
     "acl auth-method update",
     "acl bootstrap",
@@ -186,7 +190,7 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
     # All its values by command are in test_cli_formats.py.
     missing.discard("format")
     tool = command.split()[0]
-    if tool in {"acl", "connect", "rtt", "secure-init", "watch"}:
+    if tool in {"acl", "connect", "intention", "rtt", "secure-init", "watch"}:
         # What Consul does not have, or no case shows, is tested by tests of their own.
         missing -= flags_in_tests_of(tool)
     assert not missing, f"nothing compares what these do: {sorted(missing)}"

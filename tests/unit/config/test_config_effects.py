@@ -46,6 +46,7 @@ SUITE = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
 TLS_LISTENERS = ("tls.internal_rpc.", "tls.https.", "tls.grpc.")
 
 SAMPLES: dict[str, Any] = {
+    "acl.advice.max_names": 7000,
     "acl.token_ttl": "7s",
     "acl.policy_ttl": "7s",
     "acl.role_ttl": "7s",
@@ -114,6 +115,7 @@ SAMPLES: dict[str, Any] = {
 """Values where the type does not say what is a valid one."""
 
 ALONG: dict[str, dict[str, Any]] = {
+    "acl.advice.shadow": {"acl": {"advice": {"enabled": True}}},
     "advertise_reconnect_timeout": {"server": False},
     "bootstrap": {"data_dir": "/nowhere"},
     "bootstrap_expect": {"data_dir": "/nowhere"},

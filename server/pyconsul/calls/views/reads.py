@@ -50,6 +50,8 @@ class ViewReads:
         times: RpcTimeouts,
     ) -> None:
         self.servers = servers
+        self.on_reply: Callable[[str, Any, Reply, int], None] | None = None
+        """Receives the method, arguments and reply of a call that a view answers."""
         self._registry = registry
         self._source = source
         self._datacenters = ("", datacenter)
@@ -133,12 +135,12 @@ class ViewReads:
                 has_leader = view.is_live and self._source.has_leader
                 if not args.allow_stale:
                     if has_leader:
-                        return _with_contact(reply, 0, True)
+                        return self._served(args, reply, 0, True)
                 else:
                     age_ms = self._contact_ms(view)
                     bound = args.max_stale_duration
                     if not bound or age_ms * _MS <= bound:
-                        return _with_contact(reply, age_ms, has_leader)
+                        return self._served(args, reply, age_ms, has_leader)
             return self.servers.call(METHOD, args)
 
         needs_contact = args.allow_stale and view.is_live
@@ -147,6 +149,13 @@ class ViewReads:
 
     def _contact_ms(self, view: ServiceView) -> int:
         return self._age_ms((self._source if view.is_live else view).contact_at)
+
+    def _served(
+        self, args: Query, reply: Reply, age_ms: int, has_leader: bool
+    ) -> Reply:
+        if self.on_reply is not None:
+            self.on_reply(METHOD, args, reply, 1)
+        return _with_contact(reply, age_ms, has_leader)
 
     def _age_ms(self, contact_at: float) -> int:
         return int(min(self._clock() - contact_at, _CONTACT_MAX_S) * 1000)

@@ -103,6 +103,8 @@ def with_acl_access(
 
     def on_resolved(_: object) -> HandlerResult:
         require_acl_access(resolver, token, level)
+        if (recorder := request.app.recorder) is not None:
+            recorder.record(token, ((f"acl:{level.name.lower()}", ""),))
         return respond()
 
     return then(resolver.prepare(token), on_resolved)

@@ -9,6 +9,7 @@ from pyconsul.http.routes import (
     acl_auth_methods,
     acl_disabled,
     acl_legacy,
+    advice,
     areas,
     catalog,
     config_entries,
@@ -58,6 +59,7 @@ def build_routes(
     coordinate.add_routes(routes, disabled=options.disable_coordinates)
     operator.add_routes(routes)
     areas.add_routes(routes)
+    advice.add_routes(routes)
     peering.add_routes(routes)
     keyring.add_routes(routes)
     query.add_routes(routes)

@@ -52,12 +52,16 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("Query not found", NotFoundError),
     ("Intention not found", NotFoundError),
     ("No area with ID ", NotFoundError),
+    ("No advice", NotFoundError),
+    ("would drop it; upgrade or remove that server", BadRequestError),
 )
 # Prefixes of the ``BadRequestError`` messages from endpoints and codecs. The same words
 # later in a message are only the cause of a different error.
 _BAD_REQUEST = (
     "Bad request: Provider State ",
     "Bad request: cannot set ",
+    "Advice is off ",
+    "Invalid advice ",
     "Invalid area: ",
     "Must provide Coord",
     "msgpack decode error: ",

@@ -65,10 +65,14 @@ class ReplyCache(Cache[_CachedReply]):
             return None
         reply = entry.stale_reply
         if reply is None:
-            return entry.body if self.has_lease() else None
+            if not self.has_lease():
+                return None
+            entry.hits += 1
+            return entry.body
         contact_ms = self.contact_ms()
         if contact_ms < 0:
             return None
+        entry.hits += 1
         if contact_ms == reply.last_contact_ms:
             return entry.body
         return Reply(

@@ -230,6 +230,15 @@ class OrderedTable(Generic[V]):
             found += chunk.keys[low:high]
         return found
 
+    def first_keys(self, prefix: str, limit: int) -> list[str]:
+        """Return the first ``limit`` keys that start with ``prefix``."""
+        found: list[str] = []
+        for chunk, low, high in self._prefix_ranges(prefix):
+            found += chunk.keys[low:high]
+            if len(found) >= limit:
+                break
+        return found[:limit]
+
     def values(self, prefix: str = "") -> list[V]:
         """Return the values of all keys that start with ``prefix``, in key order."""
         found: list[V] = []

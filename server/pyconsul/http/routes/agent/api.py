@@ -318,7 +318,12 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
     def run_handler(request: Request, authz: Authorizer) -> HandlerResult:
         authz.last_denied, authz.read_denied = None, False
         try:
-            result = handler(request, authz)
+            if (recorder := request.app.recorder) is None:
+                result = handler(request, authz)
+            else:
+                result = recorder.trace(
+                    token_of(request), authz, lambda: handler(request, authz)
+                )
         except PermissionDeniedError as error:
             denial_log.log_denial(authz, f"{request.method} {request.path}")
             resolver, requested = request.app.resolver, (request.argument,)

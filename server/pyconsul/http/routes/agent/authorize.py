@@ -33,13 +33,15 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         if not target:
             raise BadRequestError("Bad request: Target service must be specified")
         try:
-            caller(uri)
+            source = caller(uri)
         except NotAServiceError as error:
             raise BadRequestError(f"Bad request: {error}") from None
         require(authz.service_write(target))
 
         async def respond() -> Response:
             decision = await agent.authorize(target, uri, token_of(request))
+            if decision.allowed and (recorder := request.app.recorder) is not None:
+                recorder.record_connection(token_of(request), source.service, target)
             view = {"Authorized": decision.allowed, "Reason": decision.reason}
             return json_response(request, view)
 

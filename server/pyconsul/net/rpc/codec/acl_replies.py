@@ -31,6 +31,13 @@ from pyconsul.types.acl import (
     TokenBatchResponse,
     TokenResponse,
 )
+from pyconsul.types.advice import (
+    Advice,
+    AdviceSummary,
+    IntentionAdvice,
+    RecordedUse,
+    RecordedUses,
+)
 from pyconsul.types.gomsgpack import from_plain, to_plain
 
 
@@ -55,6 +62,13 @@ _authorized = bare(
 _policies, _roles = record_list("Policies", ACLPolicy), record_list("Roles", ACLRole)
 
 REPLY_FORMATS: dict[str, ReplyFormat] = {
+    "ACL.AdviceCheck": record_list("Uses", RecordedUse),
+    "ACL.AdviceList": record_list("Advice", AdviceSummary),
+    "ACL.AdviceRead": meta_record(Advice),
+    "ACL.AdviceReport": BOOLEAN,
+    "ACL.AdviceUses": record(RecordedUses),
+    "Intention.Advice": record_list("Advice", IntentionAdvice),
+    "Intention.AdviceUses": record(RecordedUses),
     "ACL.Apply": TEXT,
     "ACL.AuthMethodDelete": BOOLEAN,
     "ACL.AuthMethodList": record_list("AuthMethods", ACLAuthMethodListStub),

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level
@@ -35,6 +35,9 @@ from pyconsul.state.service_tracker import ServiceTracker
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, NoLeaderError
 from pyconsul.types.messages import Cell, ServiceSpecificRequest
+
+if TYPE_CHECKING:
+    from pyconsul.advice.recorder import HitCell
 
 _log = logging.getLogger(__name__)
 
@@ -176,6 +179,7 @@ class _Subscription:
         "_snapshot",
         "_snapshot_at",
         "_token_cells",
+        "_use",
     )
 
     def __init__(
@@ -193,6 +197,7 @@ class _Subscription:
         self._position: Event | None = None
         self._snapshot: UpdateList | None = None
         self._snapshot_at = 0
+        self._use: HitCell | None = None
 
     # -- start and end
 
@@ -233,6 +238,14 @@ class _Subscription:
             self._authorizer = authorizer
             lowest = authorizer.decide_prefix("node", "").level
             self._reads_all_nodes = lowest >= Level.READ
+            if server.advice is not None:
+                connect = self._request.topic == messages.SERVICE_HEALTH_CONNECT
+                query = ServiceSpecificRequest(
+                    service_name=self._request.key, connect=connect, token=token
+                )
+                self._use = server.advice.recorder.open_stream(
+                    "Health.ServiceNodes", query, authorizer
+                )
             self._join()
         elif authorizer is self._authorizer:
             self._is_authorized = True
@@ -288,6 +301,8 @@ class _Subscription:
         self._position = self._snapshot = None
         self._owner.count -= 1
         self._watch_token(())
+        if self._use is not None:
+            self._use.recorder.streams.discard(self._use)
         if self._feed is not None and self._followers is not None:
             self._followers.pop(self, None)
             self._feed.remove(self)

@@ -1,0 +1,198 @@
+"""Turn the names that a token used into a short list of exact and prefix rules.
+
+The names form a tree of segments. A directory becomes one prefix rule if new names keep
+appearing in it, or if the token uses nearly all of its existing names. The root never
+does, unless a request listed it. ``docs/design/advice.md`` gives the reasons.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from pyconsul.acl.rules import Level
+from pyconsul.advice.uses import EXAMPLES, Fold, Kind, Use, segments
+from pyconsul.lib.timeslice import SlicedWork
+
+Existing = Callable[[str, str, int], Sequence[str]]
+"""Takes a resource type, a prefix and a limit, and returns existing names."""
+
+OPENS_MAX: Final = 1_000
+"""Counting the unused names below a prefix stops here."""
+_RULES_PER_UNUSED: Final = 10
+"""A prefix may allow one unused name for this many rules that it replaces."""
+_SECRET = re.compile("secret|password|token|private", re.IGNORECASE)
+
+
+@dataclass(slots=True)
+class Proposal:
+    """A proposed rule and a summary of the uses that it covers.
+
+    Bit ``n`` of ``days`` stands for ``n`` days ago.
+    """
+
+    resource: str
+    level: Level
+    name: str
+    prefix: bool
+    reason: str = ""
+    count: int = 0
+    days: int = 0
+    names: int = 0
+    examples: list[str] = field(default_factory=list[str])
+    opens: int = 0
+    opens_secret: bool = False
+
+    def absorb(self, other: Proposal) -> None:
+        """Add the uses of a rule that this rule replaces."""
+        self.count += other.count
+        self.days |= other.days
+        self.names += other.names
+        self.examples = list(dict.fromkeys(self.examples + other.examples))[:EXAMPLES]
+
+
+@dataclass(slots=True)
+class _Directory:
+    path: str
+    children: dict[str, _Directory] = field(default_factory=dict[str, "_Directory"])
+    own: list[Proposal] = field(default_factory=list[Proposal])
+    days: int = 0
+
+
+def generalize(
+    uses: Iterable[tuple[Kind, str, Use]], today: int, window: int, existing: Existing
+) -> SlicedWork[list[Proposal]]:
+    """Return rules that together allow all the given uses."""
+    groups: dict[tuple[str, Level], list[Proposal]] = {}
+    for kind, name, use in uses:
+        one = _as_proposal(kind, name, use, use.days_until(today, window))
+        groups.setdefault((kind.resource, kind.level), []).append(one)
+    rules: list[Proposal] = []
+    for (resource, level), group in sorted(groups.items()):
+        # A name that the token writes is not opened by a rule that lets it read.
+        used = [
+            one
+            for (other, other_level), found in groups.items()
+            if other == resource and other_level >= level
+            for one in found
+        ]
+        rules += yield from _Tree(group, used, existing).rules()
+    return rules
+
+
+def _as_proposal(kind: Kind, name: str, use: Use, days: int) -> Proposal:
+    one = Proposal(kind.resource, kind.level, name, kind.prefix, "", use.count, days, 1)
+    if isinstance(use, Fold):
+        one.prefix, one.names, one.examples = True, use.names, list(use.examples)
+        one.reason = _FOLDED
+    elif kind.prefix:
+        one.reason = "requests cover the whole prefix"
+    else:
+        one.examples = [name]
+    return one
+
+
+_FOLDED: Final = "too many names to list"
+
+
+class _Tree:
+    """The names of one resource type that were used at one access level."""
+
+    def __init__(
+        self, group: list[Proposal], used: list[Proposal], existing: Existing
+    ) -> None:
+        self._group = group
+        self._resource, self._level = group[0].resource, group[0].level
+        self._existing = existing
+        self._used = {one.name for one in used if not one.prefix}
+        self._listed = tuple(
+            one.name for one in used if one.prefix and one.reason != _FOLDED
+        )
+
+    def rules(self) -> SlicedWork[list[Proposal]]:
+        root = _Directory("")
+        prefixes = tuple(one.name for one in self._group if one.prefix)
+        for at, one in enumerate(self._group):
+            name = one.name
+            if name.startswith(prefixes):  # A prefix need not end with a separator.
+                name = min((p for p in prefixes if name.startswith(p)), key=len)
+            directory = root
+            for segment in segments(self._resource, name):
+                path = directory.path + segment
+                if segment not in directory.children:
+                    directory.children[segment] = _Directory(path)
+                directory = directory.children[segment]
+                directory.days |= one.days
+            directory.own.append(one)
+            if at % 64 == 63:
+                yield
+        return (yield from self._rules_of(root))
+
+    def _rules_of(self, directory: _Directory) -> SlicedWork[list[Proposal]]:
+        path, own = directory.path, directory.own
+        whole = [one for one in own if one.prefix and one.name == path]
+        if whole:
+            rule = self._merged(path, True, whole[0].reason, own)
+            if rule.reason == _FOLDED:
+                self._count_opens(rule)
+            return [rule]
+        rules = [self._merged(path, False, "", own)] if own else []
+        for _, child in sorted(directory.children.items()):
+            rules += yield from self._rules_of(child)
+        if not path or len(directory.children) < 2:
+            return rules
+        yield
+        if _keeps_growing(directory):
+            reason = "new names keep appearing"
+        elif len(rules) >= 3 and (
+            _RULES_PER_UNUSED * len(self._unused(path, len(rules))) <= len(rules)
+        ):
+            reason = "nearly all names are used"
+        else:
+            return rules
+        rule = self._merged(path, True, reason, rules)
+        self._count_opens(rule)
+        return [rule]
+
+    def _merged(
+        self, path: str, prefix: bool, reason: str, parts: list[Proposal]
+    ) -> Proposal:
+        rule = Proposal(self._resource, self._level, path, prefix, reason)
+        for part in parts:
+            rule.absorb(part)
+        return rule
+
+    def _unused(self, prefix: str, limit: int) -> list[str]:
+        found = self._existing(self._resource, prefix, limit + len(self._used))
+        used, listed = self._used, self._listed
+        return [one for one in found if one not in used and not one.startswith(listed)][
+            :limit
+        ]
+
+    def _count_opens(self, rule: Proposal) -> None:
+        # A fold no longer knows its names, so only their number can be subtracted.
+        known = rule.names if rule.reason == _FOLDED else 0
+        unused = self._unused(rule.name, OPENS_MAX + min(known, OPENS_MAX))
+        rule.opens = min(max(len(unused) - known, 0), OPENS_MAX)
+        rule.opens_secret = bool(rule.opens) and any(
+            _SECRET.search(name, len(rule.name)) for name in unused
+        )
+
+
+def _keeps_growing(directory: _Directory) -> bool:
+    """Return whether new names appear in a directory at least once a week."""
+    span = directory.days.bit_length()
+    ages = [child.days.bit_length() for child in directory.children.values()]
+    new = [age for age in ages if age < span]
+    arrival_days = len(set(new))
+    # A fixed set of names that are not all used daily also appears over several days,
+    # but it stops growing early.
+    recent = sum(2 * age <= span for age in new)
+    return (
+        arrival_days >= 3
+        and 2 * len(new) >= len(ages)
+        and 7 * arrival_days >= span - 7
+        and 5 * recent >= len(ages)
+    )

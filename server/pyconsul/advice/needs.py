@@ -1,0 +1,340 @@
+"""The permissions that a request needs, for methods whose own ACL checks mislead.
+
+By default, the recorder traces the checks that a handler makes. That is wrong for a
+handler that filters a list, because it asks about every row, and for one that skips its
+checks for a management token or tries several alternatives. Those methods are listed
+here, and so are the frequent ones, for which tracing would be too slow.
+
+``state`` is ``None`` on a client agent, which then records only what the request names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from pyconsul.acl.record_writes import (
+    INTENTIONS_KIND,
+    SERVICE_ENTRY_KINDS,
+    query_owners,
+)
+from pyconsul.advice.uses import MESH_LOOKUP
+from pyconsul.mesh.certificates import read_request
+from pyconsul.mesh.names import ServiceName, parse_spiffe_uri
+from pyconsul.state.store import StateStore
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.intentions import WILDCARD
+from pyconsul.types.messages import (
+    DeregisterRequest,
+    KVSRequest,
+    RegisterRequest,
+    ServiceSpecificRequest,
+    SessionRequest,
+    TxnOp,
+)
+from pyconsul.types.prepared_queries import PreparedQuery
+from pyconsul.types.records import HealthCheck, NodeService
+
+Need = tuple[str, str]
+"""A kind of use (see ``uses.Kind``) and a name."""
+State = StateStore | None
+Derive = Callable[[Any, State], Sequence[Need]]
+
+_NODES: Final = ("node_prefix:read?", "")
+_SERVICES: Final = ("service_prefix:read?", "")
+_INTENTIONS: Final = ("intention_prefix:read?", "")
+_CSR_BYTES_MAX: Final = 8192
+
+
+def _fixed(*needs: Need) -> Derive:
+    return lambda args, state: needs
+
+
+def _key_write(args: KVSRequest, state: State) -> Sequence[Need]:
+    kind = "key_prefix:write" if args.op == "delete-tree" else "key:write"
+    return ((kind, args.dir_ent.key),)
+
+
+def _instances(args: ServiceSpecificRequest, state: State) -> Sequence[Need]:
+    name = args.service_name
+    if not name:
+        return _SERVICES, _NODES
+    needs = [("service:read?", name), _NODES]
+    if args.connect:
+        needs.append((MESH_LOOKUP, name))
+    if args.connect or args.ingress:
+        # The results are proxies and gateways, which have names of their own.
+        needs.append(_SERVICES)
+    return needs
+
+
+def _related(*more: Need) -> Derive:
+    return lambda args, state: (("service:read", args.service_name), _SERVICES, *more)
+
+
+def _of_node(args: Any, state: State) -> Sequence[Need]:
+    return ("node:read?", args.node), _SERVICES
+
+
+# -- catalog writes
+
+
+def _register(args: RegisterRequest, state: State) -> Sequence[Need]:
+    needs: list[Need] = []
+    node = state and state.get_node(args.node)
+    is_unchanged = node is not None and (
+        args.skip_node_update
+        or (node.id, node.address, node.tagged_addresses or {}, node.meta or {})
+        == (args.id, args.address, args.tagged_addresses or {}, args.node_meta or {})
+    )
+    if state and not is_unchanged:
+        needs.append(("node:write", args.node))
+    service = args.service
+    if service is not None:
+        needs += _set_service(args.node, service, state)
+    for check in (args.check, *(args.checks or ())):
+        if check and not (
+            service and check.service_id in (service.id, service.service)
+        ):
+            needs += _owner(args.node, check.service_id, state)
+    return needs
+
+
+def _set_service(node: str, service: NodeService, state: State) -> Iterator[Need]:
+    yield "service:write", service.service
+    stored = state and state.get_service(node, service.id or service.service)
+    if stored and stored.service != service.service:
+        yield "service:write", stored.service
+    if service.kind == "connect-proxy":
+        destination = (service.proxy or {}).get("DestinationServiceName")
+        yield "service:write", str(destination or "")
+
+
+def _owner(node: str, service_id: str, state: State) -> Iterator[Need]:
+    """Yield the permission for a stored service, or for the node if there is no ID."""
+    if not service_id:
+        yield "node:write", node
+    elif stored := state and state.get_service(node, service_id):
+        yield "service:write", stored.service
+
+
+def _deregister(args: DeregisterRequest, state: State) -> Sequence[Need]:
+    service_id = args.service_id
+    if args.check_id and not service_id:
+        check = state and state.get_check(args.node, args.check_id)
+        if not check:
+            return ()
+        service_id = check.service_id
+    return list(_owner(args.node, service_id, state))
+
+
+def _transaction(args: Any, state: State) -> Sequence[Need]:
+    return [need for op in args.ops for need in _operation(op, state)]
+
+
+_KEY_VERBS: Final = {
+    "get": "key:read?",
+    "get-or-empty": "key:read?",
+    "get-tree": "key_prefix:read?",
+    "check-index": "key:read",
+    "check-session": "key:read",
+    "delete-tree": "key_prefix:write",
+}
+
+
+def _operation(op: TxnOp, state: State) -> Iterator[Need]:
+    if op.kv is not None:
+        yield _KEY_VERBS.get(op.kv.verb, "key:write"), op.kv.dir_ent.key
+    elif op.node is not None:
+        yield "node:read?" if op.node.verb == "get" else "node:write", op.node.node.node
+    elif op.service is not None and op.service.verb != "get":
+        yield from _set_service(op.service.node, op.service.service, state)
+    elif op.service is not None:
+        for _, name in _owner(op.service.node, op.service.service.id, state):
+            yield "service:read?", name
+    elif op.check is not None:
+        yield from _check_operation(op.check.verb, op.check.check, state)
+
+
+def _check_operation(verb: str, check: HealthCheck, state: State) -> Iterator[Need]:
+    stored = (state and state.get_check(check.node, check.check_id)) or check
+    if verb == "get":
+        yield "node:read?", check.node
+        if stored.service_name:
+            yield "service:read?", stored.service_name
+        return
+    if not check.service_name:
+        yield "node:write", check.node
+    for service_id in {check.service_id, stored.service_id}:
+        yield from _owner(check.node, service_id, state)
+
+
+# -- sessions and prepared queries
+
+
+def _session(kind: str, session_id: str, state: State) -> Sequence[Need]:
+    with suppress(ConsulError):  # The handler reports a malformed ID.
+        if session := state and state.get_session(session_id):
+            return ((kind, session.node),)
+    return ()
+
+
+def _session_write(args: SessionRequest, state: State) -> Sequence[Need]:
+    if args.op == "create":
+        return (("session:write", args.session.node),)
+    return _session("session:write", args.session.id, state)
+
+
+def _find_query(args: Any, state: State) -> PreparedQuery | None:
+    if hasattr(args, "query"):
+        return args.query
+    wanted = getattr(args, "query_id", None) or getattr(args, "query_id_or_name", "")
+    with suppress(ConsulError):
+        return state.resolve_query(wanted) if state and wanted else None
+    return None
+
+
+def _query_read(args: Any, state: State) -> Sequence[Need]:
+    query = _find_query(args, state)
+    return [("query:read", name) for name in (query_owners(query) if query else ())]
+
+
+def _query_results(args: Any, state: State) -> Sequence[Need]:
+    query = _find_query(args, state)
+    if query is None:
+        return ()
+    wanted = query.service
+    connect = wanted.connect or args.connect
+    return _instances(
+        ServiceSpecificRequest(service_name=wanted.service, connect=connect), state
+    )
+
+
+def acting_token(args: Any, state: State) -> str:
+    """Return the token of a prepared query, which replaces the request's token."""
+    query = _find_query(args, state)
+    return query.token if query else ""
+
+
+# -- service mesh
+
+
+def _entries(args: Any, state: State) -> Sequence[Need]:
+    kinds = getattr(args, "kinds", None) or [getattr(args, "kind", "")]
+    needs: list[Need] = []
+    if any(kind in ("", INTENTIONS_KIND) for kind in kinds):
+        needs.append(_INTENTIONS)
+    gateways = ("", "ingress-gateway", "terminating-gateway")
+    if any(kind in SERVICE_ENTRY_KINDS or kind in gateways for kind in kinds):
+        needs.append(_SERVICES)
+    return needs
+
+
+def _intention_read(name: str) -> Need:
+    return _INTENTIONS if name == WILDCARD else ("intention:read", name)
+
+
+def _intention_get(args: Any, state: State) -> Sequence[Need]:
+    if args.exact is not None:
+        return (_intention_read(args.exact.destination_name),)
+    return [
+        _intention_read(one.destination_name)
+        for one in (state.intentions().value if state else ())
+        if one.id == args.intention_id
+    ]
+
+
+def _matched_names(args: Any) -> list[str]:
+    return [one.name for one in (args.match and args.match.entries) or ()]
+
+
+def _sign(args: Any, state: State) -> Sequence[Need]:
+    # The handler checks the token after an await, where it cannot be traced.
+    try:
+        name = parse_spiffe_uri(read_request(args.csr[:_CSR_BYTES_MAX]).uris[0])
+    except (ValueError, IndexError, ConsulError):
+        return ()
+    if isinstance(name, ServiceName):
+        return (("service:write", name.service),)
+    return (("node:write", name.node),)
+
+
+_ACL_READ = _fixed(("acl:read", ""))
+_CATALOG = _fixed(_NODES, _SERVICES)
+
+NEEDS: Final[dict[str, Derive]] = {
+    # These methods also ask for acl:write, but only to decide whether to show secrets.
+    "ACL.TokenBatchRead": _ACL_READ,
+    "ACL.TokenList": _ACL_READ,
+    "ACL.TokenRead": lambda args, _: (
+        () if args.token_id_type == "secret" else (("acl:read", ""),)
+    ),
+    "ACL.AdviceReport": _fixed(),
+    "ACL.AdviceUses": _fixed(),
+    "ACL.Authorize": _fixed(),
+    "ACL.Explain": _fixed(),
+    "AutoEncrypt.Sign": _sign,
+    "Catalog.Deregister": _deregister,
+    "Catalog.GatewayServices": _related(),
+    "Catalog.ListNodes": _fixed(_NODES),
+    "Catalog.ListServices": _fixed(_SERVICES),
+    "Catalog.NodeServiceList": _of_node,
+    "Catalog.NodeServices": _of_node,
+    "Catalog.Register": _register,
+    "Catalog.ServiceList": _fixed(_SERVICES),
+    "Catalog.ServiceNodes": _instances,
+    "ConfigEntry.List": _entries,
+    "ConfigEntry.ListAll": _entries,
+    "ConfigEntry.ResolveServiceConfig": lambda args, _: (("service:read", args.name),),
+    "ConnectCA.Sign": _sign,
+    "Coordinate.ListNodes": _fixed(_NODES),
+    "DiscoveryChain.Get": lambda args, _: (("service:read", args.name),),
+    "FederationState.ListMeshGateways": _CATALOG,
+    "Health.ChecksInState": _CATALOG,
+    "Health.NodeChecks": _of_node,
+    "Health.ServiceChecks": _instances,
+    "Health.ServiceNodes": _instances,
+    "Intention.Advice": _fixed(_INTENTIONS),
+    "Intention.AdviceUses": _fixed(),
+    "Intention.Get": _intention_get,
+    "Intention.List": _fixed(_INTENTIONS),
+    "Intention.Match": lambda args, _: list(map(_intention_read, _matched_names(args))),
+    "Internal.Changes": _fixed(_NODES, _SERVICES, ("key_prefix:read?", "")),
+    "Internal.GatewayIntentions": lambda args, _: (
+        *(("service:read", name) for name in _matched_names(args)),
+        _INTENTIONS,
+    ),
+    "Internal.GatewayServiceDump": _related(_NODES),
+    "Internal.IntentionUpstreams": _related(),
+    "Internal.NodeDump": _CATALOG,
+    "Internal.NodeInfo": _of_node,
+    "Internal.ServiceDump": _CATALOG,
+    "Internal.ServiceTopology": _related(_NODES),
+    "KVS.Apply": _key_write,
+    "KVS.Get": lambda args, _: (("key:read", args.key),),
+    "KVS.List": lambda args, _: (("key_prefix:read?", args.key),),
+    "KVS.ListKeys": lambda args, _: (("key_prefix:read?", args.prefix),),
+    "PreparedQuery.Execute": _query_results,
+    "PreparedQuery.ExecuteRemote": _query_results,
+    "PreparedQuery.Explain": _query_read,
+    "PreparedQuery.Get": _query_read,
+    "PreparedQuery.List": _fixed(("query_prefix:read?", "")),
+    "Session.Apply": _session_write,
+    "Session.Get": lambda args, s: _session("session:read?", args.session_id, s),
+    "Session.List": _fixed(("session_prefix:read?", "")),
+    "Session.NodeSessions": lambda args, _: (("session:read?", args.node),),
+    "Session.Renew": lambda args, s: _session("session:write", args.session_id, s),
+    "Txn.Apply": _transaction,
+    "Txn.Read": _transaction,
+}
+
+_WITH_KEY_LIST_POLICY: Final[dict[str, Derive]] = {
+    "KVS.List": lambda args, _: (("key_prefix:list", args.key),),
+    "KVS.ListKeys": lambda args, _: (("key_prefix:list", args.prefix),),
+}
+
+
+def needs_table(*, key_list_policy: bool) -> dict[str, Derive]:
+    """Return ``NEEDS``, adjusted for ``acl.enable_key_list_policy``."""
+    return NEEDS | _WITH_KEY_LIST_POLICY if key_list_policy else NEEDS

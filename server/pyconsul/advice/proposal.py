@@ -1,0 +1,183 @@
+"""Produce the verified advice for one token from its recorded uses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.advice.generalize import Existing, Proposal, generalize
+from pyconsul.advice.policy import as_recorded_use, build_rules, failing_uses, render
+from pyconsul.advice.uses import Kind, Subject, Use, format_day
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.types.advice import (
+    DEFAULT_WINDOW_DAYS,
+    Advice,
+    AdviceRequest,
+    AdviceSummary,
+    Evidence,
+    RecordedUse,
+    ServerCoverage,
+)
+from pyconsul.types.errors import ConsulError, NotFoundError
+
+_Uses = list[tuple[Kind, str, Use]]
+_ONE_SERVER = ServerCoverage(asked=1, answered=1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Advisor:
+    """Answers one advice request from the recorded uses and the cluster's state."""
+
+    request: AdviceRequest
+    today: int
+    existing: Existing
+    datacenter: str = ""
+    servers: ServerCoverage = _ONE_SERVER
+
+    def summarize(
+        self, subject: Subject, current: Authorizer | None
+    ) -> SlicedWork[AdviceSummary]:
+        """Return a subject's row in the list of all subjects."""
+        allowed, refused = self._uses(subject)
+        rules, _ = yield from self._rules(allowed, current)
+        return AdviceSummary(
+            accessor_id=subject.id,
+            description=subject.description,
+            node=subject.id.partition("@")[2] if not subject.accessor else "",
+            days=self._days(allowed + refused).bit_count(),
+            uses=sum(use.count for _, _, use in allowed),
+            refused=sum(use.count for _, _, use in refused),
+            rules=len(rules),
+            once=sum("once" in one.marks for one in rules),
+            wide=sum("wide" in one.marks for one in rules),
+            last_seen=_last_seen(subject),
+        )
+
+    def advise(
+        self, subject: Subject, current: Authorizer | None
+    ) -> SlicedWork[Advice]:
+        """Return a subject's proposed policy, after testing it against every use.
+
+        ``current`` is the token's authorizer, or ``None`` if the token is unknown.
+        Raises ``NotFoundError`` if the subject has no use within the window.
+        """
+        allowed, refused = self._recent_uses(subject)
+        rules, omitted = yield from self._rules(allowed, current)
+        if not rules and not refused:
+            raise NotFoundError(
+                f"No advice for {subject.id}: no rule is left after applying min-days "
+                "and the token's current permissions"
+            )
+        span = self._days(allowed + refused).bit_length()
+        count = sum(use.count for _, _, use in allowed)
+        warnings = self._warnings(subject, current, span, omitted)
+        uses = "1 use" if count == 1 else f"{count:,} uses"
+        title = (
+            f"{subject.id} in {self.datacenter}: {uses} in {_days(span)} to "
+            f"{format_day(self.today)}, seen by {self.servers.answered} of "
+            f"{self.servers.asked} servers"
+        )
+        text = render([title, *warnings], rules) if rules else ""
+        required = [one for one in allowed if not _is_below(one[0], one[1], omitted)]
+        if failed := (yield from failing_uses(text, required, current or ALLOW_ALL)):
+            raise ConsulError(
+                f"The advice for {subject.id} is withheld, because it would not allow "
+                f"{failed[0].resource}:{failed[0].access} on {failed[0].segment!r}. "
+                "This is a bug in pyconsul"
+            )
+        return Advice(
+            accessor_id=subject.id,
+            description=subject.description,
+            start=format_day(self.today + 1 - span),
+            end=format_day(self.today),
+            uses=count,
+            servers=self.servers,
+            rules=text,
+            evidence=rules,
+            refused=[as_recorded_use(*one) for one in refused],
+            warnings=warnings,
+        )
+
+    def check(
+        self, subject: Subject, current: Authorizer | None
+    ) -> SlicedWork[list[RecordedUse]]:
+        """Return the subject's uses that the request's rules would not allow."""
+        allowed, _ = self._recent_uses(subject)
+        return failing_uses(self.request.rules, allowed, current or ALLOW_ALL)
+
+    def _uses(self, subject: Subject) -> tuple[_Uses, _Uses]:
+        uses = list(subject.uses(self.today, self.request.window_days))
+        return [u for u in uses if not u[0].refused], [u for u in uses if u[0].refused]
+
+    def _recent_uses(self, subject: Subject) -> tuple[_Uses, _Uses]:
+        allowed, refused = self._uses(subject)
+        if not allowed and not refused:
+            raise NotFoundError(
+                f"No advice for {subject.id}: not seen since {_last_seen(subject)}"
+            )
+        return allowed, refused
+
+    def _days(self, uses: _Uses) -> int:
+        days = 0
+        for _, _, use in uses:
+            days |= use.days_until(self.today, self.request.window_days)
+        return days
+
+    def _rules(
+        self, uses: _Uses, current: Authorizer | None
+    ) -> SlicedWork[tuple[list[Evidence], list[Proposal]]]:
+        """Return the rules, and the proposals that ``min_days`` left out."""
+        request = self.request
+        found = yield from generalize(
+            uses, self.today, request.window_days, self.existing
+        )
+        kept = [one for one in found if one.days.bit_count() >= request.min_days]
+        rules = yield from build_rules(
+            kept,
+            current or ALLOW_ALL,
+            self.today,
+            deny_rest=request.deny_rest and bool(kept),
+        )
+        return rules, [one for one in found if one.days.bit_count() < request.min_days]
+
+    def _warnings(
+        self,
+        subject: Subject,
+        current: Authorizer | None,
+        span: int,
+        omitted: list[Proposal],
+    ) -> list[str]:
+        silent = self.servers.asked - self.servers.answered
+        warnings = (
+            span < DEFAULT_WINDOW_DAYS
+            and f"The records cover only {_days(span)}, so they can miss weekly and "
+            "monthly jobs.",
+            silent
+            and f"Servers that sent no records: {silent}. They are unreachable, run "
+            "Consul, or lack acl.advice.enabled.",
+            subject.incomplete
+            and "Some names were not recorded. Raise acl.advice.max_names.",
+            current is None
+            and "The token's current permissions are unknown, so these rules can allow "
+            "more than it has.",
+            omitted and f"Rules left out by min-days: {len(omitted)}.",
+        )
+        return [one for one in warnings if isinstance(one, str)]
+
+
+def _is_below(kind: Kind, name: str, rules: list[Proposal]) -> bool:
+    return any(
+        (one.resource, one.level) == (kind.resource, kind.level)
+        and (name.startswith(one.name) if one.prefix else name == one.name)
+        for one in rules
+    )
+
+
+def _last_seen(subject: Subject) -> str:
+    tables = subject.tables.values()
+    days = (use.last_day for table in tables for _, use in table.entries())
+    return format_day(max(days, default=0))
+
+
+def _days(count: int) -> str:
+    return "1 day" if count == 1 else f"{count} days"

@@ -1,0 +1,291 @@
+"""Record the permissions that requests use, including requests that a cache answers.
+
+A cache hit runs no handler, so it is not recorded when it happens. Instead, a cacheable
+reply carries a ``HitCell``. A cache entry subscribes to it along with the reply's other
+watch cells, and the recorder reads the entry's hit counter later.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.rules import Level
+from pyconsul.advice.needs import (
+    Need,
+    State,
+    acting_token,
+    needs_table,
+)
+from pyconsul.advice.store import UseStore
+from pyconsul.advice.uses import (
+    CONNECTION,
+    DAY_S,
+    MESH_LOOKUP,
+    Fold,
+    Subject,
+    Use,
+    encode_subject,
+    parse_kind,
+)
+from pyconsul.calls.cache import CacheEntry
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.types.messages import Reply
+
+T = TypeVar("T")
+_SECRETS_MAX: Final = 20_000
+_ATTRIBUTED: Final = frozenset(
+    ("Catalog.Deregister", "PreparedQuery.Execute", "PreparedQuery.ExecuteRemote")
+)
+
+
+class HitCell:
+    """A watch cell that never fires, and has its subscribers' cache hits recorded."""
+
+    __slots__ = ("authz", "needs", "recorder", "token")
+
+    def __init__(
+        self, recorder: Recorder, token: str, needs: Sequence[Need], authz: Authorizer
+    ) -> None:
+        self.recorder = recorder
+        self.token = token
+        self.needs = needs
+        self.authz = authz
+
+    def subscribe(self, waiter: Any) -> None:
+        """Start counting the hits of ``waiter``, if it is a cache entry."""
+        if isinstance(waiter, CacheEntry):
+            self.recorder.counted_hits[self, waiter] = waiter.hits
+
+    def unsubscribe(self, waiter: Any) -> None:
+        """Record the remaining hits of ``waiter``."""
+        counted = self.recorder.counted_hits.pop((self, waiter), None)
+        if counted is not None and waiter.hits > counted:
+            self.record(waiter.hits - counted)
+
+    def record(self, count: int) -> None:
+        """Record ``count`` more uses of the reply."""
+        self.recorder.record(self.token, self.needs, self.authz, count)
+
+
+class Recorder:
+    """Adds the uses of requests to a store.
+
+    ``identify`` returns the subject for a token's secret, or ``None`` if its uses are
+    not recorded. Call ``flush`` regularly; it also advances the date.
+    """
+
+    def __init__(
+        self,
+        store: UseStore,
+        identify: Callable[[str], Subject | None],
+        state: State = None,
+        *,
+        key_list_policy: bool = False,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.store = store
+        self.today = int(clock() // DAY_S)
+        self.counted_hits: dict[tuple[HitCell, CacheEntry], int] = {}
+        """The hits of each cache entry that have been recorded so far."""
+        self.streams: set[HitCell] = set()
+        """The open subscriptions, each of which counts as one use per day."""
+        self.on_new_use: Callable[[Subject, str, str], None] | None = None
+        """Receives the subject, kind and name of an allowed use that is new."""
+        self._identify = identify
+        self._state = state
+        self._needs = needs_table(key_list_policy=key_list_policy)
+        self._clock = clock
+        self._by_secret: dict[str, Subject | None] = {}
+
+    def call(
+        self,
+        method: str,
+        handler: Callable[[Any, Any, Authorizer], T],
+        server: Any,
+        args: Any,
+        authz: Authorizer,
+        token: str,
+    ) -> T:
+        """Call an RPC handler and record the permissions that the request needs."""
+        derive = self._needs.get(method)
+        if derive is None:
+            return self.trace(token, authz, partial(handler, server, args, authz))
+        # A write can remove the record that says which permission it needed.
+        needs = derive(args, self._state)
+        try:
+            result = handler(server, args, authz)
+        finally:
+            if method in _ATTRIBUTED:
+                token, needs, authz = self._attribute(method, args, token, needs, authz)
+            self.record(token, needs, authz)
+        if type(result) is Read and result.cells and needs:
+            result.cells += (cast("Any", HitCell(self, token, needs, authz)),)
+        return result
+
+    def _attribute(
+        self,
+        method: str,
+        args: Any,
+        token: str,
+        needs: Sequence[Need],
+        authz: Authorizer,
+    ) -> tuple[str, Sequence[Need], Authorizer]:
+        """Correct the token or the needs of a request that is allowed in two ways."""
+        if method != "Catalog.Deregister":
+            acting = acting_token(args, self._state)
+            return (acting, needs, ALLOW_ALL) if acting else (token, needs, authz)
+        # Agents remove any service of their node with node:write.
+        subject = self._find(token)
+        nodes = subject and subject.tables.get("node:write")
+        if (nodes and args.node in nodes.names) or not all(
+            _allows(authz, kind, name, is_fold=False) for kind, name in needs
+        ):
+            needs = (("node:write", args.node),)
+        return token, needs, authz
+
+    def trace(self, token: str, authz: Authorizer, handle: Callable[[], T]) -> T:
+        """Call ``handle`` and record every permission that it checks."""
+        checks: list[tuple[str, Level, str]] = []
+        outer, authz.trace = authz.trace, checks
+        try:
+            result = handle()
+        finally:
+            authz.trace = outer
+            needs = [
+                (f"{resource}:{level.name.lower()}", name)
+                for resource, level, name in dict.fromkeys(checks)
+            ]
+            self.record(token, needs, authz)
+        if type(result) is Read and result.cells and needs:
+            result.cells += (cast("Any", HitCell(self, token, needs, authz)),)
+        return result
+
+    def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
+        """Return a cell that records uses of a read whose handler does not run."""
+        derive = self._needs.get(method)
+        needs = derive(args, self._state) if derive else ()
+        return HitCell(self, args.token, needs, authz)
+
+    def open_stream(self, method: str, args: Any, authz: Authorizer) -> HitCell:
+        """Record a subscription now, and daily until it is removed from ``streams``."""
+        cell = self.cell(method, args, authz)
+        cell.record(1)
+        self.streams.add(cell)
+        return cell
+
+    def on_reply(self, method: str, args: Any, reply: Reply, hits: int) -> None:
+        """Record hits in an agent's cache of RPC replies.
+
+        The reply gets a cell that also records the hits of responses built from it.
+        """
+        cells = reply.cells
+        cell = cells[-1] if cells else None
+        if type(cell) is not HitCell or cell.recorder is not self:
+            cell = self.cell(method, args)
+            if cells:
+                reply.cells = (*cells, cell)
+        if hits:
+            cell.record(hits)
+
+    def record(
+        self,
+        token: str,
+        needs: Sequence[Need],
+        authz: Authorizer = ALLOW_ALL,
+        count: int = 1,
+    ) -> None:
+        """Record ``count`` requests; ``authz`` decides which needs were refused."""
+        subject = self._by_secret.get(token)
+        if subject is None and (not needs or (subject := self._find(token)) is None):
+            return
+        tables = subject.tables
+        for kind, name in needs:
+            table = tables.get(kind)
+            if table is not None and authz.last_denied is None:
+                use = table.names.get(name) or table.find_fold(name)
+                if use is not None and use.last_day == self.today:
+                    use.count += count
+                    continue
+            self.add(subject, authz, kind, name, Use(count, self.today))
+
+    def record_connection(self, token: str, source: str, destination: str) -> None:
+        """Record that intentions allowed a mesh connection."""
+        self.record(token, ((CONNECTION, f"{source}/{destination}"),))
+
+    def add(
+        self, subject: Subject, authz: Authorizer, kind: str, name: str, use: Use
+    ) -> None:
+        """Add a use to a subject, as a refused use if ``authz`` does not allow it."""
+        if kind == CONNECTION:
+            is_allowed = authz.decide("service", name.partition("/")[2]).level
+            if is_allowed is Level.WRITE:
+                self.store.add(subject, kind, name, use)
+            return
+        if kind == MESH_LOOKUP:
+            if authz.decide("service", name).level:
+                self.store.add(subject, kind, name, use)
+            return
+        if name.startswith(HIDDEN_PREFIX) and parse_kind(kind).resource == "key":
+            kind, name = f"operator:{'write' if 'write' in kind else 'read'}", ""
+        if not _allows(authz, kind, name, is_fold=isinstance(use, Fold)):
+            self.store.add(subject, "!" + kind.removeprefix("!"), name, use)
+        elif self.store.add(subject, kind, name, use) and self.on_new_use:
+            self.on_new_use(subject, kind, name)
+
+    def _find(self, token: str) -> Subject | None:
+        if token not in self._by_secret:
+            if len(self._by_secret) >= _SECRETS_MAX:
+                self._by_secret.clear()
+            self._by_secret[token] = self._identify(token)
+        return self._by_secret[token]
+
+    def remove(self, key: str) -> Subject:
+        """Remove a subject from the store and return it."""
+        self._by_secret.clear()
+        return self.store.remove(key)
+
+    def prune_and_encode(self) -> SlicedWork[list[bytes]]:
+        """Forget the uses that are too old, and return all subjects encoded."""
+        self._by_secret.clear()  # A secret can belong to a new token by now.
+        encoded: list[bytes] = []
+        for key, subject in list(self.store.subjects.items()):
+            self.store.prune(subject, self.today)
+            if subject.size():
+                encoded.append(encode_subject(subject))
+            else:
+                self.remove(key)
+            yield
+        return encoded
+
+    def flush(self) -> SlicedWork[None]:
+        """Record the cache hits since the last call, and advance the date."""
+        counted_hits = self.counted_hits
+        for at, key in enumerate(list(counted_hits)):
+            cell, entry = key
+            counted = counted_hits.get(key, entry.hits)
+            if entry.hits > counted:
+                counted_hits[key] = entry.hits
+                cell.record(entry.hits - counted)
+            if at % 64 == 63:
+                yield
+        today = int(self._clock() // DAY_S)
+        if today != self.today:
+            self.today = today
+            for cell in list(self.streams):
+                cell.record(1)
+                yield
+
+
+def _allows(authz: Authorizer, text: str, name: str, *, is_fold: bool) -> bool:
+    kind = parse_kind(text)
+    if is_fold or (kind.prefix and kind.filters):
+        return True  # The advice is limited to the part that the token may use.
+    if kind.prefix and kind.level is Level.WRITE:
+        return authz.decide_prefix(kind.resource, name).level is Level.WRITE
+    return authz.decide(kind.resource, name).level >= kind.level

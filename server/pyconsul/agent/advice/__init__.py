@@ -1,0 +1,1 @@
+"""The agent's tasks for least-privilege advice: reporting uses and saving them."""

@@ -1,0 +1,80 @@
+"""Keep a server's recorded uses in its data directory across restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from pyconsul.advice.recorder import Recorder
+from pyconsul.advice.uses import decode_subject
+from pyconsul.lib.timeslice import await_sliced
+from pyconsul.types.errors import format_os_error
+from pyconsul_client.system.atomic_files import replace_file
+
+log = logging.getLogger("acl")
+FILE: Final = "acl-advice"
+FLUSH_S: Final = 60.0
+FLUSHES_PER_SAVE: Final = 10
+_FORMAT: Final = 1
+
+
+class UseFile:
+    """Loads and saves a server's uses. Without ``data_dir``, it only prunes them."""
+
+    def __init__(self, recorder: Recorder, data_dir: str) -> None:
+        self._recorder = recorder
+        self._path = Path(data_dir, FILE) if data_dir else None
+
+    def load(self) -> None:
+        """Read the saved uses. A damaged file is renamed and left unused."""
+        path = self._path
+        if path is None or not path.exists():
+            return
+        try:
+            version, encoded = msgspec.msgpack.decode(
+                path.read_bytes(), type=tuple[int, list[bytes]]
+            )
+            if version != _FORMAT:
+                raise ValueError(f"unknown format {version}")
+            subjects = list(map(decode_subject, encoded))
+        except (OSError, ValueError) as error:
+            damaged = path.with_suffix(".damaged")
+            path.replace(damaged)
+            log.warning(
+                "cannot read the recorded uses, so advice starts again: "
+                'moved_to=%s error="%s"',
+                damaged,
+                error,
+            )
+            return
+        for subject in subjects:
+            self._recorder.store.restore(subject)
+
+    async def save(self) -> None:
+        """Forget old uses and write the others; a failure is only logged."""
+        recorder = self._recorder
+        await await_sliced(recorder.flush())
+        encoded = await await_sliced(recorder.prune_and_encode())
+        if self._path is None:
+            return
+        data = msgspec.msgpack.encode((_FORMAT, encoded))
+        try:
+            await asyncio.to_thread(replace_file, self._path, data, mode=0o600)
+        except OSError as error:
+            log.warning(
+                'cannot save the recorded uses: path=%s error="%s"',
+                self._path,
+                format_os_error(error),
+            )
+
+    async def run(self) -> None:
+        """Record cache hits and save the uses periodically, until cancelled."""
+        while True:
+            for _ in range(FLUSHES_PER_SAVE):
+                await asyncio.sleep(FLUSH_S)
+                await await_sliced(self._recorder.flush())
+            await self.save()

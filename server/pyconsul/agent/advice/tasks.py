@@ -1,0 +1,73 @@
+"""Connect the recorders of least-privilege advice to an agent's components."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from pyconsul.agent.advice.reporting import UseReporter
+from pyconsul.agent.advice.saving import UseFile
+from pyconsul.agent.metrics.collectors import Collectors
+from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.agent.metrics.telemetry import limit
+from pyconsul.config.model import AgentConfig
+from pyconsul.endpoints.advice.recording import Recording
+from pyconsul.types.messages import Caller
+
+if TYPE_CHECKING:
+    from pyconsul.endpoints.server import Server
+
+
+class AdviceTasks:
+    """Reports this agent's uses and, on a server, records and saves those of all.
+
+    ``server`` is ``None`` on a client agent.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        caller: Caller,
+        server: Server | None,
+        members: Callable[[], int],
+        collectors: Collectors,
+    ) -> None:
+        self.reporter = UseReporter(config, caller, members)
+        self._store = self.reporter.recorder.store
+        self._recording = self._file = None
+        if server is not None:
+            recording = Recording(
+                server, config.acl_advice.max_names, config.acl_advice_shadow
+            )
+            server.advice = self._recording = recording
+            self._file = UseFile(recording.recorder, config.data_dir)
+            self._file.load()
+            self._store = recording.store
+        collectors.collectors.append(self._measure)
+
+    def start(self, closing: contextlib.AsyncExitStack) -> None:
+        """Start the background tasks; ``closing`` stops them and saves their data."""
+        tasks = [asyncio.create_task(self.reporter.run())]
+        if self._file is not None:
+            tasks.append(asyncio.create_task(self._file.run()))
+
+        async def stop() -> None:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self.reporter.send_last()
+            if self._file is not None:
+                await self._file.save()
+
+        closing.push_async_callback(stop)
+
+    def reconfigure(self, config: AgentConfig) -> None:
+        """Apply a reloaded ``acl.advice.shadow``."""
+        if self._recording is not None:
+            self._recording.shadow = config.acl_advice_shadow
+
+    def _measure(self, metrics: Metrics) -> None:
+        limit(metrics, "advice_names", self._store.size, self._store.max_names)
+        metrics.gauge("acl.advice.discarded", self._store.discarded)

@@ -1,0 +1,203 @@
+"""``pyconsul acl advice`` and ``pyconsul intention advice``, which change nothing."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line, print_json, table
+from pyconsul_client.commandline import BOOL, Flag, words
+
+from .common import argument
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+WOULD_FAIL = 2
+_WINDOW = Flag(
+    "window", "How far back to look, as a duration of up to 1512h.", default="672h"
+)
+_ACCESSOR = Flag(
+    "accessor-id", "Accessor ID of the token, or another ID from `acl advice list`."
+)
+
+
+def _accessor(flags: Flags) -> str:
+    if not flags.text("accessor-id"):
+        raise CommandError("Must specify the -accessor-id parameter")
+    return flags.text("accessor-id")
+
+
+def _print_table(records: list[Record], **columns: str) -> None:
+    rows = ([str(one[field]) for field in columns.values()] for one in records)
+    table([[name.replace("_", " ") for name in columns], *rows])
+
+
+def _print_uses(uses: list[Record]) -> None:
+    rows = [["Effect", "Permission", "Name", "Uses", "Last Seen"]]
+    for one in uses:
+        resource = f"{one['Resource']}{'_prefix' * (one['Match'] == 'prefix')}"
+        permission = f"{resource}:{one['Access']}"
+        cells = one["Effect"], permission, json.dumps(one["Segment"]), one["Uses"]
+        rows.append([*map(str, cells), str(one["LastSeen"])])
+    table(rows)
+
+
+def _list(flags: Flags) -> int:
+    query = {"window": flags.text("window")}
+    client = AgentClient(flags)
+    found = client.get(
+        "/v1/acl/advice", query, failing="Error listing advice"
+    ).records()
+    if wants_json(flags):
+        return print_json(found)
+    _print_table(
+        found,
+        ID="AccessorID",
+        Days="Days",
+        Uses="Uses",
+        Refused="Refused",
+        Rules="Rules",
+        Once="Once",
+        Wide="Wide",
+        Last_Seen="LastSeen",
+        Description="Description",
+    )
+    return 0
+
+
+def _read(flags: Flags) -> int:
+    form = flags.text("format")
+    if form not in ("hcl", "json"):
+        raise CommandError(f"Unknown format: {form}; use hcl or json")
+    query = {"window": flags.text("window"), "min-days": flags.text("min-days")}
+    if flags.switch("deny-rest"):
+        query["deny-rest"] = ""
+    path = f"/v1/acl/advice/{_accessor(flags)}"
+    response = AgentClient(flags).get(path, query, failing="Error reading advice")
+    found = response.record() or {}
+    if form == "json":
+        return print_json(found)
+    if refused := cast("list[Record]", found["Refused"]):
+        print(
+            f"Permissions that the token was refused, and that the advice leaves out: "
+            f"{len(refused)}. See them with -format=json.",
+            file=sys.stderr,
+        )
+    if not found["Rules"]:
+        raise CommandError("No advice: every recorded request was refused")
+    for one in str(found["Rules"]).splitlines():
+        line(one)
+    return 0
+
+
+def _check(flags: Flags) -> int:
+    if not flags.text("rules"):
+        raise CommandError("Must specify the -rules parameter")
+    body = {
+        "AccessorID": _accessor(flags),
+        "Rules": argument(flags.text("rules"), "Error loading rules: "),
+    }
+    response = AgentClient(flags).put(
+        "/v1/acl/advice/check",
+        {"window": flags.text("window")},
+        json.dumps(body).encode(),
+        failing="Error checking rules",
+    )
+    found = response.records()
+    if wants_json(flags):
+        print_json(found)
+    elif found:
+        _print_uses(found)
+    else:
+        line("The rules allow every recorded use.")
+    return WOULD_FAIL if found else 0
+
+
+def _intentions(flags: Flags) -> int:
+    response = AgentClient(flags).get(
+        "/v1/connect/intentions/advice",
+        {"window": flags.text("window")},
+        failing="Error reading intention advice",
+    )
+    found = response.records()
+    if wants_json(flags):
+        return print_json(found)
+    if not found:
+        print("No advice: no upstream or connection is known.", file=sys.stderr)
+    for one in found:
+        names = [str(one["SourceName"]), str(one["DestinationName"])]
+        if not "".join(names).isprintable():
+            line(f"# skipped, because a name is not printable: {json.dumps(names)}")
+            continue
+        # A name that starts with a hyphen must not become a flag.
+        separator = ["--"] if names[0].startswith("-") else []
+        command = ["pyconsul", "intention", "create", f"-{one['Action']}"]
+        notes = [
+            *(mark.upper() for mark in cast("list[str]", one["Marks"])),
+            *cast("list[str]", one["Evidence"]),
+            *([f"last seen {one['LastSeen']}"] if one["LastSeen"] else []),
+        ]
+        comment = ", ".join(notes) or "everything else"
+        line(f"{shlex.join(command + separator + names)}  # {comment}")
+    return 0
+
+
+LIST = Command(
+    "Usage: pyconsul acl advice list [options]\n\n"
+    "  Lists the tokens whose uses were recorded, with the size of the policy that\n"
+    "  is proposed for each. Recording needs acl.advice.enabled.",
+    _list,
+    (_WINDOW,),
+    server=True,
+    listing=True,
+)
+READ = Command(
+    "Usage: pyconsul acl advice read [options] -accessor-id=ID\n\n"
+    "  Prints a small policy that allows everything that a token did. Review it,\n"
+    "  and then create it with `pyconsul acl policy create`.\n\n"
+    "      $ pyconsul acl advice read -accessor-id=6a1c1f8e-... > web.hcl",
+    _read,
+    (
+        _ACCESSOR,
+        _WINDOW,
+        Flag("min-days", "Leave out rules that were used on fewer days.", default="1"),
+        Flag(
+            "deny-rest",
+            "Add rules that deny everything else, to try one token while the default "
+            "policy is allow.",
+            BOOL,
+        ),
+        Flag("format", "Output format: hcl or json.", words("hcl", "json"), "hcl"),
+    ),
+    server=True,
+)
+CHECK = Command(
+    "Usage: pyconsul acl advice check [options] -accessor-id=ID -rules=RULES\n\n"
+    "  Lists the recorded uses of a token that the rules would refuse or filter\n"
+    "  under a default policy of deny. Exits with 2 if there are any.",
+    _check,
+    (
+        _ACCESSOR,
+        Flag("rules", "ACL rules: a string, @FILE, or - for standard input."),
+        _WINDOW,
+    ),
+    server=True,
+    listing=True,
+)
+INTENTIONS = Command(
+    "Usage: pyconsul intention advice [options]\n\n"
+    "  Prints the commands that would allow the declared and observed mesh\n"
+    "  connections and deny all others. Recording needs acl.advice.enabled.",
+    _intentions,
+    (_WINDOW,),
+    server=True,
+    listing=True,
+)

@@ -1,0 +1,1 @@
+"""The server side of least-privilege advice: recording, collecting and answering."""

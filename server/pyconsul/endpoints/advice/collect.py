@@ -1,0 +1,171 @@
+"""Collect the recorded uses from all servers of the datacenter.
+
+Uses are not in the Raft log, because Consul servers could not store them and reads must
+not cause writes. Each server has the uses that it served, and the results are merged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.advice.intentions import SERVICE_WRITE
+from pyconsul.advice.uses import (
+    CONNECTION,
+    MESH_KINDS,
+    Subject,
+    Table,
+    decode_subject,
+    encode_subject,
+)
+from pyconsul.calls.watch import await_call
+from pyconsul.endpoints.advice.recording import Recording
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.types.advice import RecordedUses, RecordedUsesRequest, ServerCoverage
+from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.messages import Reply
+
+_PAGE_BYTES: Final = 256 * 1024
+_PAGES_MAX: Final = 1_000
+_TIMEOUT_S: Final = 10.0
+
+
+class AdviceContext(ClusterContext, Protocol):
+    """A server context with the recorder, which is ``None`` while advice is off."""
+
+    advice: Recording | None
+
+    def call(self, method: str, args: Any) -> Reply | asyncio.Future[Reply]:
+        """Call an RPC method on this server."""
+        ...
+
+
+def recording_of(server: AdviceContext) -> Recording:
+    """Return the server's recorder, or raise ``BadRequestError`` if advice is off."""
+    if server.advice is None:
+        raise BadRequestError(
+            f'Advice is off on server "{server.options.node_name}": set '
+            "acl.advice.enabled = true on every agent, and restart it"
+        )
+    return server.advice
+
+
+def token_page(recording: Recording, args: RecordedUsesRequest) -> SlicedWork[Reply]:
+    """Return one page of this server's subjects."""
+    subjects = recording.store.subjects
+    if args.subject:
+        found = subjects.get(args.subject)
+        subjects = {args.subject: found} if found else {}
+    return _page(recording, args, subjects, lambda _, subject: subject)
+
+
+def mesh_page(
+    recording: Recording, args: RecordedUsesRequest, authz: Authorizer
+) -> SlicedWork[Reply]:
+    """Return one page of mesh uses, without anything that the token may not read.
+
+    Subjects get an opaque ID, because the token need not have ``acl:read``.
+    """
+
+    def readable(opaque_id: str, subject: Subject) -> Subject:
+        tables: dict[str, Table] = {}
+        for kind in {*MESH_KINDS, SERVICE_WRITE} & subject.tables.keys():
+            table = tables[kind] = Table()
+            for name, use in subject.tables[kind].entries():
+                services = name.split("/", 1) if kind == CONNECTION else [name]
+                if any(authz.decide("intention", one).level for one in services):
+                    table.add(name, use)
+        return Subject(opaque_id, tables={k: t for k, t in tables.items() if t.size()})
+
+    subjects: dict[str, Subject] = {}
+    for key, subject in list(recording.store.subjects.items()):
+        subjects[hashlib.sha256(key.encode()).hexdigest()[:16]] = subject
+        yield
+    return (yield from _page(recording, args, subjects, readable))
+
+
+def _page(
+    recording: Recording,
+    args: RecordedUsesRequest,
+    subjects: dict[str, Subject],
+    view: Callable[[str, Subject], Subject],
+) -> SlicedWork[Reply]:
+    if not args.after:
+        yield from recording.recorder.flush()
+    encoded: list[bytes] = []
+    size = 0
+    for key in sorted(key for key in subjects if key > args.after):
+        if key in subjects and (subject := view(key, subjects[key])).tables:
+            encoded.append(encode_subject(subject))
+            size += len(encoded[-1])
+        if size >= _PAGE_BYTES:
+            return Reply(RecordedUses(subjects=encoded, next=key))
+        yield
+    return Reply(RecordedUses(subjects=encoded))
+
+
+async def collect(
+    server: AdviceContext, method: str, args: RecordedUsesRequest
+) -> tuple[list[bytes], ServerCoverage]:
+    """Return the encoded subjects of all servers that answer, and how many did."""
+    remote = server.cluster.autopilot.remote
+    own = server.options.node_id
+    others = [one.address for one in server.log.configuration.servers if one.id != own]
+
+    async def pages(address: str) -> list[bytes] | None:
+        found: list[bytes] = []
+        request = args
+        for _ in range(_PAGES_MAX):
+            if not address:
+                reply = await await_call(server, method, request)
+            else:
+                assert remote is not None
+                try:
+                    reply = await remote.call(
+                        address, method, request, timeout_s=_TIMEOUT_S
+                    )
+                except ConsulError:
+                    return None
+            page: RecordedUses = reply.value
+            found += page.subjects or ()
+            if not page.next:
+                return found
+            request = replace(args, after=page.next)
+        return None
+
+    results = await asyncio.gather(*map(pages, ["", *(others if remote else ())]))
+    answered = [one for one in results if one is not None]
+    coverage = ServerCoverage(asked=1 + len(others), answered=len(answered))
+    return [subject for one in answered for subject in one], coverage
+
+
+def group_by_subject(encoded: list[bytes]) -> SlicedWork[list[list[bytes]]]:
+    """Group encoded subjects by ID, so that only one is decoded at a time."""
+    groups: dict[str, list[bytes]] = defaultdict(list)
+    for data in encoded:
+        groups[_decode(data).id].append(data)
+        yield
+    return [groups[key] for key in sorted(groups)]
+
+
+def merge(group: list[bytes]) -> SlicedWork[Subject]:
+    """Decode and merge the records that several servers have of one subject."""
+    subject = _decode(group[0])
+    for data in group[1:]:
+        yield
+        subject.merge(_decode(data))
+    return subject
+
+
+def _decode(data: bytes) -> Subject:
+    try:
+        return decode_subject(data)
+    except ValueError as error:
+        raise ConsulError(f"A server sent invalid advice records: {error}") from None

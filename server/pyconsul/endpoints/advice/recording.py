@@ -1,0 +1,134 @@
+"""A server's recorder, with the subjects of tokens and the shadow policy."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from typing import Final
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.resolver import is_anonymous
+from pyconsul.acl.rules import parse
+from pyconsul.advice.policy import quote
+from pyconsul.advice.recorder import Recorder
+from pyconsul.advice.store import UseStore
+from pyconsul.advice.uses import Subject, parse_kind
+from pyconsul.calls.cache import Cache, CacheEntry
+from pyconsul.endpoints.acl.resolver import ANONYMOUS
+from pyconsul.endpoints.context import Context
+from pyconsul.state.tables.declared import POLICIES, TOKENS
+from pyconsul.types.acl import ACLToken
+
+log = logging.getLogger("acl")
+ACCESSOR_VARIABLE: Final = "${accessor}"
+_DESCRIPTION_MAX: Final = 256
+_SHADOWS_MAX: Final = 1_000
+
+
+class _Shadow(CacheEntry):
+    __slots__ = ("authorizer",)
+
+    def __init__(self, rules: str) -> None:
+        super().__init__(rules)
+        self.authorizer = Authorizer(parse(rules), default_allow=False)
+
+
+class Recording:
+    """Records the uses of all tokens on one server.
+
+    ``shadow`` is the name of the policy that each new use is tested against. It can
+    contain ``${accessor}``.
+    """
+
+    def __init__(self, server: Context, max_names: int, shadow: str = "") -> None:
+        self._server = server
+        self.shadow = shadow
+        self.store = UseStore(max_names)
+        self.recorder = Recorder(
+            self.store,
+            self.subject_of,
+            server.state,
+            key_list_policy=server.options.acl.key_list_policy,
+        )
+        self.recorder.on_new_use = self._test_shadow
+        self.requests = 0
+        """The number of advice requests that this server is working on."""
+        self._shadows = Cache[_Shadow](max_entries=_SHADOWS_MAX)
+
+    def subject_of(self, secret: str, node: str = "") -> Subject | None:
+        """Return the subject of a token, or ``None`` if its uses are not recorded.
+
+        A request without a usable accessor ID has a second subject for its ``node``, so
+        that an operator can find the program that sent it.
+        """
+        server = self._server
+        if server.options.acl.enabled and not node:
+            template = self._token_subject(secret)
+        elif is_anonymous(secret):
+            template = Subject(ANONYMOUS, description="Requests without a token")
+        else:
+            salted = f"{server.options.datacenter}:{secret}".encode(errors="replace")
+            name = f"token-{hashlib.sha256(salted).hexdigest()[:8]}"
+            template = Subject(name, description="A token that ACLs would check")
+        if template is None:
+            return None
+        template.id += node and f"@{node}"
+        subject = self.store.subject(template.id, template)
+        if subject is not None:
+            subject.accessor = template.accessor
+            subject.description = template.description
+        return subject
+
+    def _token_subject(self, secret: str) -> Subject | None:
+        accessor = self._server.resolver.accessor_id(secret)
+        if not accessor:
+            return None  # The agent recovery token has no policies to improve.
+        token = self._server.state.table(TOKENS).find(accessor)
+        if token is None:  # A secondary datacenter need not replicate tokens.
+            return Subject(accessor, accessor)
+        return Subject(
+            subject_id(token), accessor, token.description[:_DESCRIPTION_MAX]
+        )
+
+    def _test_shadow(self, subject: Subject, kind: str, name: str) -> None:
+        if not self.shadow or not subject.accessor:
+            return
+        policy_name = self.shadow.replace(ACCESSOR_VARIABLE, subject.accessor)
+        found = self._server.state.table(POLICIES).where("Name", policy_name)
+        if not found:
+            return
+        shadow = self._shadows.entries.get(found[0].rules)
+        if shadow is None:
+            shadow = _Shadow(found[0].rules)
+            self._shadows.add(shadow, ())
+        need, authz = parse_kind(kind), shadow.authorizer
+        decide = authz.decide_prefix if need.prefix else authz.decide
+        if decide(need.resource, name).level < need.level:
+            log.warning(
+                "would be %s: accessor=%s %s %s policy=%s",
+                "filtered" if need.filters else "refused",
+                subject.accessor,
+                kind.removesuffix("?"),
+                quote(name[:_DESCRIPTION_MAX]),
+                policy_name,
+            )
+
+
+def subject_id(token: ACLToken) -> str:
+    """Return the ID under which a token's uses are recorded.
+
+    Login tokens are short-lived, so those with the same auth method and identities
+    share one subject.
+    """
+    if not token.auth_method:
+        return token.accessor_id
+    names = (
+        *(one.service_name for one in token.service_identities or ()),
+        *(one.node_name for one in token.node_identities or ()),
+        *(one.id for one in (*(token.roles or ()), *(token.policies or ()))),
+        *(
+            one.template_variables.name if one.template_variables else one.template_name
+            for one in token.templated_policies or ()
+        ),
+    )
+    return f"login:{token.auth_method}:{'+'.join(sorted(set(names)))}"

@@ -1,0 +1,80 @@
+"""Handlers for ``/v1/acl/advice`` and ``/v1/connect/intentions/advice``."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from pyconsul.calls.methods import rpc_acl
+from pyconsul.http.bodies.decoding import STRING, Shape, decode
+from pyconsul.http.bodies.encoding import json_response
+from pyconsul.http.reads import read_options
+from pyconsul.http.routing import HandlerResult, Request, Routes
+from pyconsul.lib.futures import then
+from pyconsul.types.advice import DEFAULT_WINDOW_DAYS, AdviceRequest
+from pyconsul.types.durations import SECOND, DurationError, parse_duration
+from pyconsul.types.errors import BadRequestError
+
+_CHECK = Shape({"AccessorID": STRING, "Rules": STRING}, go_type="AdviceCheckRequest")
+_DAY = 86_400 * SECOND
+
+
+def _call(request: Request, method: str, **fields: Any) -> HandlerResult:
+    query = request.query
+    min_days = query.get("min-days") or "1"
+    if not (min_days.isascii() and min_days.isdigit() and len(min_days) < 6):
+        raise BadRequestError("min-days must be a whole number, such as 2")
+    try:
+        window = query.get("window")
+        days = (
+            math.ceil(parse_duration(window) / _DAY) if window else DEFAULT_WINDOW_DAYS
+        )
+    except DurationError:
+        raise BadRequestError("window must be a duration, such as 672h") from None
+    args = AdviceRequest(
+        window_days=days,
+        min_days=int(min_days),
+        deny_rest="deny-rest" in query and query.get("deny-rest") != "false",
+        **fields,
+        **read_options(request),
+    )
+    done = request.app.caller.call(method, args)
+    return then(done, lambda reply: json_response(request, reply.value))
+
+
+def list_advice(request: Request) -> HandlerResult:
+    """Summarize the advice for every token that has recorded uses."""
+    return _call(request, "ACL.AdviceList")
+
+
+def read_advice(request: Request) -> HandlerResult:
+    """Return the proposed policy of one token, with the evidence for each rule."""
+    return _call(request, "ACL.AdviceRead", accessor_id=request.argument)
+
+
+def check_rules(request: Request) -> HandlerResult:
+    """Return the recorded uses of a token that the given rules would not allow."""
+    fields = decode(request.body, _CHECK, "Request decode failed: ")
+    return _call(
+        request,
+        "ACL.AdviceCheck",
+        accessor_id=fields.get("AccessorID", ""),
+        rules=fields.get("Rules", ""),
+    )
+
+
+def intention_advice(request: Request) -> HandlerResult:
+    """Return the intentions that would allow the known connections and no others."""
+    return _call(request, "Intention.Advice")
+
+
+def add_routes(routes: Routes) -> None:
+    """Add the advice routes. They also work without ACLs, to prepare for them."""
+    routes.add("acl/advice", GET=list_advice, acl=rpc_acl("ACL.AdviceList"))
+    routes.add("acl/advice/", GET=read_advice, acl=rpc_acl("ACL.AdviceRead"))
+    routes.add("acl/advice/check", PUT=check_rules, acl=rpc_acl("ACL.AdviceCheck"))
+    routes.add(
+        "connect/intentions/advice",
+        GET=intention_advice,
+        acl=rpc_acl("Intention.Advice"),
+    )

@@ -1,0 +1,132 @@
+"""The requests and replies of the least-privilege advice RPC methods."""
+
+from __future__ import annotations
+
+import msgspec
+
+from pyconsul.types.messages import QueryOptions, WriteOptions
+from pyconsul.types.records import Record
+
+DEFAULT_WINDOW_DAYS = 28
+
+
+class AdviceRequest(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``ACL.AdviceList``, ``AdviceRead``, ``AdviceCheck`` and
+    ``Intention.Advice``.
+
+    ``rules`` is the policy text that ``ACL.AdviceCheck`` tests.
+    """
+
+    accessor_id: str = msgspec.field(name="AccessorID", default="")
+    window_days: int = DEFAULT_WINDOW_DAYS
+    min_days: int = 1
+    deny_rest: bool = False
+    rules: str = ""
+
+
+class RecordedUsesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``ACL.AdviceUses`` and ``Intention.AdviceUses``, which return pages.
+
+    The page starts after the subject ``after``. ``subject`` selects one subject.
+    """
+
+    subject: str = ""
+    after: str = ""
+
+
+class RecordedUses(Record, frozen=True, kw_only=True):
+    """A page of encoded subjects; ``next`` is empty on the last page."""
+
+    subjects: list[bytes] = msgspec.field(default_factory=list[bytes])
+    next: str = ""
+
+
+class UseReport(WriteOptions, frozen=True, kw_only=True):
+    """Request for ``ACL.AdviceReport``: the uses of ``token`` that an agent served."""
+
+    node: str = ""
+    uses: bytes = b""
+
+
+class ServerCoverage(Record, frozen=True, kw_only=True):
+    """The number of servers that were asked for records, and of those that answered."""
+
+    asked: int = 0
+    answered: int = 0
+
+
+class Evidence(Record, frozen=True, kw_only=True):
+    """One proposed rule and the observations that support it.
+
+    ``names`` counts the used names that the rule covers, and ``opens`` counts the
+    existing names that it would allow although they were not used.
+    """
+
+    resource: str = ""
+    segment: str = ""
+    match: str = "exact"
+    access: str = ""
+    intentions: str = ""
+    rule: str = ""
+    reason: str = ""
+    uses: int = 0
+    days: int = 0
+    first_seen: str = ""
+    last_seen: str = ""
+    names: int = 0
+    opens: int = 0
+    marks: list[str] = msgspec.field(default_factory=list[str])
+    examples: list[str] = msgspec.field(default_factory=list[str])
+
+
+class RecordedUse(Record, frozen=True, kw_only=True):
+    """A use that is not allowed; ``effect`` is ``refused`` or ``filtered``."""
+
+    resource: str = ""
+    segment: str = ""
+    match: str = "exact"
+    access: str = ""
+    effect: str = ""
+    uses: int = 0
+    last_seen: str = ""
+
+
+class Advice(Record, frozen=True, kw_only=True):
+    """Reply of ``ACL.AdviceRead``: the proposed policy of one token."""
+
+    accessor_id: str = msgspec.field(name="AccessorID", default="")
+    description: str = ""
+    start: str = msgspec.field(name="From", default="")
+    end: str = msgspec.field(name="To", default="")
+    uses: int = 0
+    servers: ServerCoverage = ServerCoverage()
+    rules: str = ""
+    evidence: list[Evidence] = msgspec.field(default_factory=list[Evidence])
+    refused: list[RecordedUse] = msgspec.field(default_factory=list[RecordedUse])
+    warnings: list[str] = msgspec.field(default_factory=list[str])
+
+
+class AdviceSummary(Record, frozen=True, kw_only=True):
+    """One row of ``ACL.AdviceList``; ``once`` and ``wide`` count marked rules."""
+
+    accessor_id: str = msgspec.field(name="AccessorID", default="")
+    description: str = ""
+    node: str = ""
+    days: int = 0
+    uses: int = 0
+    refused: int = 0
+    rules: int = 0
+    once: int = 0
+    wide: int = 0
+    last_seen: str = ""
+
+
+class IntentionAdvice(Record, frozen=True, kw_only=True):
+    """One proposed intention; ``marks`` contains ``unused`` if it was never used."""
+
+    source_name: str = ""
+    destination_name: str = ""
+    action: str = "allow"
+    evidence: list[str] = msgspec.field(default_factory=list[str])
+    marks: list[str] = msgspec.field(default_factory=list[str])
+    last_seen: str = ""

@@ -1,0 +1,117 @@
+"""Measure least-privilege advice: its quality, its memory and its cost per request.
+
+    make bench-advice [ARGS='quality memory cost']
+
+The workloads of the quality table are synthetic. The cost table needs wrk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import statistics
+import sys
+import tempfile
+import tracemalloc
+from pathlib import Path
+
+from acl import ROOT, SETTINGS, TOKEN, limited_token, seed
+from harness import agent, wrk
+from run import PUT, say
+
+from pyconsul.advice.recorder import Recorder
+from pyconsul.advice.store import UseStore
+from pyconsul.advice.uses import DAY_S, Subject
+from pyconsul.lib.timeslice import run_to_end
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "support"))
+from advice_workloads import WORKLOADS, Score, score
+
+SEEDS = (8001, 8002, 8003)
+ROUNDS = 7
+KEYS = 10_000
+UNCACHED = """
+local n = 0
+request = function()
+  n = n + 1
+  return wrk.format("GET", "/v1/kv/put/k" .. n %% %d .. "?n=" .. n)
+end
+"""
+
+
+def quality() -> None:
+    """Print precision and recall for each workload and watch time."""
+    say("| workload | days | precision | recall | rules | tokens refused | strict |")
+    say("|---|---|---|---|---|---|---|")
+    for name, workload in WORKLOADS.items():
+        for days in (14, 28):
+            scores = [score(workload, one, days) for one in SEEDS]
+            mean = Score(*map(statistics.fmean, zip(*scores, strict=True)))
+            say(
+                f"| {name} | {days} | {mean.precision:.3f} | {mean.recall:.3f} | "
+                f"{mean.rules:.0f} | {mean.refused:.0%} | {mean.strict_precision:.3f} |"
+            )
+
+
+def memory() -> None:
+    """Print the memory of 100,000 names that were each used on two distant days."""
+    say("\n| 100,000 names | goal | memory |\n|---|---|---|")
+    for tokens in (250, 10_000):
+        tracemalloc.start()
+        store, now = UseStore(10**6), [20_000 * DAY_S]
+        recorder = Recorder(
+            store,
+            lambda secret, store=store: store.subject(secret, Subject(secret, secret)),
+            clock=lambda now=now: now[0],
+        )
+        for _ in range(2):
+            for number in range(100_000):
+                name = f"apps/team-{number % tokens}/settings/{number}"
+                needs = [("key:read", name)]
+                recorder.record(f"{number % tokens:036}", needs, count=1000)
+            now[0] += 60 * DAY_S
+            run_to_end(recorder.flush())
+        size, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        say(f"| of {tokens:,} tokens | <= 25 MiB | {size / 2**20:.1f} MiB |")
+
+
+def cost() -> None:
+    """Print the request rate with advice on, relative to advice off."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        agents = []
+        for is_on in (False, True):
+            path = folder / f"{is_on}.json"
+            acl = SETTINGS["acl"] | {"advice": {"enabled": is_on}}
+            path.write_text(json.dumps({"acl": acl}))
+            started = agent(f"-config-file={path}", data_dir=str(folder / str(is_on)))
+            run = stack.enter_context(started)
+            seed(run)
+            agents.append((run, TOKEN % limited_token(run)))
+        say("\n| request | goal | of the rate without | rate |\n|---|---|---|---|")
+        for name, path, script in (
+            ("KV GET, cache hit", "/v1/kv/a", ""),
+            ("health, cache hit", "/v1/health/service/web", ""),
+            ("KV GET, 10,000 names, never cached", "/", UNCACHED % KEYS),
+            ("durable PUT, 64 connections", "/", PUT),
+        ):
+            rates = [
+                [
+                    wrk(
+                        f"http://127.0.0.1:{run.http_port}{path}", script=script + token
+                    )
+                    for run, token in agents
+                ]
+                for _ in range(ROUNDS)
+            ]
+            share = statistics.median(on / off for off, on in rates)
+            rate = statistics.median(on for _, on in rates)
+            say(f"| {name} | >= 0.95 | {share:.2f} | {rate:,.0f}/s |")
+        rows = json.loads(agents[1][0].http("GET", f"/v1/acl/advice?token={ROOT}"))
+        assert max(row["Uses"] for row in rows) > KEYS, "the requests were not recorded"
+
+
+if __name__ == "__main__":
+    for part in sys.argv[1:] or ("quality", "memory", "cost"):
+        {"quality": quality, "memory": memory, "cost": cost}[part]()
