@@ -100,12 +100,24 @@ def check_enforceable(text: str) -> None:
     there would silently have no effect.
     """
     parse(text)
-    for name in unknown_keys(text):
-        if name.lower().removesuffix("_prefix") in ("namespace", "partition"):
-            raise ConsulError(
-                f'Failed to parse ACL rules: "{name}" blocks are a Consul Enterprise '
-                "feature; move their rules to the top level of the policy"
-            )
+    for name in tenancy_blocks(text):
+        raise ConsulError(
+            f'Failed to parse ACL rules: "{name}" blocks are a Consul Enterprise '
+            "feature; move their rules to the top level of the policy"
+        )
+
+
+def tenancy_blocks(text: str) -> dict[str, Any]:
+    """Return a policy's namespace and partition blocks; invalid rules have none."""
+    try:
+        found = hcl.loads(text, mixed=True)
+    except hcl.HclError:
+        return {}
+    return {
+        name: block
+        for name, block in found.items()
+        if name.lower().removesuffix("_prefix") in ("namespace", "partition")
+    }
 
 
 def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:

@@ -30,6 +30,7 @@ from pyconsul.state.snapshot_archive import (
     write_archive_file,
 )
 from pyconsul.state.snapshot_inspect import check_state
+from pyconsul.state.snapshot_report import SnapshotReport, report_state
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.errors import (
     ConsulError,
@@ -119,6 +120,7 @@ class ServerSnapshots:
         with scratch(self._directory) as state:
             try:
                 meta = await asyncio.to_thread(read_archive_file, archive, state)
+                self._admit(await asyncio.to_thread(report_state, _pieces(state)))
                 await asyncio.to_thread(check_state, _pieces(state))
             except ArchiveError as error:
                 raise ConsulError(str(error)) from None
@@ -139,6 +141,20 @@ class ServerSnapshots:
                     lost,
                 )
         return self._reply(self._driver.last_log_index)
+
+    def _admit(self, report: SnapshotReport) -> None:
+        """Raise ``ConsulError`` if this cluster must not restore the snapshot."""
+        reasons = list(report.rejections)
+        older = self._server.older_servers.find()
+        if older is not None and report.needs_newer_servers:
+            reasons.append(
+                f'server "{older.name}" cannot read the records of Consul 1.11 and '
+                "later in the snapshot; upgrade or remove that server first"
+            )
+        if reasons:
+            raise ConsulError(f"failed to restore snapshot: {'; '.join(reasons)}")
+        for what, count in report.without_effect.items():
+            _log.warning("snapshot data has no effect: data=%r count=%d", what, count)
 
     def _token_secrets(self) -> set[str]:
         rows = self._server.state.table(TOKENS).rows.values()

@@ -48,11 +48,13 @@ COORDINATES = 6
 PREPARED_QUERY = 7
 TXN = 8
 AUTOPILOT = 9
+VIRTUAL_IPS = 126
+"""The type byte of the command that assigns and releases virtual IPs."""
 LOG_RULES = 127
 """The type byte of the command that upgrades the rules for applying Raft commands.
 
-This is the only command type that Consul lacks. It is always written with the
-``IGNORE_UNKNOWN`` flag, so that Consul servers skip it.
+Consul lacks this command type and ``VIRTUAL_IPS``. Both are always written with the
+``IGNORE_UNKNOWN`` flag, so that Consul servers skip them.
 """
 
 RECORD_NAMES = {

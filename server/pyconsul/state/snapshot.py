@@ -7,7 +7,7 @@ and one msgpack value.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -18,15 +18,22 @@ from pyconsul.state.memdb.schema import (
     with_default_indexes,
 )
 from pyconsul.state.rules.versions import RULES, Rules
+from pyconsul.state.snapshot_records import split_state
+from pyconsul.state.tables import virtual_ips
 from pyconsul.state.tables.all import Tables
-from pyconsul.state.tables.catalog import CONNECT
+from pyconsul.state.tables.catalog import CONNECT, EXTINCTION
+from pyconsul.state.unused_records import (
+    PARTLY_USED_TYPES,
+    UNUSED_TYPES,
+    describe_unused,
+)
 from pyconsul.types.gomsgpack import (
     MsgpackError,
     Plain,
     from_plain,
     pack,
     to_plain,
-    unpack_stream,
+    unpack,
 )
 from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
 from pyconsul.types.messages import Row
@@ -41,7 +48,9 @@ Record types that are not listed are written last.
 
 _LOG_RULES = "LogRules"
 _SLICE = 1000  # records per chunk
-_RECORD_LIMIT = 64 << 20
+_LOCAL_PEER = "peer.~:"
+"""The prefix of the names of local catalog indexes in Consul 1.13 and later."""
+_CATALOG_INDEXES = ("nodes", "services", "checks", EXTINCTION)
 _NodeParts = tuple[Node, list[NodeService], list[Row]]
 
 
@@ -56,7 +65,14 @@ class Snapshot:
     themselves.
     """
 
-    __slots__ = ("_chunks", "_header", "_indexes", "_parts", "_service_names")
+    __slots__ = (
+        "_chunks",
+        "_header",
+        "_indexes",
+        "_parts",
+        "_service_names",
+        "_virtual_ips",
+    )
 
     def __init__(self, tables: Tables, initial_rules: Rules) -> None:
         # Consul and earlier releases ignore the field, but would reject a new record.
@@ -80,6 +96,9 @@ class Snapshot:
             },
         }
         self._parts = [parts.pop(n) for n in _ORDER if n in parts] + [*parts.values()]
+        self._virtual_ips, virtual_ip_records = tables.virtual_ips.capture()
+        unused = tables.unused  # Only a restore changes this list.
+        self._parts = [lambda: iter(unused), *self._parts, virtual_ip_records]
 
     @property
     def last_index(self) -> int:
@@ -88,7 +107,8 @@ class Snapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield ``state.bin`` in slices of about a thousand records."""
-        parts = [pack({"LastIndex": self.last_index, **self._header})]
+        header = {"LastIndex": self.last_index, **self._header, **self._virtual_ips()}
+        parts = [pack(header)]
         for record in self._records():
             parts.append(record)
             if len(parts) >= _SLICE:
@@ -183,25 +203,21 @@ def _node_records(
 
 def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     """Fill empty tables from ``state.bin``; raises ``MsgpackError``."""
-    values = unpack_stream(chunks, _RECORD_LIMIT)
-    header = next(values, None)
-    if not isinstance(header, dict):
-        raise MsgpackError("snapshot has no header")
-    version = cast(Plain, header).get(_LOG_RULES, tables.rules.version)
+    header, _, records = split_state(chunks)
+    version = header.get(_LOG_RULES, tables.rules.version)
     if not isinstance(version, int) or version not in RULES:
         raise MsgpackError(
             f"the snapshot uses log rules {version}, which need a newer pyconsul"
         )
     if version > tables.rules.version:
         tables.use_rules(RULES[version])
-    last = cast(Plain, header).get("LastIndex")
-    loader = _Loader(tables, last if isinstance(last, int) else 0)
-    for number in values:
-        body = next(values, None)
-        if not isinstance(number, int) or body is None:
-            raise MsgpackError("snapshot record without a type or a body")
+    last = header.get("LastIndex")
+    last = last if isinstance(last, int) else 0
+    tables.virtual_ips.load_header(header, last)
+    loader = _Loader(tables, last)
+    for number, packed in records:
         try:
-            loader.load(number, body)
+            loader.load(number, packed)
         except _MALFORMED_ERRORS as error:
             raise MsgpackError(f"snapshot record of type {number}: {error}") from error
     loader.finish()
@@ -220,8 +236,13 @@ class _Loader:
         self._raise_index = tables.journal.raise_index
         self._written: dict[str, int] = {}
 
-    def load(self, number: int, body: Any) -> None:
-        if number == KVS:
+    def load(self, number: int, packed: bytes) -> None:
+        body: Any = None if number in UNUSED_TYPES else unpack(packed)
+        if number in UNUSED_TYPES or (
+            number in PARTLY_USED_TYPES and describe_unused(number, body)
+        ):
+            self._tables.unused.append(bytes((number,)) + packed)
+        elif number == KVS:
             entry = entry_from_plain(body)
             self._raise_index("kvs", entry.modify_index)
             self._tables.kv.load(entry)
@@ -233,6 +254,8 @@ class _Loader:
             self._tables.kv.load_tombstone(tombstone.key, tombstone.modify_index)
         elif (table := self._tables.declared.get(number)) is not None:
             table.load(body, self._last)
+        elif number in virtual_ips.RECORD_TYPES:
+            self._tables.virtual_ips.load(number, body, packed, self._last)
         elif number == INDEX:
             self._index(plain_map(body))
         elif number == CHUNKING:
@@ -288,10 +311,25 @@ class _Loader:
                 f"service.{instance.svc.service.lower()}", check.modify_index
             )
 
+    def _adopt_index(self, prefixed: str, value: int) -> None:
+        """Move a ``peer.~:`` index to its name in pyconsul, if pyconsul has one."""
+        name = prefixed.removeprefix(_LOCAL_PEER)
+        if name.startswith("service."):
+            name = name.lower()
+            if name.removeprefix("service.") not in self._tables.catalog.groups:
+                return
+        elif name not in _CATALOG_INDEXES and not name.startswith("service_kind."):
+            return
+        self._raise_index(name, value)
+        del self._tables.journal.indexes[prefixed]
+
     def finish(self) -> None:
         tables = self._tables
         indexes = tables.journal.indexes
         indexes.update(self._written)
+        for name, value in self._written.items():
+            if name.startswith(_LOCAL_PEER):
+                self._adopt_index(name, value)
         for dest, group in tables.catalog.connect.items():
             names = {i.svc.service.lower() for i in group.members.values()}
             indexes[CONNECT + dest] = max(indexes[f"service.{n}"] for n in names)

@@ -9,25 +9,25 @@ from __future__ import annotations
 import contextlib
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Address
 from typing import Any, cast
 
 import msgspec
 
 from pyconsul.state.commands import KVS, RECORD_NAMES, TOMBSTONE
 from pyconsul.state.snapshot import CHUNKING
+from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, unpack_record
+from pyconsul.state.tables.virtual_ips import RECORD_TYPES
 from pyconsul.types.gomsgpack import (
     MsgpackError,
     Plain,
-    msgpack,
     raw_bytes,
     replace_invalid_utf8,
 )
 from pyconsul.types.gotime import read_time, time_text
 
-_RECORD_LIMIT = 64 << 20
-_FEED = 1 << 16
 _TIME_FIELDS = frozenset(
     (
         "CreateTime",
@@ -65,19 +65,12 @@ def records(
     ``on_header`` is called with the file header before the first record is yielded.
     Raises ``MsgpackError`` if the data is corrupt.
     """
-    values = _values(chunks)
-    header, _ = next(values, (None, 0))
-    if not isinstance(header, dict):
-        raise MsgpackError("snapshot has no header")
+    header, extra, found = split_state(chunks)
     if on_header is not None:
-        on_header(cast("Any", header))
-    start = 0
-    for number, _ in values:
-        body, end = next(values, (None, 0))
-        if not isinstance(number, int) or body is None:
-            raise MsgpackError("snapshot record without a type or a body")
-        yield Record(number, body, end - start)
-        start = end
+        on_header(_jsonable(header))
+    for number, packed in found:
+        yield Record(number, unpack_for_display(packed), extra + 1 + len(packed))
+        extra = 0
 
 
 def plain(record: Record) -> Any:
@@ -88,7 +81,7 @@ def plain(record: Record) -> Any:
     """
     body = record.body
     if record.number == CONFIG_ENTRY:
-        kind, request = unpack_record(body)
+        kind, request = unpack_record(body, unpack_for_display)
         return _jsonable(request | {"Entry": request["Entry"] | {"Kind": kind}})
     if not isinstance(body, dict):
         # Later Consul versions store protobuf messages as raw values.
@@ -102,6 +95,9 @@ def plain(record: Record) -> Any:
             for op, parts in operations.items()
         }
         return _jsonable(fields | {"ChunkMap": chunks})
+    if record.number in RECORD_TYPES and isinstance(fields.get("IP"), str | bytes):
+        with contextlib.suppress(ValueError):
+            fields = fields | {"IP": str(IPv4Address(raw_bytes(fields["IP"])[-4:]))}
     binary = "Value" if record.number in (KVS, TOMBSTONE) else "Hash"
     if binary in fields:
         fields = fields | {binary: _as_bytes(fields[binary])}
@@ -211,26 +207,3 @@ def by_size(shares: dict[str, RecordStats]) -> list[RecordStats]:
     ``shares`` maps each snapshot record type or KV key prefix to its statistics.
     """
     return sorted(shares.values(), key=lambda share: (-share.sum, share.name))
-
-
-def _values(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
-    """Yield each msgpack value in the stream together with its end offset."""
-    unpacker = msgpack.Unpacker(
-        raw=False,
-        unicode_errors="surrogateescape",
-        strict_map_key=False,
-        max_buffer_size=_RECORD_LIMIT,
-    )
-    fed = 0
-    try:
-        for chunk in chunks:
-            for at in range(0, len(chunk), _FEED):
-                piece = chunk[at : at + _FEED]
-                fed += len(piece)
-                unpacker.feed(piece)
-                for value in cast("Iterator[Any]", unpacker):
-                    yield value, unpacker.tell()
-    except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
-        raise MsgpackError(f"msgpack decode error: {error}") from error
-    if unpacker.tell() != fed:
-        raise MsgpackError("msgpack decode error: unexpected end of data")

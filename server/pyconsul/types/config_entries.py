@@ -116,6 +116,8 @@ def newer_fields(
         if (name, value) in _DEFAULT_TENANCY or name == _HASH or is_zero(value):
             continue
         field, path = known.get(name), where + name
+        if field is None and (name, value) == ("Namespace", "*"):
+            continue  # An Enterprise intention for all namespaces covers the default.
         if field is None or field.optional:
             yield NewerField(path, name, value, field)
         if field is None or field.unsupported or not isinstance(field.of, tuple):

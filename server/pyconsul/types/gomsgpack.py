@@ -148,24 +148,35 @@ def unpack_stream(chunks: Iterable[bytes], limit: int) -> Iterator[Any]:
 
     Raises ``MsgpackError`` for malformed or truncated input.
     """
-    unpacker = msgpack.Unpacker(
-        raw=False,
-        unicode_errors="surrogateescape",
-        strict_map_key=False,
-        max_buffer_size=limit,
-    )
-    fed = 0
-    try:
-        for chunk in chunks:
-            # Feed small pieces, so that the limit applies to values, not to chunks.
-            for start in range(0, len(chunk), 1 << 16):
-                piece = chunk[start : start + (1 << 16)]
-                fed += len(piece)
+    return map(unpack, split_values(chunks, limit))
+
+
+def split_values(chunks: Iterable[bytes], limit: int) -> Iterator[bytes]:
+    """Split a msgpack stream like ``unpack_stream``, but yield encoded values."""
+    unpacker = msgpack.Unpacker(max_buffer_size=limit)
+    skip, tell = unpacker.skip, unpacker.tell
+    pending, offset = bytearray(), 0
+    for chunk in chunks:
+        # Small pieces make the limit apply to values and not to chunks.
+        for at in range(0, len(chunk), 1 << 16):
+            piece = chunk[at : at + (1 << 16)]
+            pending += piece
+            start = 0
+            try:
                 unpacker.feed(piece)
-                yield from cast(Iterator[Any], unpacker)
-    except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
-        raise MsgpackError(f"msgpack decode error: {error}") from error
-    if unpacker.tell() != fed:
+                while True:
+                    skip()
+                    end = tell() - offset
+                    yield bytes(pending[start:end])
+                    start = end
+            except msgpack.exceptions.OutOfData:
+                del pending[:start]
+                offset += start
+            except (ValueError, msgpack.exceptions.UnpackException) as error:
+                raise MsgpackError(f"msgpack decode error: {error}") from error
+            if len(pending) > limit:
+                raise MsgpackError("msgpack decode error: a value is too large")
+    if pending:
         raise MsgpackError("msgpack decode error: unexpected end of data")
 
 

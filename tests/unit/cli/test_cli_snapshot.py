@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from newer_snapshots import UNUSED, archive_of
 
 from pyconsul.cli.commands.snapshot import size_text
 from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive
@@ -209,3 +210,16 @@ def test_a_servers_own_snapshot_is_inspected(run: Any, tmp_path: Path) -> None:
 )  # fmt: skip
 def test_sizes_are_short(size: int, text: str) -> None:
     assert size_text(size) == text
+
+
+def test_data_without_effect_is_listed_on_standard_error(agent, run, tmp_path):
+    path = tmp_path / "newer.snap"
+    path.write_bytes(archive_of(UNUSED["cluster peerings"]))
+    agent.answer("GET /v1/acl/tokens", b"ACL support disabled", 401)
+    agent.answer("PUT /v1/snapshot", b"")
+    status, out, warning = run("snapshot", "restore", str(path))
+    assert (status, out) == (0, "Restored snapshot\n")
+    assert warning.endswith("no effect in pyconsul:\n       1  cluster peerings\n")
+    assert run("snapshot", "inspect", str(path))[2] == warning
+    shown = json.loads(run("snapshot", "inspect", "-format=json", str(path))[1])
+    assert shown["WithoutEffect"] == [{"Name": "cluster peerings", "Count": 1}]

@@ -135,9 +135,10 @@ def test_a_restore_wakes_who_waits() -> None:
 @pytest.mark.parametrize(
     ("state", "text"),
     [
-        (pack({"LastIndex": 1}) + b"\x4d" + pack({}), "Unrecognized msg type 77"),
+        (pack({"LastIndex": 1}) + b"\x32" + pack({}), "Unrecognized msg type 50"),
         (pack({"LastIndex": 1}) + b"\x02" + pack("x"), "failed to restore snapshot"),
         (b"", "snapshot has no header"),
+        (pack({}) + b"\x41" + pack({"Name": "team"}), "namespaces other than"),
     ],
 )
 def test_a_state_that_cannot_be_read_changes_nothing(state: bytes, text: str) -> None:

@@ -8,6 +8,7 @@ import pytest
 from state_help import Counter, Log, image
 
 from pyconsul.mesh.chain import CompileRequest
+from pyconsul.state.snapshot_inspect import plain, records
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import (
     decode_record,
@@ -314,13 +315,15 @@ def test_malformed_commands_are_refused(command: bytes):
         Log().apply(command)
 
 
-def test_kinds_that_nobody_here_may_write_are_kept_from_other_leaders():
+def test_unsupported_kinds_from_other_leaders_are_kept_in_snapshots():
     log, other = Log(), Log()
     fields = {"Name": "x", "Services": [{"Name": "*", "Consumers": None}]}
     assert write(log, "exported-services", "x", **fields) is True
     other.store.restore(log.store.snapshot().chunks())
-    row = other.store.config_entry("exported-services", "x").value
-    assert row.record.fields["Services"] == fields["Services"]
+    [kept] = [
+        one for one in records(other.store.snapshot().chunks()) if one.number == 22
+    ]
+    assert plain(kept)["Entry"]["Services"] == fields["Services"]
     with pytest.raises(UnknownCommandError, match="'what'"):
         write(log, "service-defaults", "x", "what")
 

@@ -71,7 +71,7 @@ def test_a_real_state_can_be_restored():
     [
         (b"", "no header"),
         (REAL[:-1], "end of data|without a type or a body"),
-        (pack({"LastIndex": 1}) + b"\x4d" + pack({}), "Unrecognized msg type 77"),
+        (pack({"LastIndex": 1}) + b"\x32" + pack({}), "Unrecognized msg type 50"),
         (pack({"LastIndex": 1}) + b"\x02" + pack("text"), "."),
         (pack({"LastIndex": 1}) + b"\x00" + pack([1]), "not a map"),
         (pack({"LastIndex": 1}) + b"\x03" + pack({"ID": [1]}), "."),

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from pyconsul.cli.agent_client import Record
     from pyconsul.state.snapshot_archive import SnapshotMeta
     from pyconsul.state.snapshot_inspect import RecordStats, Summary
+    from pyconsul.state.snapshot_report import SnapshotReport
     from pyconsul_client.commandline import Flags
 
 _PATH = "/v1/snapshot"
@@ -138,8 +139,8 @@ def _restore(flags: Flags) -> int:
         tokens = _current_tokens(client)
         client.upload(_PATH, file, failing="Error restoring snapshot")
         line("Restored snapshot")
-        if tokens and file.seekable():
-            _warn_of_deleted(_missing_from(file, tokens))
+        if file.seekable():
+            _warn_after_restore(file, tokens)
     return 0
 
 
@@ -151,24 +152,52 @@ def _current_tokens(client: AgentClient) -> list[Record]:
         return []  # ACLs are disabled, or the restore will report the same error.
 
 
-def _missing_from(file: BinaryIO, tokens: list[Record]) -> list[Record]:
-    """Return the ACL tokens in ``tokens`` that the snapshot archive ``file`` lacks."""
+def _warn_after_restore(file: BinaryIO, tokens: list[Record]) -> None:
+    """Warn about the records without effect and the ``tokens`` that were deleted."""
     import tempfile
 
-    from pyconsul.state.snapshot_archive import read_archive_file
+    from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
+    from pyconsul.types.gomsgpack import MsgpackError
+
+    file.seek(0)
+    # The server might be a Consul server that can read more than this command.
+    with (
+        tempfile.TemporaryFile() as temporary,
+        contextlib.suppress(ArchiveError, MsgpackError),
+    ):
+        state = cast("BinaryIO", temporary)
+        read_archive_file(file, state)
+        _warn_of_losses(_report(state))
+        if tokens:
+            _warn_of_deleted(_missing_from(state, tokens))
+
+
+def _report(state: BinaryIO) -> SnapshotReport:
+    from pyconsul.state.snapshot_report import report_state
+
+    state.seek(0)
+    return report_state(_read_chunks(state))
+
+
+def _warn_of_losses(report: SnapshotReport) -> None:
+    lines = [f"Warning: pyconsul cannot restore this: {r}" for r in report.rejections]
+    if report.without_effect:
+        lines.append("Warning: this data is kept, but has no effect in pyconsul:")
+        lines += [f"{n:>8}  {what}" for what, n in report.without_effect.items()]
+    sys.stderr.write("".join(f"{printable(one, '')}\n" for one in lines))
+
+
+def _missing_from(state: BinaryIO, tokens: list[Record]) -> list[Record]:
+    """Return the ACL tokens in ``tokens`` that the ``state.bin`` file lacks."""
     from pyconsul.state.snapshot_inspect import records
 
     known: set[object] = set()
-    file.seek(0)
-    with tempfile.TemporaryFile() as temporary:
-        state = cast("BinaryIO", temporary)
-        read_archive_file(file, state)
-        state.seek(0)
-        for record in records(_read_chunks(state)):
-            if record.name == "ACLToken":
-                known |= {record.body.get("AccessorID"), record.body.get("SecretID")}
-            elif record.name == "KVS":
-                break  # The tokens come before the keys.
+    state.seek(0)
+    for record in records(_read_chunks(state)):
+        if record.name == "ACLToken":
+            known |= {record.body.get("AccessorID"), record.body.get("SecretID")}
+        elif record.name == "KVS":
+            break  # The tokens come before the keys.
     return [
         token
         for token in tokens
@@ -229,16 +258,17 @@ def _inspect(flags: Flags) -> int:
     with _opened(path) as file:
         if os.path.basename(path) == "state.bin":
             meta = _read_sibling_meta(path)
-            _add(summary, file)
+            report = _add(summary, file)
         else:
-            meta = _unpacked(file, summary)
+            meta, report = _unpacked(file, summary)
     if wants_json(flags, "Error outputting enhanced snapshot data: "):
-        return _print_json(meta, summary)
+        return _print_json(meta, summary, report)
     _print_pretty(meta, summary)
+    _warn_of_losses(report)
     return 0
 
 
-def _unpacked(file: BinaryIO, summary: Summary) -> SnapshotMeta:
+def _unpacked(file: BinaryIO, summary: Summary) -> tuple[SnapshotMeta, SnapshotReport]:
     import tempfile
 
     from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
@@ -249,8 +279,7 @@ def _unpacked(file: BinaryIO, summary: Summary) -> SnapshotMeta:
         except ArchiveError as error:
             raise CommandError(f"Error reading snapshot: {error}") from None
         state.seek(0)
-        _add(summary, cast("BinaryIO", state))
-    return meta
+        return meta, _add(summary, cast("BinaryIO", state))
 
 
 def _read_sibling_meta(path: str) -> SnapshotMeta:
@@ -275,11 +304,12 @@ def _read_chunks(state: BinaryIO) -> Iterator[bytes]:
         yield block
 
 
-def _add(summary: Summary, state: BinaryIO) -> None:
+def _add(summary: Summary, state: BinaryIO) -> SnapshotReport:
     from pyconsul.types.gomsgpack import MsgpackError
 
     try:
         summary.add_all(_read_chunks(state))
+        return _report(state)
     except MsgpackError as error:
         raise CommandError(f"Error extracting snapshot data: {error}") from None
 
@@ -374,7 +404,7 @@ def size_text(size: int) -> str:
     return f"{size}B"
 
 
-def _print_json(meta: SnapshotMeta, summary: Summary) -> int:
+def _print_json(meta: SnapshotMeta, summary: Summary, report: SnapshotReport) -> int:
     from pyconsul.state.snapshot_inspect import by_size
 
     def listed(shares: dict[str, RecordStats]) -> list[Record] | None:
@@ -390,6 +420,11 @@ def _print_json(meta: SnapshotMeta, summary: Summary) -> int:
         "TotalSize": summary.total,
         "TotalSizeKV": summary.total_keys,
     }
+    if report.without_effect:
+        counts = report.without_effect.items()
+        value["WithoutEffect"] = [{"Name": what, "Count": n} for what, n in counts]
+    if report.rejections:
+        value["Rejections"] = report.rejections
     return print_json(value, 3)
 
 

@@ -27,6 +27,7 @@ from pyconsul.state.tables.kv import KVTable
 from pyconsul.state.tables.prepared_queries import PreparedQueryTable
 from pyconsul.state.tables.sessions import SessionTable
 from pyconsul.state.tables.txn import Transactions
+from pyconsul.state.tables.virtual_ips import VirtualIPTable
 from pyconsul.types.records import Session
 
 
@@ -54,6 +55,8 @@ class Tables:
         "rules",
         "sessions",
         "txn",
+        "unused",
+        "virtual_ips",
     )
 
     def __init__(
@@ -76,6 +79,9 @@ class Tables:
         self.coordinates = CoordinateTable(self.journal, self.catalog.has_node)
         self.catalog.coordinates = self.coordinates
         self.chunks = ChunkAssembler()
+        self.virtual_ips = VirtualIPTable(self.journal)
+        self.unused: list[bytes] = []
+        """The restored records of missing features, each with its type byte."""
         declared: list[Table[Any]] = [
             self.sessions,
             self.coordinates,

@@ -10,7 +10,7 @@ request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -54,8 +54,8 @@ from pyconsul.types.gomsgpack import (
     Plain,
     pack,
     raw_bytes,
+    split_values,
     unpack,
-    unpack_stream,
 )
 from pyconsul.types.messages import Row
 from pyconsul.types.proxy_config import BlockError, validate_free_form
@@ -461,7 +461,9 @@ def encode_config_entry(request: ConfigEntryRequest) -> bytes:
     return bytes((CONFIG_ENTRY,)) + record_body(request)
 
 
-def unpack_record(body: Any) -> tuple[str, Plain]:
+def unpack_record(
+    body: Any, decode: Callable[[bytes], Any] = unpack
+) -> tuple[str, Plain]:
     """Unpack a config entry command body into the entry kind and the request's fields.
 
     ``body`` is a msgpack raw value that itself contains msgpack. Raises
@@ -469,13 +471,13 @@ def unpack_record(body: Any) -> tuple[str, Plain]:
     """
     if not isinstance(body, str | bytes):
         raise MsgpackError("msgpack decode error: config entry is not a raw value")
-    values = list(unpack_stream([raw_bytes(body)], _LIMIT))
+    values = [decode(one) for one in split_values([raw_bytes(body)], _LIMIT)]
     if len(values) != 2 or not isinstance(values[0], str):
         raise MsgpackError("msgpack decode error: config entry is malformed")
     plain = _map(values[1])
     entry = plain.get("Entry")
     if isinstance(entry, str):
-        entry = unpack(raw_bytes(entry))
+        entry = decode(raw_bytes(entry))
     return values[0], plain | {"Entry": _map(entry)}
 
 

@@ -172,9 +172,6 @@ FEDERATION_STATES = Schema(
     keep_verbatim=True,
 )
 
-NEWER_RECORD_TYPES = range(32, 44)
-"""The record types of Consul 1.11 and later, which are stored but not interpreted."""
-
 SCHEMAS: tuple[Schema[Any], ...] = (
     TOKENS,
     POLICIES,
@@ -190,8 +187,4 @@ SCHEMAS: tuple[Schema[Any], ...] = (
     CA_CONFIG,
     FEDERATION_STATES,
     SYSTEM_METADATA,
-    *(
-        _wire_map_schema(f"{TRANSIENT_INDEX_PREFIX}{number}", number)
-        for number in NEWER_RECORD_TYPES
-    ),
 )

@@ -1,0 +1,230 @@
+"""Report what a snapshot of another Consul version or edition loses in pyconsul.
+
+``report_archive`` is the entry point for tools. A server calls ``report_state`` before
+a restore, so both reach the same verdict.
+"""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, BinaryIO, cast
+
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
+from pyconsul.acl.rules import tenancy_blocks
+from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER, TOMBSTONE
+from pyconsul.state.snapshot_archive import read_archive_file
+from pyconsul.state.snapshot_inspect import check_state
+from pyconsul.state.snapshot_records import split_state, unpack_for_display
+from pyconsul.state.tables import virtual_ips
+from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
+from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, POLICIES
+from pyconsul.state.unused_records import (
+    ENTERPRISE_TYPES,
+    FREED_VIRTUAL_IPS,
+    NAMESPACE,
+    PARTITION,
+    PARTLY_USED_TYPES,
+    UNUSED_TYPES,
+    as_map,
+    describe_unused,
+)
+from pyconsul.types.config_entries import ConfigEntry, newer_fields
+from pyconsul.types.config_entry_kinds import KINDS
+from pyconsul.types.gomsgpack import Plain, raw_bytes, replace_invalid_utf8
+
+_CHUNK_BYTES = 1 << 20
+_NAMES_SHOWN = 5
+_DEFAULT_TENANCY = ("", "default", "*")
+_TENANCIES = {"Namespace": "namespaces", "Partition": "admin partitions"}
+_SUBSCRIPT = re.compile(r"\[.*?\]")
+_PROTOBUF_FIELD_1 = 0x0A
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotReport:
+    """The outcome of restoring a snapshot, as far as it differs from Consul's."""
+
+    without_effect: dict[str, int]
+    """Maps a plural noun phrase, such as ``cluster peerings``, to a record count."""
+    rejections: list[str]
+    """The reasons why a server rejects the snapshot. It is empty for most snapshots."""
+    needs_newer_servers: bool
+    """Whether the snapshot has records that Consul 1.10 and older cannot read."""
+
+
+def report_archive(archive: BinaryIO) -> SnapshotReport:
+    """Report on the snapshot archive in a file, which is read from its position on.
+
+    The state is also restored into temporary tables. Raises ``ArchiveError`` or
+    ``MsgpackError`` if the snapshot is corrupt.
+    """
+    with tempfile.TemporaryFile() as temporary:
+        state = cast(BinaryIO, temporary)
+        read_archive_file(archive, state)
+        report = report_state(_chunks(state))
+        if not report.rejections:
+            check_state(_chunks(state))
+    return report
+
+
+def report_state(chunks: Iterable[bytes]) -> SnapshotReport:
+    """Report on a ``state.bin``; raises ``MsgpackError`` if it is corrupt."""
+    survey = _Survey()
+    for number, packed in split_state(chunks)[2]:
+        # Most records are keys, and those of the community edition need no decoding.
+        if number not in (KVS, TOMBSTONE) or b"\xa9Namespace" in packed:
+            survey.add(number, unpack_for_display(packed))
+    return survey.report()
+
+
+def _chunks(state: BinaryIO) -> Iterator[bytes]:
+    state.seek(0)
+    return iter(partial(state.read, _CHUNK_BYTES), b"")
+
+
+class _Survey:
+    """Collects the findings about the records of one snapshot."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[str]()
+        self._tenants: dict[str, set[str]] = {field: set() for field in _TENANCIES}
+        self._denying_policies: set[str] = set()
+        self._wildcard_intentions = 0
+        self._is_enterprise = False
+        self._needs_newer_servers = False
+
+    def add(self, number: int, body: Any) -> None:
+        unused = UNUSED_TYPES.get(number, "")
+        if number in PARTLY_USED_TYPES:
+            unused = describe_unused(number, body)
+        if unused or number in virtual_ips.RECORD_TYPES:
+            self._needs_newer_servers = True
+        if number in ENTERPRISE_TYPES:
+            self._add_enterprise(number, body)
+        if unused:
+            if unused != FREED_VIRTUAL_IPS:  # A free address has no effect to lose.
+                self._counts[unused] += 1
+        elif number == CONFIG_ENTRY:
+            self._add_entry(decode_record(body).entry)
+        else:
+            fields = as_map(body)
+            self._add_tenants(fields, fields.get("Service"), fields.get("Check"))
+            if number == POLICIES.number:
+                self._add_policy(fields)
+            self._counts.update(_ignored_settings(number, fields))
+
+    def _add_enterprise(self, number: int, body: Any) -> None:
+        self._is_enterprise = True
+        if number in (NAMESPACE, PARTITION):
+            field = "Namespace" if number == NAMESPACE else "Partition"
+            self._add_tenants(body, {field: _tenant_name(body)})
+            if any(as_map(as_map(body).get("ACLs")).values()):
+                self._counts["namespaces with default ACL policies or roles"] += 1
+
+    def _add_tenants(self, *records: Any) -> None:
+        for record in map(as_map, records):
+            for field, names in self._tenants.items():
+                name = record.get(field)
+                if isinstance(name, str) and name.lower() not in _DEFAULT_TENANCY:
+                    names.add(name)
+
+    def _add_entry(self, entry: ConfigEntry) -> None:
+        self._add_tenants(entry.fields)
+        if (entry.kind, entry.name) == ("service-intentions", "*"):
+            self._wildcard_intentions += 1
+        paths = {
+            _SUBSCRIPT.sub("", field.path)
+            for field in newer_fields(KINDS[entry.kind], entry.fields)
+            if not field.has_effect
+        }
+        self._counts.update(f"{one} in {entry.kind} config entries" for one in paths)
+
+    def _add_policy(self, policy: Plain) -> None:
+        if policy.get("ID") == MANAGEMENT_ID:
+            return  # This policy allows everything, whatever its rules are.
+        if blocks := tenancy_blocks(str(policy.get("Rules") or "")):
+            self._counts["namespace and partition blocks in ACL policies"] += 1
+            if _has_deny(blocks):
+                self._denying_policies.add(str(policy.get("Name")))
+
+    def report(self) -> SnapshotReport:
+        rejections = [
+            f"the snapshot has {_TENANCIES[field]} other than the default one "
+            f"({_listed(names)}), which pyconsul does not support; delete them in "
+            "Consul and take a new snapshot"
+            for field, names in self._tenants.items()
+            if names
+        ]
+        if self._is_enterprise and self._denying_policies:
+            rejections.append(
+                f"ACL policies ({_listed(self._denying_policies)}) have deny rules in "
+                "namespace or partition blocks, which pyconsul does not enforce; move "
+                "the rules to the top level in Consul and take a new snapshot"
+            )
+        if self._is_enterprise and self._wildcard_intentions > 1 and not rejections:
+            rejections.append(
+                'the snapshot has intentions for both "*/*" and "default/*", which are '
+                "one destination in pyconsul; merge them in Consul and take a new "
+                "snapshot"
+            )
+        counts = {replace_invalid_utf8(k): n for k, n in sorted(self._counts.items())}
+        return SnapshotReport(counts, rejections, self._needs_newer_servers)
+
+
+def _ignored_settings(number: int, fields: Plain) -> Iterator[str]:
+    """Describe the settings without effect in a record that is otherwise used."""
+    service = as_map(fields.get("Service"))
+    if number == REGISTER:
+        proxy = as_map(service.get("Proxy"))
+        if service.get("Kind") == "api-gateway":
+            yield "API gateway instances"
+        if proxy.get("EnvoyExtensions"):
+            yield "EnvoyExtensions in proxy registrations"
+        if _any_has(proxy.get("Upstreams"), "DestinationPeer"):
+            yield "Upstreams.DestinationPeer in proxy registrations"
+    elif number == PREPARED_QUERY:
+        if _any_has(as_map(service.get("Failover")).get("Targets"), "Peer"):
+            yield "Failover.Targets.Peer in prepared queries"
+        if service.get("SamenessGroup"):
+            yield "SamenessGroup in prepared queries"
+    elif number == AUTH_METHODS.number and fields.get("Type") == "aws-iam":
+        yield "aws-iam auth methods"
+    elif number == CA_CONFIG.number and fields.get("Provider") == "aws-pca":
+        yield "aws-pca CA providers"
+    elif number == virtual_ips.SERVICE_VIRTUAL_IP and fields.get("ManualIPs"):
+        yield "ManualIPs in virtual IPs"
+
+
+def _any_has(items: Any, field: str) -> bool:
+    return isinstance(items, list) and any(
+        as_map(item).get(field) for item in cast("list[Any]", items)
+    )
+
+
+def _has_deny(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_deny, cast(Plain, value).values()))
+    if isinstance(value, list):
+        return any(map(_has_deny, cast("list[Any]", value)))
+    return str(value).lower() == "deny"
+
+
+def _tenant_name(body: Any) -> Any:
+    """Return the name in a namespace or partition record, a map or a protobuf value."""
+    if not isinstance(body, str | bytes):
+        return as_map(body).get("Name")
+    packed = raw_bytes(body)
+    if len(packed) < 2 or packed[0] != _PROTOBUF_FIELD_1:
+        return None
+    return packed[2 : 2 + packed[1]].decode(errors="replace")
+
+
+def _listed(names: set[str]) -> str:
+    shown = [ascii(name) for name in sorted(names)[:_NAMES_SHOWN]]
+    more = len(names) - len(shown)
+    return ", ".join(shown) + (f" and {more} more" if more else "")

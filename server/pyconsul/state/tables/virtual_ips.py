@@ -1,0 +1,207 @@
+"""The virtual IPs of the services in the mesh, which transparent proxies dial.
+
+An address is stored as its offset from 240.0.0.0. The leader chooses the offsets
+(``endpoints/leader/virtual_ips.py``), and this table only records them.
+
+Consul 1.11 and later store the table as snapshot records of the types 32 and 33, which
+older servers cannot read. The table is therefore written as such records only if it was
+restored from them. Otherwise it goes into the snapshot header, which older servers
+ignore. See ``docs/design/log-rules.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from ipaddress import IPv4Address, IPv4Network
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+from pyconsul.state.commands import IGNORE_UNKNOWN, VIRTUAL_IPS, encode_plain
+from pyconsul.state.memdb.journal import Journal
+from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.gomsgpack import MsgpackError, Plain, pack, raw_bytes
+
+SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
+HEADER_FIELD = "VirtualIPs"
+NETWORK = IPv4Network("240.0.0.0/4")
+OFFSET_MAX = NETWORK.num_addresses - 2
+
+_TABLE = TRANSIENT_INDEX_PREFIX + "virtual-ips"
+_IPV4_IN_16_BYTES = bytes(10) + b"\xff\xff"
+
+
+class VirtualIP(NamedTuple):
+    """The virtual IP of one service."""
+
+    name: str
+    offset: int
+    modify_index: int = 0
+    record: bytes = b""
+    """The body of the snapshot record that the address was restored from."""
+
+    @property
+    def address(self) -> str:
+        """The address in dotted form."""
+        return str(NETWORK[self.offset])
+
+
+class _Change(msgspec.Struct, rename="pascal"):
+    """The body of the Raft command, and also the value of the header field."""
+
+    assign: dict[str, int] = {}
+    release: list[str] = []
+    last: int = 0
+
+
+def encode_change(assign: dict[str, int], release: list[str]) -> bytes:
+    """Encode the command that gives offsets to services and releases those of others.
+
+    Older servers skip the command.
+    """
+    body = {"Assign": assign, "Release": release}
+    return encode_plain(VIRTUAL_IPS | IGNORE_UNKNOWN, body)
+
+
+def offset_of(address: str) -> int:
+    """Return the offset of a virtual IP, or 0 if ``address`` is not a virtual IP."""
+    try:
+        offset = int(IPv4Address(address)) - int(NETWORK.network_address)
+    except ValueError:
+        return 0
+    return offset if 0 < offset <= OFFSET_MAX else 0
+
+
+def is_readable(number: int, body: Plain) -> bool:
+    """Return whether a record of type 32 or 33 has a valid offset and service name."""
+    return _offset_in(body) > 0 and (number == FREE_VIRTUAL_IP or bool(_name_in(body)))
+
+
+class VirtualIPTable:
+    """Maps service names, which are case-insensitive, to virtual IPs and back."""
+
+    __slots__ = ("_journal", "_names", "as_records", "by_name", "last")
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._names: dict[int, str] = {}
+        self.by_name: dict[str, VirtualIP] = {}
+        self.last = 0
+        """The highest offset that was ever assigned."""
+        self.as_records = False
+        """Whether snapshots contain the table as records instead of in the header."""
+
+    def find(self, service: str) -> VirtualIP | None:
+        """Return the virtual IP of a service, or ``None``."""
+        return self.by_name.get(service.lower())
+
+    def is_taken(self, offset: int) -> bool:
+        """Return whether a service has this offset."""
+        return offset in self._names
+
+    def read(self, service: str) -> Read:
+        """Read the address of a service, which is ``""`` if the service has none."""
+        found, journal = self.find(service), self._journal
+        address = "" if found is None else found.address
+        return Read(address, journal.index(_TABLE), journal.table_cells(_TABLE))
+
+    def apply(self, index: int, body: Any) -> bool:
+        """Apply the command of ``encode_change``; raises ``MsgpackError``."""
+        self._change(index, body)
+        self._journal.bump(_TABLE, index)
+        return True
+
+    def _change(self, index: int, body: Any) -> None:
+        try:
+            change = msgspec.convert(body, _Change)
+        except msgspec.ValidationError as error:
+            raise MsgpackError(f"virtual IPs are malformed: {error}") from None
+        if not all(0 < offset <= OFFSET_MAX for offset in change.assign.values()):
+            raise MsgpackError("a virtual IP is out of range")
+        self.last = max(self.last, change.last)
+        for name in change.release:
+            self._remove(name.lower())
+        for name, offset in change.assign.items():
+            if self._names.get(offset) != name.lower():
+                self._put(VirtualIP(name, offset, index))
+
+    def _put(self, new: VirtualIP) -> None:
+        key = new.name.lower()
+        self._remove(key)
+        if new.offset in self._names:
+            self._remove(self._names[new.offset])
+        self.by_name[key], self._names[new.offset] = new, key
+        self.last = max(self.last, new.offset)
+
+    def _remove(self, key: str) -> None:
+        if (old := self.by_name.pop(key, None)) is not None:
+            del self._names[old.offset]
+
+    # -- snapshots
+
+    def load_header(self, header: Plain, last_index: int) -> None:
+        """Restore the table from the header of a snapshot, if it is stored there."""
+        if HEADER_FIELD in header:
+            self._change(last_index, header[HEADER_FIELD])
+            self._journal.raise_index(_TABLE, last_index)
+
+    def load(self, number: int, body: Plain, packed: bytes, last_index: int) -> None:
+        """Restore an address or the counter from a record that ``is_readable``."""
+        self.as_records = True
+        self._journal.raise_index(_TABLE, last_index)
+        if number == SERVICE_VIRTUAL_IP:
+            self._put(VirtualIP(_name_in(body), _offset_in(body), record=packed))
+        else:
+            self.last = max(self.last, _offset_in(body))
+
+    def capture(self) -> tuple[Callable[[], Plain], Callable[[], Iterator[bytes]]]:
+        """Return functions that produce the table's header fields and its records."""
+        rows, last, as_records = [*self.by_name.values()], self.last, self.as_records
+
+        def header() -> Plain:
+            if as_records or not last:
+                return {}
+            assigned = {row.name: row.offset for row in sorted(rows)}
+            return {HEADER_FIELD: {"Assign": assigned, "Last": last}}
+
+        def records() -> Iterator[bytes]:
+            if as_records:
+                for row in sorted(rows):
+                    yield bytes((SERVICE_VIRTUAL_IP,)) + (row.record or _record(row))
+                counter = {"IP": _packed_ip(last), "IsCounter": True}
+                yield bytes((FREE_VIRTUAL_IP,)) + pack(counter)
+
+        return header, records
+
+
+def _record(row: VirtualIP) -> bytes:
+    return pack(
+        {
+            "CreateIndex": row.modify_index,
+            "IP": _packed_ip(row.offset),
+            "ManualIPs": None,
+            "ModifyIndex": row.modify_index,
+            "Service": {"Peer": "", "ServiceName": {"Name": row.name}},
+        }
+    )
+
+
+def _packed_ip(offset: int) -> bytes:
+    return _IPV4_IN_16_BYTES + offset.to_bytes(4, "big")
+
+
+def _offset_in(body: Plain) -> int:
+    ip = body.get("IP")
+    packed = raw_bytes(ip) if isinstance(ip, str | bytes) else b""
+    offset = int.from_bytes(packed[-4:], "big") if len(packed) in (4, 16) else 0
+    return offset if offset <= OFFSET_MAX else 0
+
+
+def _name_in(body: Plain) -> str:
+    value: Any = body
+    # Consul 1.11 and 1.12 have no ServiceName level.
+    for field in ("Service", "ServiceName", "Name"):
+        if isinstance(value, dict):
+            value = cast(Plain, value).get(field, value)
+    return value if isinstance(value, str) else ""

@@ -1,0 +1,78 @@
+"""Recognize the snapshot records of features that pyconsul lacks.
+
+A restore keeps these records apart from the tables, so that no query can return them.
+Every later snapshot contains them unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from pyconsul.state.commands import PREPARED_QUERY, RECORD_NAMES, REGISTER
+from pyconsul.state.snapshot_records import RECORD_LIMIT
+from pyconsul.state.tables import virtual_ips
+from pyconsul.state.tables.config_entries import CONFIG_ENTRY
+from pyconsul.types.config_entry_kinds import KINDS
+from pyconsul.types.gomsgpack import Plain, raw_bytes, unpack_stream
+
+ENTERPRISE_TYPES = range(64, 128)
+NAMESPACE, PARTITION = 65, 69
+FREED_VIRTUAL_IPS = "freed virtual IPs"
+
+_NAMES = {
+    35: "cluster peerings",
+    38: "trust bundles of peers",
+    40: "secrets of peerings",
+    42: "experimental resources",
+    NAMESPACE: "Enterprise namespaces",
+    PARTITION: "Enterprise admin partitions",
+}
+UNUSED_TYPES = {
+    **{n: f"records of type {RECORD_NAMES.get(n, n)}" for n in range(34, 44)},
+    **{n: f"Enterprise records of type {n}" for n in ENTERPRISE_TYPES},
+    **_NAMES,
+}
+"""Maps each record type that is never used to a description of its records."""
+PARTLY_USED_TYPES = frozenset(
+    (REGISTER, PREPARED_QUERY, CONFIG_ENTRY, *virtual_ips.RECORD_TYPES)
+)
+"""The record types for which ``describe_unused`` must see the body."""
+
+
+def describe_unused(number: int, body: Any) -> str:
+    """Return a plural noun phrase for an unused record, or ``""`` if it is used.
+
+    ``number`` is one of ``PARTLY_USED_TYPES``, and ``body`` is the decoded record.
+    """
+    if number == CONFIG_ENTRY:
+        kind = _entry_kind(body)
+        return "" if kind is None or kind in KINDS else f"{kind} config entries"
+    fields = as_map(body)
+    if number == REGISTER:
+        service, check = as_map(fields.get("Service")), as_map(fields.get("Check"))
+        if any(one.get("PeerName") for one in (fields, service, check)):
+            what = "service instances" if service else "checks" if check else "nodes"
+            return f"{what} imported from peers"
+    elif number == PREPARED_QUERY:
+        if as_map(fields.get("Service")).get("Peer"):
+            return "prepared queries for services of peers"
+    elif as_map(fields.get("Service")).get("Peer"):
+        return "virtual IPs of services of peers"
+    elif not virtual_ips.is_readable(number, fields):
+        return f"unreadable records of type {RECORD_NAMES[number]}"
+    elif number == virtual_ips.FREE_VIRTUAL_IP and not fields.get("IsCounter"):
+        return FREED_VIRTUAL_IPS
+    return ""
+
+
+def as_map(value: Any) -> Plain:
+    """Return ``value`` if it is a decoded map, and otherwise an empty dict."""
+    return cast(Plain, value) if isinstance(value, dict) else {}
+
+
+def _entry_kind(body: Any) -> str | None:
+    """Return the kind of a config entry record, or ``None`` if it is malformed."""
+    if not isinstance(body, str | bytes) or not body:
+        return None
+    kind = next(unpack_stream([raw_bytes(body)], RECORD_LIMIT))
+    return kind if isinstance(kind, str) else None

@@ -1,0 +1,64 @@
+"""Build snapshots with the records of Consul 1.11 to 1.22."""
+
+from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive
+from pyconsul.types.gomsgpack import pack
+
+
+def record(number, body):
+    return bytes([number]) + pack(body)
+
+
+def state_of(*records):
+    return pack({"LastIndex": 50}) + b"".join(records)
+
+
+def archive_of(*records):
+    return write_archive(SnapshotMeta(index=50, term=2), state_of(*records))
+
+
+def entry(kind, name, **fields):
+    request = {"Entry": {"Kind": kind, "Name": name, **fields}}
+    return record(22, pack(kind) + pack(request))
+
+
+def instance(node, name, peer="", **fields):
+    service = {"ID": name, "Service": name, "PeerName": peer, **fields}
+    body = {"Node": node, "Address": "127.0.0.2", "PeerName": peer, "Service": service}
+    return record(0, body | {"ModifyIndex": 5})
+
+
+def packed_ip(offset):
+    return bytes(10) + b"\xff\xff" + offset.to_bytes(4, "big")
+
+
+def virtual_ip(name, offset, peer="", **fields):
+    service = {"Peer": peer, "ServiceName": {"Name": name}}
+    return record(32, {"IP": packed_ip(offset), "Service": service, **fields})
+
+
+def _bound_gateway():
+    """Return an entry whose ``Services`` map has a map as its key."""
+    services = b"\x81" + pack({"Name": "shop"}) + pack([{"Kind": "http-route"}])
+    fields = b"\x82" + pack("Name") + pack("edge") + pack("Services") + services
+    return record(22, pack("bound-api-gateway") + b"\x81" + pack("Entry") + fields)
+
+
+UNUSED = {
+    "bound-api-gateway config entries": _bound_gateway(),
+    "jwt-provider config entries": entry("jwt-provider", "okta"),
+    "nodes imported from peers": record(0, {"Node": "here", "PeerName": "east"}),
+    "service instances imported from peers": instance("there", "till", "east"),
+    "checks imported from peers": record(
+        0, {"Node": "here", "PeerName": "east", "Check": {"CheckID": "c"}}
+    ),
+    "prepared queries for services of peers": record(
+        7, {"ID": "q", "Service": {"Service": "till", "Peer": "east"}}
+    ),
+    "virtual IPs of services of peers": virtual_ip("till", 9, "east"),
+    "unreadable records of type ServiceVirtualIP": record(32, {"IP": 1}),
+    "cluster peerings": record(35, b"\x0a\x02\xff\xfe"),
+    "Enterprise namespaces": record(65, {"Name": "default", "Partition": "default"}),
+    "Enterprise admin partitions": record(69, b"\x0a\x07default"),
+    "Enterprise records of type 70": b"\x46\x81" + pack({"a": 1}) + b"\xcd\x00\x01",
+}
+"""One record for each description in the report."""

@@ -1,0 +1,135 @@
+"""Snapshots of Consul 1.11 to 1.22 and of Consul Enterprise."""
+
+import io
+import json
+
+import pytest
+from newer_snapshots import (
+    UNUSED,
+    archive_of,
+    entry,
+    instance,
+    record,
+    state_of,
+    virtual_ip,
+)
+from state_help import image
+
+from pyconsul.state.snapshot_inspect import plain, records
+from pyconsul.state.snapshot_report import SnapshotReport, report_archive
+from pyconsul.state.store import StateStore
+from pyconsul.types.gomsgpack import pack, split_values
+
+ENTERPRISE = UNUSED["Enterprise namespaces"]
+
+
+def restored(*found):
+    store = StateStore()
+    store.restore([state_of(*found)])
+    return store
+
+
+def report(*found):
+    return report_archive(io.BytesIO(archive_of(*found)))
+
+
+def policy(rules):
+    return record(19, {"ID": "p", "Name": "team", "Rules": rules})
+
+
+def test_values_are_split_at_any_chunk_boundary():
+    values = [pack({"a": [1, "x" * 40]}), b"\x07", pack("y" * 70_000), pack(None)]
+    data = b"".join(values)
+    for size in (7, 1000, len(data)):
+        chunks = [data[at : at + size] for at in range(0, len(data), size)]
+        assert [*split_values(chunks, 1 << 20)] == values
+
+
+def test_unused_records_are_invisible_and_are_written_again_unchanged():
+    store = restored(*UNUSED.values(), instance("here", "till"))
+    [row] = store.check_service_nodes("till").value
+    assert (row.record.node.address, row.record.checks or []) == ("127.0.0.2", [])
+    assert len(store.nodes().value) == 1
+    assert store.config_entries().value == store.prepared_queries().value == []
+    written = image(store)
+    assert all(written.count(one) == 1 for one in UNUSED.values())
+    store.restore([written])
+    assert image(store) == written
+
+
+def test_every_unused_record_is_counted_and_can_be_decoded():
+    found = report(*UNUSED.values(), *UNUSED.values())
+    assert found.without_effect == dict.fromkeys(UNUSED, 2)
+    assert (found.rejections, found.needs_newer_servers) == ([], True)
+    shown = json.dumps([plain(one) for one in records([state_of(*UNUSED.values())])])
+    assert "http-route" in shown
+    assert '"IP": "0.0.0.9"' in shown
+
+
+def test_settings_without_effect_are_counted_once_per_record():
+    sources = [{"Name": name, "Action": "allow", "Peer": "east"} for name in "ab"]
+    found = report(
+        entry("service-intentions", "db", Sources=sources, Hash=7),
+        entry("service-defaults", "db", MaxInboundConnections=1, Namespace="default"),
+        instance("n", "p", Proxy={"Upstreams": [{"DestinationPeer": "east"}]}),
+        record(27, {"Name": "aws", "Type": "aws-iam"}),
+        policy('namespace "default" { key_prefix "" { policy = "read" } }'),
+        virtual_ip("db", 1, ManualIPs=["127.0.0.9"]),
+    )
+    assert found.without_effect == {
+        "Sources.Peer in service-intentions config entries": 1,
+        "Upstreams.DestinationPeer in proxy registrations": 1,
+        "aws-iam auth methods": 1,
+        "namespace and partition blocks in ACL policies": 1,
+        "ManualIPs in virtual IPs": 1,
+    }
+
+
+def test_an_ordinary_snapshot_has_an_empty_report():
+    found = report(instance("n", "web"), record(2, {"Key": "a", "Value": "Namespace"}))
+    assert found == SnapshotReport({}, [], needs_newer_servers=False)
+
+
+@pytest.mark.parametrize(
+    ("found", "reason"),
+    [
+        (
+            record(65, {"Name": "team"}),
+            "namespaces other than the default one ('team')",
+        ),
+        (record(69, {"Name": "eu"}), "admin partitions other than the default one"),
+        (record(69, b"\x0a\x02eu\x12\x00"), "('eu')"),
+        (record(2, {"Key": "a", "Namespace": "team"}), "('team')"),
+        (instance("n", "web", Namespace="team"), "('team')"),
+        (entry("service-defaults", "web", Partition="eu"), "('eu')"),
+        (policy('namespace_prefix "" { key "a" { policy = "deny" } }'), "deny rules"),
+        (
+            entry("service-intentions", "*") + entry("service-intentions", "*"),
+            'both "*/*" and "default/*"',
+        ),
+    ],
+)
+def test_an_enterprise_snapshot_that_would_change_meaning_is_rejected(found, reason):
+    [rejection] = report(ENTERPRISE, found).rejections
+    assert reason in rejection
+
+
+def test_an_intention_for_all_namespaces_applies_to_the_default_one():
+    sources = [{"Name": "*", "Namespace": "*", "Action": "deny"}]
+    deny_all = entry("service-intentions", "*", Namespace="*", Sources=sources)
+    assert report(ENTERPRISE, deny_all).rejections == []
+    [intention] = restored(ENTERPRISE, deny_all).intentions().value
+    assert (intention.source_name, intention.action) == ("*", "deny")
+
+
+def test_indexes_of_the_local_peer_are_used_and_those_of_other_peers_are_not():
+    indexes = {
+        "peer.~:service.Web": 40,
+        "peer.~:nodes": 41,
+        "peer.east:service.web": 45,
+    }
+    found = [record(16, {"Key": key, "Value": value}) for key, value in indexes.items()]
+    store = restored(instance("n", "Web", ModifyIndex=20), *found)
+    for _ in range(2):
+        assert (store.service_nodes("web").index, store.nodes().index) == (40, 41)
+        store.restore([image(store)])
