@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
+from pyconsul.agent.metrics.catalog import SECTIONS
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import METHODS
 from pyconsul.config import key_table
@@ -33,6 +34,16 @@ TOOLS_INTRO = """
 ## Tool and client library limits
 
 When one of these limits is exceeded, the program returns an error or logs a message.
+"""
+METRICS = """\
+# Metrics
+
+This page is generated from `agent/metrics/catalog.py` by `make docs`.
+[Monitoring and alerts](../how-to/operate/monitoring.md) explains how to collect them.
+
+The tables omit the `consul.` prefix. Labels are shown in braces, and timers are in
+milliseconds. In Prometheus, `.` and `-` become `_`, and timers and samples are
+summaries. On Linux, the Prometheus output also has the standard `process_*` metrics.
 """
 RPC_METHODS = """\
 # RPC methods
@@ -106,6 +117,17 @@ def _format_value(name: str, value: int) -> str:
     return f"{value} bytes"
 
 
+def metrics() -> str:
+    """Return the Markdown for the metrics reference."""
+    page = METRICS
+    for title, declarations in SECTIONS.items():
+        page += f"\n## {title}\n\n| Name | Type | Description |\n|---|---|---|\n"
+        for name, (kind, text, labels) in declarations.items():
+            braces = f" `{{{', '.join(labels)}}}`" if labels else ""
+            page += f"| `{name}`{braces} | {kind} | {text} |\n"
+    return page
+
+
 def rpc_methods() -> str:
     """Return the Markdown for the list of RPC methods."""
     rows = [
@@ -140,6 +162,7 @@ PAGES = {
     "design/rpc-methods.md": rpc_methods,
     "reference/configuration-keys.md": key_table.table,
     "reference/limits.md": limits,
+    "reference/metrics.md": metrics,
 }
 
 if __name__ == "__main__":

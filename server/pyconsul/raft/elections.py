@@ -23,6 +23,8 @@ def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
     node.reset_election_timer()
     node.leader_id = ""
     node.votes = {}
+    if pre or node.role is not Role.PRE_CANDIDATE:
+        node.elections += 1
     if pre:
         node.role = Role.PRE_CANDIDATE
         term = node.term + 1

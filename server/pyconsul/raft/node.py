@@ -57,6 +57,8 @@ class Node:
         self.leadership: Leadership | None = None
         self.snapshot = snapshot
         self.last_leader_contact: float | None = None
+        self.elections = 0
+        """The number of elections started; a pre-vote and its vote count as one."""
         self._configurations = list(configurations) or [(0, Configuration())]
         self._rng = rng
         self.now = now

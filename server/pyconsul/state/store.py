@@ -372,6 +372,13 @@ class StateStore:
         return {
             "nodes": len(catalog.nodes),
             "services": len(catalog.groups),
+            "service_instances": sum(len(g.members) for g in catalog.groups.values()),
+            "billable_service_instances": sum(
+                not instance.svc.kind
+                for name, group in catalog.groups.items()
+                if name != "consul"
+                for instance in group.members.values()
+            ),
             "kv_entries": len(tables.kv.rows),
             "sessions": len(tables.sessions),
             "prepared_queries": len(tables.queries),

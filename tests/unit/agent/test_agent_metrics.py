@@ -370,3 +370,33 @@ def test_requests_are_told_apart_by_route_not_by_key() -> None:
     assert sample["Name"] == "consul.api.http"
     assert sample["Labels"] == {"method": "GET", "path": "v1_kv_"}
     assert (sample["Count"], sample["Sum"]) == (2, 1000.0)
+
+
+def test_json_has_gauges_under_both_names_without_a_sink() -> None:
+    for disabled, names in ((False, ["x", "machine.x"]), (True, ["x"])):
+        measured = telemetry(Clock(), prefix="", disable_hostname=disabled)
+        measured.metrics.gauge("x", 1)
+        found = shown(measured.view(), "Gauges")
+        assert [
+            name for name in found if name.endswith("x") and "limits" not in name
+        ] == names
+
+
+def test_prometheus_has_a_declared_counter_before_its_first_event() -> None:
+    measured = telemetry(Clock(), retention_intervals=1)
+    measured.metrics.counter("raft.state.candidate")
+    assert "\nconsul_raft_state_candidate 0\n" in (measured.prometheus() or "")
+
+
+def test_a_client_counts_failed_reads_but_not_cancelled_ones() -> None:
+    async def run() -> Metrics:
+        metrics, inner = Metrics(), _Inner()
+        caller = MeteredCaller(inner, metrics, "client.rpc", float, all_failures=True)
+        for end in (lambda f: f.set_exception(ConsulError("no")), Future.cancel):
+            inner.waiting = asyncio.get_running_loop().create_future()
+            caller.call("KVS.Get", None)
+            end(inner.waiting)
+        await asyncio.sleep(0)
+        return metrics
+
+    assert asyncio.run(run()).counter("client.rpc.failed").total == 1

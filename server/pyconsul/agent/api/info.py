@@ -270,6 +270,8 @@ class FullAgent(Agent):
     # -- telemetry
 
     def _measure(self, metrics: Metrics) -> None:
+        version = (("version", self.config.version), ("pre_release", ""))
+        metrics.gauge("version", 1, (*version, ("pyconsul", __version__)))
         for name, count in self.counts().items():
             metrics.gauge(f"agent.{name}", count)
         gate = self.check_gate

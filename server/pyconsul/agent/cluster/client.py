@@ -20,7 +20,7 @@ from pyconsul.calls.views.registry import ViewRegistry
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.leader.gossip_pools import server_of
 from pyconsul.net.gossip.pool import GossipPool
-from pyconsul.net.rpc.client_caller import ClientCaller
+from pyconsul.net.rpc.client_caller import RATE, ClientCaller
 from pyconsul.net.rpc.client_snapshots import ClientSnapshots
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.snapshots import SnapshotClient
@@ -162,7 +162,8 @@ class ClientDelegate:
             metrics.gauge("client.view_bytes", self._registry.size_bytes)
 
         collectors.collectors.append(collect)
-        metered = collectors.metered(self.caller, "client.rpc")
+        collectors.add_limit_counter("client.rpc.exceeded", RATE)
+        metered = collectors.metered(self.caller, "client.rpc", all_failures=True)
         if self.views is None:
             return metered
         self.views.servers = metered

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import time
 from asyncio import Future
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -28,12 +29,12 @@ from pyconsul.agent.cluster.dropped_records import report_dropped
 from pyconsul.agent.cluster.first_tokens import first_tokens
 from pyconsul.agent.cluster.log_rules import LogRules
 from pyconsul.agent.metrics.collectors import Collectors
-from pyconsul.agent.metrics.gauges import RaftGauges
+from pyconsul.agent.metrics.raft_gauges import RaftGauges
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.telemetry import limit
 from pyconsul.agent.tls_files import AgentTls, tls_files
 from pyconsul.calls.acl_cache import CachingAclResolver
-from pyconsul.calls.rate_limit import RequestLimits
+from pyconsul.calls.rate_limit import RATE, RequestLimits
 from pyconsul.config.addresses import ANY
 from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.config.tls import issues_agent_certificates
@@ -44,6 +45,7 @@ from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.bootstrap import Bootstrap
 from pyconsul.endpoints.leader.gossip_pools import join_host_port, server_of
 from pyconsul.endpoints.server import Server
+from pyconsul.lib.pem_expiry import earliest_expiry
 from pyconsul.net.disk.store import LogStore, MemoryStore
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.net.gossip.pool import GossipPool
@@ -402,10 +404,9 @@ class ServerDelegate:
         """
         driver, server = self.driver, self.server
         collectors.collectors.append(
-            RaftGauges(driver.stats, lambda: driver.is_leader, driver.last_contact_ms)
+            RaftGauges(collectors.metrics, driver, self._config.data_dir)
         )
-        driver.on_leader_change.append(RaftGauges.on_leader_change(collectors.metrics))
-        driver.waiting.on_commit = collectors.metrics.samples("raft.commitTime").add
+        collectors.add_limit_counter("rpc.rate_limit.exceeded", RATE)
         service = self.rpc_server.service
         service.caller = collectors.metered(service.caller, "rpc.request")
 
@@ -432,9 +433,21 @@ class ServerDelegate:
                 health = server.cluster.autopilot.health()
                 gauge("autopilot.healthy", int(health.healthy))
                 gauge("autopilot.failure_tolerance", health.failure_tolerance)
+                self._collect_ca_expiry(metrics)
 
         collectors.collectors.append(collect)
         return collectors.metered(server, "rpc.local")
+
+    def _collect_ca_expiry(self, metrics: Metrics) -> None:
+        def seconds_left(pem: str) -> int:
+            return int(earliest_expiry(pem.encode()) - time.time())
+
+        # The mesh might be disabled, or its CA not initialized yet.
+        with contextlib.suppress(ConsulError, ValueError):
+            root = self.server.ca.active_root().root_cert
+            metrics.gauge("mesh.active-root-ca.expiry", seconds_left(root))
+            signing = self.server.ca.signer().certificate
+            metrics.gauge("mesh.active-signing-ca.expiry", seconds_left(signing))
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC limits and Raft snapshot settings."""

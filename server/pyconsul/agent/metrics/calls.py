@@ -32,7 +32,8 @@ class MeteredCaller:
     """Wraps an RPC ``Caller`` to record metrics for its calls.
 
     All calls are counted. Durations are recorded only for the methods listed in
-    ``TIMED``.
+    ``TIMED``. So are failures, unless ``all_failures`` is set: a server does not
+    spend time on watching each of its reads.
     """
 
     def __init__(
@@ -41,9 +42,12 @@ class MeteredCaller:
         metrics: Metrics,
         name: str,
         clock: Callable[[], float],
+        *,
+        all_failures: bool = False,
     ) -> None:
         self._inner = inner
         self._clock = clock
+        self._all_failures = all_failures
         self._all = metrics.counter(name)
         self._failed = metrics.counter(f"{name}.failed")
         self._timed = {
@@ -54,7 +58,7 @@ class MeteredCaller:
         """Forward an RPC call to the wrapped caller and record its metrics."""
         self._all.add()
         series = self._timed.get(method)
-        if series is None:
+        if series is None and not self._all_failures:
             return self._inner.call(method, args)
         started = self._clock()
         try:
@@ -62,11 +66,19 @@ class MeteredCaller:
         except Exception:
             self._failed.add()
             raise
-        if isinstance(reply, Reply):
+        if series is None:
+            if not isinstance(reply, Reply):
+                when_done(reply, self._count_failure)
+        elif isinstance(reply, Reply):
             series.add((self._clock() - started) * 1000)
         else:
             when_done(reply, _Ended(self, series, started))
         return reply
+
+    def _count_failure(self, done: Future[Reply]) -> None:
+        # Clients routinely cancel blocking queries, which is not a failure.
+        if not done.cancelled() and done.exception() is not None:
+            self._failed.add()
 
     def ended(self, series: Series, started: float, done: Future[Reply]) -> None:
         """Record the metrics of an RPC call after its future ``done`` has completed.

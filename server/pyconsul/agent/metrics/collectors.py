@@ -25,6 +25,7 @@ from pyconsul.http.wire.slow_clients import UNREAD
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.types.messages import Caller
+from pyconsul_client.limits import Limit
 
 ROUTES_MAX = 512
 """The maximum number of HTTP method and route pairs with their own metric series."""
@@ -41,11 +42,27 @@ class Collectors:
         self.subscribers: Callable[[], int] = lambda: 0
         """Returns how many blocking queries wait for an identical query's result."""
 
-    def metered(self, caller: Caller, name: str) -> Caller:
+    def metered(
+        self, caller: Caller, name: str, *, all_failures: bool = False
+    ) -> Caller:
         """Return ``caller`` in a wrapper that counts its RPC calls in the metric
         ``name``.
         """
-        return MeteredCaller(caller, self.metrics, name, time.perf_counter)
+        return MeteredCaller(
+            caller, self.metrics, name, time.perf_counter, all_failures=all_failures
+        )
+
+    def add_limit_counter(self, name: str, source: Limit) -> None:
+        """Count in the metric ``name`` how often the limit ``source`` is reached."""
+        counter, seen = self.metrics.counter(name), source.times
+
+        def collect(metrics: Metrics) -> None:
+            nonlocal seen
+            if source.times > seen:
+                counter.add_many(source.times - seen, 1.0)
+            seen = source.times
+
+        self.collectors.append(collect)
 
     def add_pools(
         self,

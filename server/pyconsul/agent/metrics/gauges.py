@@ -1,4 +1,4 @@
-"""Gauges for the process, gossip pools and Raft, polled once per interval."""
+"""Gauges for the process and the gossip pools, polled once per interval."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Process:
 
     def __init__(self, metrics: Metrics) -> None:
         self._pauses = metrics.samples("runtime.gc_pause_ns")
-        self._started = 0
+        self._started = self._paused_ns = 0
         self._callback = self._collected
         gc.callbacks.append(self._callback)
 
@@ -47,7 +47,9 @@ class Process:
         if phase == "start":
             self._started = time.perf_counter_ns()
         elif self._started:
-            self._pauses.add(time.perf_counter_ns() - self._started)
+            pause_ns = time.perf_counter_ns() - self._started
+            self._pauses.add(pause_ns)
+            self._paused_ns += pause_ns
 
     def __call__(self, metrics: Metrics) -> None:
         """Set the process gauges."""
@@ -56,6 +58,7 @@ class Process:
         gauge("runtime.alloc_bytes", resident_bytes())
         gauge("runtime.sys_bytes", usage.ru_maxrss * 1024)
         gauge("runtime.cpu_seconds", usage.ru_utime + usage.ru_stime)
+        gauge("runtime.total_gc_pause_ns", self._paused_ns)
         collections = [row["collections"] for row in gc.get_stats()]
         gauge("runtime.total_gc_runs", sum(collections))
         try:
@@ -114,64 +117,18 @@ class MemberCounts:
     """Counts the membership events and user events of the LAN pool."""
 
     def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
+        self._changes = {
+            kind: metrics.counter(f"serf.member.{'left' if kind == 'leave' else kind}")
+            for kind in ("join", "leave", "failed", "update", "reap")
+        }
         self._events = metrics.counter("serf.events")
 
     def __call__(self, event: MemberEvent | UserEvent) -> None:
         """Add a gossip membership event or user event to the corresponding counter."""
         if isinstance(event, UserEvent):
             self._events.add()
-            return
-        name = "left" if event.kind == "leave" else event.kind
-        series = self._metrics.counter(f"serf.member.{name}")
-        series.add(len(event.members))
-
-
-class RaftGauges:
-    """Collects Raft metrics from the statistics that ``pyconsul info`` shows."""
-
-    def __init__(
-        self,
-        stats: Callable[[], Mapping[str, str]],
-        is_leader: Callable[[], bool],
-        contact_ms: Callable[[], int],
-    ) -> None:
-        self._stats = stats
-        self._is_leader = is_leader
-        self._contact_ms = contact_ms
-        self._applied = -1
-
-    def __call__(self, metrics: Metrics) -> None:
-        """Set the Raft gauges and count the entries applied since the last call."""
-        leads = self._is_leader()
-        metrics.gauge("server.isLeader", int(leads))
-        stats = self._stats()
-
-        def value(key: str) -> float:
-            text = stats.get(key, "")
-            return float(text) if text.isdigit() else 0.0
-
-        for name in ("applied_index", "commit_index", "last_log_index", "term"):
-            metrics.gauge(f"raft.{name}", value(name))
-        metrics.gauge("raft.last_index", value("last_log_index"))
-        metrics.gauge("raft.fsm.pending", value("fsm_pending"))
-        metrics.gauge("raft.peers", value("num_peers") + 1)
-        applied = int(value("applied_index"))
-        if 0 <= self._applied < applied:
-            metrics.counter("raft.apply").add(applied - self._applied)
-        self._applied = applied
-        if not leads:
-            metrics.samples("raft.follower.lastContact").add(self._contact_ms())
-
-    @staticmethod
-    def on_leader_change(metrics: Metrics) -> Callable[[bool], None]:
-        """Return a callback that counts this server's leadership gains and losses.
-
-        The counters are ``raft.state.leader`` and ``raft.state.follower``.
-        """
-        gained = metrics.counter("raft.state.leader")
-        lost = metrics.counter("raft.state.follower")
-        return lambda leads: (gained if leads else lost).add()
+        else:
+            self._changes[event.kind].add(len(event.members))
 
 
 def member_gauges(members: Callable[[], list[Mapping[str, str]]]) -> Collector:

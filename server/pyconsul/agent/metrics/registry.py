@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul_client.limits import Limit
 
 INTERVAL_S = 10
@@ -161,6 +162,8 @@ class Metrics:
         self._counters: dict[Key, Series] = {}
         self._samples: dict[Key, Series] = {}
         self._gauges: dict[Key, float] = {}
+        self.usage: dict[str, tuple[float, float]] = {}
+        """The usage and the maximum of each limit, whatever the name filter allows."""
 
     def __len__(self) -> int:
         return len(self._counters) + len(self._samples) + len(self._gauges)
@@ -193,6 +196,14 @@ class Metrics:
             for (name, labels), value in gauges:
                 bare = self._prefix + name.removeprefix(self._gauge_prefix)
                 yield (bare, labels), value
+
+    def with_host(
+        self, gauges: Iterable[tuple[Key, float]], host: str
+    ) -> Iterator[tuple[Key, float]]:
+        """Yield a copy of each gauge with ``host`` inserted after the prefix."""
+        for (name, labels), value in gauges:
+            bare = name.removeprefix(self._prefix)
+            yield (f"{self._prefix}{host}.{bare}", labels), value
 
     def counter(self, name: str, labels: Labels = ()) -> Series:
         """Return the counter with this name and labels, creating it if needed."""
@@ -253,13 +264,24 @@ class Metrics:
         is included if it was updated in the interval with the number ``since`` or in a
         later interval. The result is two lists: (key, total) for each counter, and
         (key, count, sum) for each sample series.
+
+        A declared series without labels is always included. Prometheus cannot compute
+        the increase of a counter that first appears with its first event.
         """
 
         def recent(table: dict[Key, Series]) -> list[Series]:
             shown = [
                 one
                 for one in table.values()
-                if one.shown and (one.count or (one.all_count and one.updated >= since))
+                if one.shown
+                and (
+                    one.count
+                    or (one.all_count and one.updated >= since)
+                    or (
+                        not one.key[1]
+                        and one.key[0].removeprefix(self._prefix) in METRICS
+                    )
+                )
             ]
             return sorted(shown, key=lambda one: one.key)
 

@@ -13,6 +13,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from pyconsul.agent.logs.output import Sink as Stream
@@ -56,11 +57,10 @@ class Telemetry:
         self.settings = settings
         name_filter, problems = settings.name_filter()
         _warn(problems)
-        if not settings.names_host:
-            host = ""
-        elif host is None:
-            host = socket.gethostname()
-        self.metrics = Metrics(settings.prefix, host, name_filter)
+        self._host = socket.gethostname() if host is None else host
+        self.metrics = Metrics(
+            settings.prefix, self._host if settings.names_host else "", name_filter
+        )
         self.collectors: list[Collector] = [self._collect_limits]
         self._clock = clock
         self._number = self._now()
@@ -117,7 +117,7 @@ class Telemetry:
         ended = self._last = self.metrics.rotate(self._number)
         self._number = self._now()
         if self._streams:
-            text = json.dumps(json_view(ended), indent=4).encode() + b"\n"
+            text = json.dumps(self._json(ended), indent=4).encode() + b"\n"
             for stream in list(self._streams):
                 stream.write(text)
         if self._sinks and (self._sending is None or self._sending.done()):
@@ -169,7 +169,19 @@ class Telemetry:
         if shown is None:
             self._collect()
             shown = self.metrics.snapshot(self._number)
-        return json_view(shown)
+        return self._json(shown)
+
+    def _json(self, interval: Interval) -> dict[str, Any]:
+        if not (self.settings.names_host or self.settings.disable_hostname):
+            # Consul 1.18 added the host name here. Scripts still read the short names.
+            named = self.metrics.with_host(interval.gauges, self._host)
+            interval = replace(interval, gauges=[*interval.gauges, *named])
+        return json_view(interval)
+
+    def limit_usage(self) -> dict[str, tuple[float, float]]:
+        """Return the current usage and the maximum of each limit, by name."""
+        self._collect()
+        return self.metrics.usage
 
     def prometheus(self) -> str | None:
         """Return the metrics in Prometheus format, or ``None`` if Prometheus is
@@ -206,6 +218,7 @@ def limit(metrics: Metrics, name: str, used: float, most: float) -> None:
     The gauge ``limits.used`` is set to ``used``. The gauge ``limits.max`` is set to
     ``most``, which is 0 if the resource is unlimited.
     """
+    metrics.usage[name] = used, +most
     labels = (("limit", name),)
     metrics.gauge("limits.used", used, labels)
     # unary plus turns a Limit into a plain number for JSON

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.connections import Read, Receiver
+from pyconsul.net.raft.meters import RaftMeters
 from pyconsul.net.raft.pending import PendingFutures
 from pyconsul.net.raft.snapshots import (
     SLICE_SECONDS,
@@ -32,6 +33,8 @@ from pyconsul.raft.messages import (
     COMMAND,
     ConfigurationError,
     Entry,
+    HeartbeatRequest,
+    HeartbeatResponse,
     Message,
     NotLeaderError,
     Ready,
@@ -107,7 +110,8 @@ class RaftPump:
         self.node_id = node_id
         self.core: Raft | None = None
         self._transport = transport
-        self._snapshots = RaftSnapshots(self, store, fsm, limits, clock)
+        self.meters = RaftMeters()
+        self._snapshots = RaftSnapshots(self, store, fsm, limits, clock, self.meters)
         self._clock = clock
         self._failed: ConsulError | None = None
         self._stalled: ConsulError | None = None
@@ -139,6 +143,11 @@ class RaftPump:
         if core is None or self._failed is not None or not core.leader_id:
             return ""
         return self._address_of(core, core.leader_id)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether log writes wait for disk space or file descriptors."""
+        return self._stalled is not None
 
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
@@ -273,10 +282,11 @@ class RaftPump:
             self._release_reads()
         if ready.must_persist():
             self._in_flight.append(ready)
+            began = time.perf_counter()
             if self.store.durable:
-                done = partial(self._call_on_loop, self._on_durable, ready)
+                done = partial(self._call_on_loop, self._on_durable, ready, began)
             else:
-                done = partial(self._on_durable, ready)
+                done = partial(self._on_durable, ready, began)
             self.store.submit(ready.hard_state, ready.entries, done)
         elif ready.after_persist:
             if self._in_flight:
@@ -290,7 +300,7 @@ class RaftPump:
         except RuntimeError:
             pass  # The loop was closed without stop(), so there is no waiter.
 
-    def _on_durable(self, ready: Ready, error: OSError | None) -> None:
+    def _on_durable(self, ready: Ready, began: float, error: OSError | None) -> None:
         core = self.core
         if core is None or self._failed is not None:
             return
@@ -298,6 +308,8 @@ class RaftPump:
         if error is not None:
             self.fail(ConsulError(f"raft: the log cannot be written: {error}"))
             return
+        if self.is_leader:
+            self.meters.on_log_written((time.perf_counter() - began) * 1000)
         try:
             core.persisted(ready)
         except Exception as raised:
@@ -333,6 +345,7 @@ class RaftPump:
         self.schedule()
 
     def _apply(self, core: Raft, deadline: float) -> None:
+        began = time.perf_counter()
         entries = self._applying
         at = self._apply_at
         stop = len(entries)
@@ -371,6 +384,7 @@ class RaftPump:
                 results.append((future, result))
             if not at & 15 and time.perf_counter() >= deadline:
                 break
+        self.meters.apply_s += time.perf_counter() - began
         self._snapshots.applied_bytes += size
         self._apply_at = at
         core.applied_to(entries[at - 1].index)
@@ -424,6 +438,7 @@ class RaftPump:
         if leads == self.is_leader:
             return
         self.is_leader = leads
+        self.meters.leadership_changed()
         for callback in list(self.on_leader_change):
             try:
                 callback(leads)
@@ -507,6 +522,8 @@ class RaftPump:
             if isinstance(message, SnapshotRequest):
                 self._start(self._snapshots.send(transport, address, message))
             elif message.tag or address:
+                if type(message) is HeartbeatRequest:
+                    self.meters.heartbeat_sent(message.target, self._clock())
                 transport.send(address, message)
 
     def _address_of(self, core: Raft, server_id: str) -> str:
@@ -528,8 +545,11 @@ class RaftPump:
             if len(self._callers) >= MAX_CALLERS:
                 self._callers.clear()
             self._callers[message.sender] = address
+        now = self._clock()
+        if type(message) is HeartbeatResponse:
+            self.meters.heartbeat_answered(message.sender, now)
         try:
-            core.step(message, self._clock())
+            core.step(message, now)
         except (CorruptLogError, OSError) as error:
             self._crashed(error)
         self.schedule()

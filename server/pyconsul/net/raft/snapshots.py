@@ -19,6 +19,7 @@ import msgspec
 
 from pyconsul.net.disk.snapshots import SnapshotWriter
 from pyconsul.net.disk.store import RETRY_S, TEMPORARY_ERRORS, LogStore
+from pyconsul.net.raft.meters import RaftMeters
 from pyconsul.raft.core import Raft
 from pyconsul.raft.messages import (
     Message,
@@ -177,6 +178,7 @@ class RaftSnapshots:
         fsm: Fsm,
         limits: SnapshotLimits,
         clock: Callable[[], float],
+        meters: RaftMeters,
     ) -> None:
         self.applied_bytes = 0
         """Command bytes applied since the last snapshot."""
@@ -187,7 +189,8 @@ class RaftSnapshots:
         self._fsm = fsm
         self.limits = limits
         self._clock = clock
-        self._taken_at = clock()
+        self._meters = meters
+        self._taken_at = self._receive_began = clock()
         self._taking: asyncio.Task[None] | None = None
         self._sending: set[str] = set()
         self._receiving = False
@@ -324,6 +327,7 @@ class RaftSnapshots:
         if core is None or self._receiving or core.held:
             raise ConsulError("a snapshot is being received or installed already")
         self._receiving = True
+        self._receive_began = self._clock()
         writer: SnapshotWriter | None = None
         try:
             current = message.term >= core.term
@@ -378,6 +382,7 @@ class RaftSnapshots:
             self._host.fail(ConsulError(text))
             return False
         self.applied_bytes = 0
+        self._meters.on_snapshot_installed((self._clock() - self._receive_began) * 1000)
         self._notify_restored()
         return True
 
@@ -396,6 +401,7 @@ class RaftSnapshots:
 
     async def prepare_restore(self, meta: SnapshotMeta) -> _SwapState:
         """Load a stored snapshot; return a function that installs it in the FSM."""
+        began = self._clock()
         chunks = await _with_retry(partial(self._store.snapshots.read, meta))
         if isinstance(self._fsm, PreparingFsm):
             # Garbage collection passes over the new objects would block the loop.
@@ -404,6 +410,7 @@ class RaftSnapshots:
                 return await asyncio.to_thread(self._fsm.prepare, chunks)
             finally:
                 gc.enable()
+                self._meters.last_restore_s = self._clock() - began
         return partial(self._fsm.restore, chunks)
 
     # --- archives ---

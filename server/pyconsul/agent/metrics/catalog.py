@@ -1,0 +1,264 @@
+"""The declaration of every metric that an agent emits.
+
+To add a metric, add a row here, record it with ``Metrics.gauge``, ``counter`` or
+``samples``, and run ``make docs``. A package below ``agent`` exposes a number or a
+callback, and a collector in ``agent`` records it. A test fails if the code emits a
+metric that is not declared.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+Kind = Literal["Gauge", "Counter", "Timer", "Sample"]
+
+
+class Declared(NamedTuple):
+    """A metric's type, its description in Markdown, and its label names."""
+
+    kind: Kind
+    text: str
+    labels: tuple[str, ...]
+
+
+def _gauge(text: str, *labels: str) -> Declared:
+    return Declared("Gauge", text, labels)
+
+
+def _counter(text: str, *labels: str) -> Declared:
+    return Declared("Counter", text, labels)
+
+
+def _timer(text: str, *labels: str) -> Declared:
+    return Declared("Timer", text, labels)
+
+
+def _sample(text: str, *labels: str) -> Declared:
+    return Declared("Sample", text, labels)
+
+
+_REQUESTS = {
+    "api.http": _timer(
+        "Time from the first byte of an HTTP request to the response. Every cached "
+        "response is counted, but only one in 256 is timed.",
+        "method",
+        "path",
+    ),
+    "http.connections": _gauge("Open HTTP connections."),
+    "http.kept_answers": _gauge("Responses in the HTTP response cache."),
+    "dns.domain_query": _timer(
+        "Duration of a DNS query. A burst of cached responses is timed as a whole.",
+        "node",
+    ),
+    "dns.ptr_query": _timer("Duration of a reverse DNS query.", "node"),
+    "dns.kept_answers": _gauge("Responses in the DNS response cache."),
+    "catalog.register": _timer("Duration of a catalog registration."),
+    "catalog.deregister": _timer("Duration of a catalog deregistration."),
+    "config_entry.apply": _timer("Duration of a config entry write."),
+    "config_entry.delete": _timer("Duration of a config entry deletion."),
+    "event.fire": _timer("Time to submit a user event."),
+    "intention.apply": _timer("Duration of an intention write."),
+    "kvs.apply": _timer("Duration of a KV write."),
+    "prepared-query.apply": _timer("Duration of a prepared query write."),
+    "prepared-query.execute": _timer("Duration of a prepared query execution."),
+    "session.apply": _timer("Time to create or destroy a session."),
+    "session.renew": _timer("Duration of a session renewal."),
+    "txn.apply": _timer("Duration of a transaction that writes."),
+    "txn.read": _timer("Duration of a read-only transaction."),
+}
+_CLIENTS = {
+    "client.rpc": _counter("RPC calls sent to the servers."),
+    "client.rpc.failed": _counter("RPC calls that failed, for any reason."),
+    "client.rpc.exceeded": _counter("RPC calls rejected by `limits.rpc_rate`."),
+    "client.known_servers": _gauge("Servers to which the agent can send RPC calls."),
+    "client.views": _gauge("Open [service views](../how-to/use/streaming.md)."),
+    "client.view_bytes": _gauge("Estimated memory of the service views, in bytes."),
+}
+_RPC = {
+    "rpc.request": _counter("Calls received on the RPC port."),
+    "rpc.request.failed": _counter("Timed calls, such as writes, that failed."),
+    "rpc.local": _counter("Calls from the server's own HTTP and DNS interfaces."),
+    "rpc.local.failed": _counter("Timed local calls, such as writes, that failed."),
+    "rpc.rate_limit.exceeded": _counter("Calls above `limits.request_limits`."),
+    "rpc.connections": _gauge("Open connections to the RPC port."),
+    "rpc.handshakes_waiting": _gauge("Connections that wait for a TLS handshake."),
+    "rpc.calls_waiting": _gauge("Received calls that have no reply yet."),
+    "rpc.queries_blocking": _gauge("Blocking queries that wait for a change."),
+    "rpc.query_groups": _gauge("Blocking queries, with identical ones counted once."),
+    "rpc.subscriptions": _gauge("Subscriptions of client agents on this server."),
+    "rpc.subscription_feeds": _gauge("Event feeds that the subscriptions share."),
+    "area.connections.outgoing": _gauge("Connections to servers in network areas."),
+}
+_RAFT = {
+    "server.isLeader": _gauge("1 if this server is the leader, otherwise 0."),
+    "raft.has_leader": _gauge("1 if this server knows a leader, otherwise 0."),
+    "raft.state.candidate": _counter("Elections started, including failed pre-votes."),
+    "raft.state.leader": _counter("Times that this server became the leader."),
+    "raft.state.follower": _counter("Times that this server lost leadership."),
+    "raft.leader.lastContact": _timer(
+        "Time from the leader's heartbeat to the follower's next response. It "
+        "excludes the idle time between heartbeats."
+    ),
+    "raft.follower.lastContact": _timer(
+        "Time since this follower's last contact with the leader. An idle leader "
+        "sends a heartbeat every 150 ms times `performance.raft_multiplier`."
+    ),
+    "raft.commitTime": _timer(
+        "Time from appending a batch of writes to the leader's log until the batch "
+        "is applied."
+    ),
+    "raft.leader.dispatchLog": _timer("Time for the leader to write a batch to disk."),
+    "raft.log.stalled": _gauge(
+        "1 while the log cannot be written because disk space or file descriptors "
+        "have run out, otherwise 0."
+    ),
+    "raft.apply": _counter("Log entries applied."),
+    "raft.applied_index": _gauge("Index of the last applied log entry."),
+    "raft.commit_index": _gauge("Index of the last committed log entry."),
+    "raft.last_index": _gauge("Index of the last stored log entry."),
+    "raft.last_log_index": _gauge("The same value as `raft.last_index`."),
+    "raft.term": _gauge("The current term."),
+    "raft.peers": _gauge("This server and the other voters."),
+    "raft.fsm.pending": _gauge("Committed entries that wait to be applied."),
+    "raft.thread.main.saturation": _sample(
+        "Fraction of time, from 0 to 1, in which the event loop used the CPU. The "
+        "loop runs Raft and serves all requests."
+    ),
+    "raft.thread.fsm.saturation": _sample(
+        "Fraction of time, from 0 to 1, spent applying log entries."
+    ),
+    "raft.leader.oldestLogAge": _gauge(
+        "Age of the leader's oldest log entry in milliseconds, at most the server's "
+        "uptime. A follower that needs longer to restore a snapshot cannot catch up."
+    ),
+    "raft.fsm.lastRestoreDuration": _gauge(
+        "Milliseconds that loading the last snapshot took, if one was loaded."
+    ),
+    "raft.rpc.installSnapshot": _timer(
+        "Time for a follower to receive and install the leader's snapshot."
+    ),
+    "autopilot.healthy": _gauge(
+        "1 if all servers are healthy, otherwise 0. Only the leader reports it."
+    ),
+    "autopilot.failure_tolerance": _gauge(
+        "Servers that can fail without a loss of quorum. Only the leader reports it."
+    ),
+}
+_STATE = {
+    "state.nodes": _gauge("Nodes in the catalog."),
+    "state.services": _gauge("Distinct service names in the catalog."),
+    "state.service_instances": _gauge("Service instances in the catalog."),
+    "state.billable_service_instances": _gauge(
+        "Service instances other than proxies, gateways and the `consul` service."
+    ),
+    "state.kv_entries": _gauge("Keys in the KV store."),
+    "state.sessions": _gauge("Sessions."),
+    "state.prepared_queries": _gauge("Prepared queries."),
+    "state.config_entries": _gauge("Config entries."),
+    "session_ttl.active": _gauge("Sessions whose TTL the leader tracks."),
+}
+_GOSSIP = {
+    "members.servers": _gauge("Servers that are alive."),
+    "members.clients": _gauge("Client agents that are alive."),
+    "serf.members": _gauge("Members of a gossip pool, in any state.", "network"),
+    "serf.failed": _gauge("Members that have failed.", "network"),
+    "serf.left": _gauge("Members that have left.", "network"),
+    "serf.member.join": _counter("Members that joined the LAN pool."),
+    "serf.member.left": _counter("Members that left the LAN pool."),
+    "serf.member.failed": _counter("Members of the LAN pool that failed."),
+    "serf.member.update": _counter("Tag changes in the LAN pool."),
+    "serf.member.reap": _counter("Members that were removed from the LAN pool."),
+    "serf.events": _counter("User events received."),
+    "serf.queue.Event": _sample("User events queued for broadcast.", "network"),
+    "serf.queue.Intent": _sample("Joins and leaves queued for broadcast.", "network"),
+    "serf.queue.Query": _sample("Queries queued for broadcast.", "network"),
+    "memberlist.health.score": _gauge(
+        "A score that rises when this agent fails to process gossip messages in "
+        "time. 0 is healthy.",
+        "network",
+    ),
+}
+_CERTIFICATES = {
+    "agent.tls.cert.expiry": _gauge(
+        "Seconds until the earliest expiry among the agent's certificate and CA "
+        "files. The agent logs warnings during the last 30 days."
+    ),
+    "agent.tls.auto_cert.expiry": _gauge(
+        "Seconds until the `auto_encrypt` certificate expires. The agent renews it "
+        "automatically."
+    ),
+    "mesh.active-root-ca.expiry": _gauge(
+        "Seconds until the active mesh CA root expires. Only the leader reports it."
+    ),
+    "mesh.active-signing-ca.expiry": _gauge(
+        "Seconds until the CA certificate that signs leaf certificates expires. Only "
+        "the leader reports it."
+    ),
+}
+_AGENT = {
+    "version": _gauge(
+        "Always 1. The labels hold the Consul API version and pyconsul's version.",
+        "version",
+        "pre_release",
+        "pyconsul",
+    ),
+    "agent.services": _gauge("Services registered with this agent."),
+    "agent.checks": _gauge("Checks registered with this agent."),
+    "agent.check_monitors": _gauge("Script checks registered with this agent."),
+    "agent.check_ttls": _gauge("TTL checks registered with this agent."),
+    "limits.used": _gauge(
+        "Current usage of a [limit](limits.md), of the file descriptors "
+        "(`open_files`), or of a server's disk (`raft_disk_bytes`).",
+        "limit",
+    ),
+    "limits.max": _gauge("The maximum for `limits.used`; 0 is unlimited.", "limit"),
+    "limits.reached": _counter("Times that a limit was reached.", "limit"),
+    "runtime.loop_lag": _timer(
+        "Delay of a timer on the event loop, measured ten times per second. Raft "
+        "heartbeats and gossip probes have the same lag."
+    ),
+    "runtime.request_delay": _timer(
+        "Time that an HTTP request, RPC request or RPC reply waited because the agent "
+        "was [overloaded](../how-to/operate/deploy.md#overload). Requests that did "
+        "not wait are not counted."
+    ),
+    "runtime.alloc_bytes": _gauge("Resident memory in bytes."),
+    "runtime.sys_bytes": _gauge("Peak resident memory in bytes."),
+    "runtime.cpu_seconds": _gauge("CPU time used since startup."),
+    "runtime.num_goroutines": _gauge("Number of asyncio tasks."),
+    "runtime.gc_pause_ns": _sample("A garbage collection pause in nanoseconds."),
+    "runtime.total_gc_pause_ns": _gauge("Sum of the pauses since startup."),
+    "runtime.total_gc_runs": _gauge("Garbage collections since startup."),
+}
+_HOST = {
+    "host.uptime": _gauge("Seconds since the host booted."),
+    "host.memory.total": _gauge("Physical memory in bytes."),
+    "host.memory.available": _gauge("Bytes that programs can allocate."),
+    "host.memory.free": _gauge("Bytes that are not used, even for caches."),
+    "host.memory.used": _gauge("Bytes that are not available."),
+    "host.memory.used_percent": _gauge("Percentage of memory that is not available."),
+    "host.cpu.total": _gauge("Percentage of time that the CPU was busy.", "cpu"),
+    "host.cpu.user": _gauge("Percentage of time in user mode.", "cpu"),
+    "host.cpu.system": _gauge("Percentage of time in kernel mode.", "cpu"),
+    "host.cpu.idle": _gauge("Percentage of idle time.", "cpu"),
+    "host.cpu.iowait": _gauge("Percentage of time waiting for I/O.", "cpu"),
+    "host.disk.size": _gauge("Size of the file system of `data_dir`.", "path"),
+    "host.disk.available": _gauge("Available bytes.", "path"),
+    "host.disk.used": _gauge("Used bytes.", "path"),
+    "host.disk.used_percent": _gauge("Percentage of used bytes.", "path"),
+    "host.disk.inodes_percent": _gauge("Percentage of used inodes.", "path"),
+}
+
+SECTIONS = {
+    "Requests": _REQUESTS,
+    "Client agents": _CLIENTS,
+    "Server RPC": _RPC,
+    "Raft and autopilot": _RAFT,
+    "Stored data": _STATE,
+    "Gossip": _GOSSIP,
+    "Certificates": _CERTIFICATES,
+    "Agent process": _AGENT,
+    "Host (with `telemetry.enable_host_metrics`)": _HOST,
+}
+"""The declarations, by their heading in ``docs/reference/metrics.md``."""
+METRICS = {name: one for rows in SECTIONS.values() for name, one in rows.items()}
