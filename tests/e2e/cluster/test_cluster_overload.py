@@ -6,8 +6,8 @@ import socket
 import msgpack
 from cluster import running
 
-CONNECTIONS = 40
-READS = 60
+CONNECTIONS = 90
+READS = 100
 """Reads that each connection sends at once. Together they need seconds of CPU."""
 
 
