@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from pyconsul.lib.futures import fail, succeed
+from pyconsul.lib.request_queue import RequestQueue
 
 RECORD = 1 << 14
 """Maximum payload of a TLS record in bytes."""
@@ -87,6 +88,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     __slots__ = (
         "_error",
+        "_is_delayed",
         "_loop",
         "_offload",
         "_paused",
@@ -96,6 +98,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_received",
         "_tls",
         "_to_send",
+        "read_queue",
         "ready",
     )
 
@@ -120,6 +123,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None
         self._paused = False
         self._offload = offload  # Cleared when the handshake is complete.
+        self._is_delayed = False
+        self.read_queue: RequestQueue | None = None
+        """If set, input waits here when the iteration has no time to decrypt it."""
         self.ready: asyncio.Future[None] = self._loop.create_future()
         """Completes after the handshake, or fails with ``OSError``."""
 
@@ -142,7 +148,20 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._tls.do_handshake
         ):
             return
-        self._read(min(len(data), RECORD))
+        queue = self.read_queue
+        if queue is None or queue.has_time():
+            self._read(min(len(data), RECORD))
+        elif self._is_delayed:
+            self._raw.pause_reading()
+        else:
+            self._is_delayed = True
+            queue.delay(self._read_delayed)
+
+    def _read_delayed(self) -> None:
+        self._is_delayed = False
+        if not (self._paused or self._raw.is_closing()):
+            self._raw.resume_reading()
+            self._read()
 
     def eof_received(self) -> None:
         """Deliver the data that arrived before the end of the TCP stream."""

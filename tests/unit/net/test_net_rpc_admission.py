@@ -10,6 +10,8 @@ from certificates import server_files
 from net_rpc_fakes import METHODS, PlainMethod, loopback, run
 
 from pyconsul.lib.request_queue import request_queue
+from pyconsul.net.gossip.options import PoolOptions
+from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc import dispatch
 from pyconsul.net.rpc.admission import HandshakeQueue
 from pyconsul.net.rpc.pool import RpcPool
@@ -186,6 +188,35 @@ def test_an_overloaded_server_delays_calls_and_replies(monkeypatch):
             assert there.server.service.running == 0
 
     run(scenario)
+
+
+def test_delayed_tls_input_is_delivered_whole(files):
+    async def scenario():
+        async with loopback(tls=files) as there:
+            delays = []
+            there.server._reads.limit(0)
+            there.server._reads.on_delayed = delays.append
+            tls = OutgoingTls(files, lambda *_: ())
+            pools = [RpcPool(methods=METHODS, tls=tls) for _ in range(4)]
+            for size in (1, 600_000):
+                args = {"Value": "x" * size}
+                calls = [
+                    pool.call(there.address, "KVS.Get", args, timeout_s=15)
+                    for pool in pools
+                ]
+                assert [len((await call).value) for call in calls] == [size] * 4
+            assert delays
+            for pool in pools:
+                await pool.close()
+
+    run(scenario)
+
+
+def test_a_gossip_pool_has_no_members_before_it_starts():
+    """The RPC port looks up servers there, and opens before the pools."""
+    assert (
+        GossipPool(PoolOptions(name="a", bind_host="127.0.0.1"), print).members() == []
+    )
 
 
 def test_calls_are_rejected_when_the_request_queue_is_full(monkeypatch):

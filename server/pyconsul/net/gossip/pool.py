@@ -231,8 +231,11 @@ class GossipPool:
         return error.removeprefix(f"Failed to join {target}: ")
 
     def members(self) -> list[Member]:
-        """Return all members, including those that have failed or left."""
-        return self._serf.members()
+        """Return all members, including those that have failed or left.
+
+        The list is empty until the pool has started. The RPC port opens before then.
+        """
+        return self._serf.members() if self._serf else []
 
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or ``None`` if it is unknown."""

@@ -19,9 +19,9 @@ import msgspec
 
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import method_names
-from pyconsul.lib.request_queue import request_queue
+from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
-from pyconsul.lib.tls_connection import Offload, start_tls
+from pyconsul.lib.tls_connection import Offload, TlsConnection, start_tls
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul.net.rpc.admission import HandshakeQueue, Listener, PendingHandshake
 from pyconsul.net.rpc.connections import (
@@ -142,6 +142,7 @@ class RpcServer:
         self._server_handshakes = HandshakeQueue(self._spawn)
         self._client_handshakes = HandshakeQueue(self._spawn)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._reads: RequestQueue | None = None
         self._by_ip: Counter[str] = Counter()
         self._transports: dict[asyncio.BaseTransport, str] = {}
         self._links: set[ServerLink] = set()
@@ -172,6 +173,9 @@ class RpcServer:
     async def start(self, host: str, port: int, *more_hosts: str) -> None:
         """Listen on ``port`` at each host; raise ``StartError`` if binding fails."""
         self._loop = asyncio.get_running_loop()
+        # Thousands of agents can send together, such as after a broadcast.
+        self._reads = RequestQueue(self._loop)
+        self._reads.limit()
         requests = request_queue(self._loop)
         self.service.requests = self.insecure_service.requests = requests
         for one in (host, *more_hosts):
@@ -259,6 +263,8 @@ class RpcServer:
             _log.warning("%s: conn=from=%s:%d", reason, *peer[:2])
             transport.close()
             return
+        if tag in (TAG_MULTIPLEX, TAG_GRPC) and isinstance(transport, TlsConnection):
+            transport.read_queue = self._reads
         if tag == TAG_MULTIPLEX:
             link = ServerLink(self, transport)
             self._links.add(link)
@@ -357,7 +363,8 @@ class RpcServer:
             _log.warning('rpc: TLS handshake failed: from=%s error="%s"', peer, reason)
             plain.abort()
             secured = None
-        self.forget(plain)
+        finally:
+            self.forget(plain)
         if secured is not None:
             inside.connection_made(secured)
 
