@@ -150,16 +150,7 @@ class Raft(Node):
             return
         if lead.transfer_target and self.now >= lead.transfer_deadline:
             lead.transfer_target = ""
-        settings = self.settings
-        has_expired = (
-            not lead.is_only_voter()
-            and self.now - lead.lease_start > settings.lease_timeout
-        )
-        if has_expired and self.now - lead.heartbeat_due > settings.heartbeat_interval:
-            # This process was stalled, so the followers' silence proves nothing. Ask
-            # them again: none votes for another leader before its election timeout.
-            lead.grace_until = lead.lease_start + settings.election_timeout
-        if has_expired and self.now > lead.grace_until:
+        if lead.has_lost_quorum(self.now):
             self.become_follower(self.term, "")
         elif self.now >= lead.heartbeat_due:
             self.messages.extend(lead.begin_round(self.now))

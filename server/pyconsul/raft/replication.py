@@ -8,6 +8,7 @@ consistent reads.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 
@@ -54,8 +55,7 @@ class Leadership:
         self.voters: frozenset[str] = frozenset()
         self.round = 0
         self.lease_start = now
-        self.grace_until = now
-        """The leader does not step down before this time, even without a lease."""
+        self._stalled_at = -math.inf
         self.heartbeat_due = now
         self.commit_due = now
         """When to send the commit index to followers if no append has carried it."""
@@ -120,6 +120,23 @@ class Leadership:
                 term=self.term,
                 round=self.round,
             )
+
+    def has_lost_quorum(self, now: float) -> bool:
+        """Return whether the leader must step down because its followers are silent.
+
+        An expired lease alone can mean that this process was stalled, and so sent no
+        heartbeats or has not read the responses. The followers then get the usual time
+        to respond. That is safe, because reads require the lease.
+        """
+        settings, silent_s = self.settings, now - self.lease_start
+        if self.is_only_voter() or silent_s <= settings.lease_timeout:
+            return False
+        if silent_s > 2 * settings.election_timeout:
+            return True  # The followers have started an election.
+        if now - self.heartbeat_due > settings.heartbeat_interval:
+            self._stalled_at = now
+        asked_at = max(self._rounds[0][1] if self._rounds else now, self._stalled_at)
+        return now - asked_at >= settings.lease_timeout - settings.heartbeat_interval
 
     def want_read(self, context: int) -> None:
         """Queue a consistent read until the next heartbeats confirm this leadership.

@@ -159,7 +159,9 @@ class OutboundConnection:
         self._out.append(self.owner.encoder.request(message))
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout, self._check)
-        if connection is not None and not self._marked:
+        if self.kind == "heartbeat":
+            self.flush()  # On a busy server, the next iteration is much later.
+        elif connection is not None and not self._marked:
             self._marked = True
             self.owner.schedule_flush(self)
 
