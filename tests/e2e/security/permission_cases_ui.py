@@ -10,6 +10,7 @@ _NAMED = {"name": "$name"}
 _METHOD = {**_NAMED, "type": "jwt", "config": json.dumps(JWT_CONFIG)}
 _INTENTION = {"source": "web", "destination": "$name", "action": "deny"}
 _EDITORS = {
+    "acls/advice/$advised": {"name": "n-$name", "rule": 'acl = "read"'},
     "acls/auth-methods/$method": _METHOD,
     "acls/auth-methods/$method/delete": {},
     "acls/new-auth-method": _METHOD,
@@ -31,7 +32,7 @@ UI_CASES = [
     *(Case(f"POST {path}", fields) for path, fields in _EDITORS.items()),
     *(
         Case(f"GET acls{path}")
-        for path in ("", "/auth-methods", "/policies", "/roles", "/tokens")
+        for path in ("", "/advice", "/auth-methods", "/policies", "/roles", "/tokens")
     ),
     Case("GET cluster"),
     Case("GET cluster/datacenters", shows="broken"),

@@ -90,7 +90,7 @@ def entry(cluster: Any, key: str) -> DirEntry:
     return cluster.state.kv_get(key).value.record
 
 
-KEYS = [f"a/{n:03}" for n in range(150)]
+KEYS = [f"a/{n:03}" for n in range(300)]
 
 
 def test_many_keys_go_and_come_back_as_they_were() -> None:
@@ -105,15 +105,15 @@ def test_many_keys_go_and_come_back_as_they_were() -> None:
     assert asyncio.run(delete_tree(cluster, "a/", again)) == again
     assert (cluster.keys(), cluster.index) == ([], 10)
     asyncio.run(apply_edits(cluster, again))
-    assert entry(cluster, "a/149").flags == 7
+    assert entry(cluster, "a/299").flags == 7
 
 
 def test_what_somebody_else_wrote_stays_and_nothing_is_half_done() -> None:
     cluster: Any = Cluster()
-    write(cluster, "a/149")
-    with pytest.raises(StaleError, match="a/149"):
+    write(cluster, "a/299")
+    with pytest.raises(StaleError, match="a/299"):
         write(cluster, *KEYS)
-    assert cluster.keys() == ["a/149"]
+    assert cluster.keys() == ["a/299"]
 
 
 def test_a_step_that_fails_takes_the_others_back_or_says_how_far_it_came() -> None:
@@ -122,7 +122,7 @@ def test_a_step_that_fails_takes_the_others_back_or_says_how_far_it_came() -> No
         write(cluster, *KEYS)
     assert cluster.keys() == []
     cluster = Cluster(3, 99)
-    with pytest.raises(ConsulError, match=r"^Only 128 of 150 changes were applied"):
+    with pytest.raises(ConsulError, match=r"^Only 256 of 300 changes were applied"):
         write(cluster, *KEYS)
 
 

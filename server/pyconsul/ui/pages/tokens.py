@@ -107,7 +107,8 @@ async def view(visit: PageRequest) -> Outcome:
 # -- one token
 
 
-async def _read(visit: PageRequest, wanted: str) -> ACLToken:
+async def read_token(visit: PageRequest, wanted: str) -> ACLToken:
+    """Return the token with an accessor ID; raises ``NotFoundError``."""
     by, rule = ("secret", "") if wanted == OWN else ("accessor", READ)
     answer: TokenResponse = await visit.read(
         "ACL.TokenRead",
@@ -121,7 +122,7 @@ async def _read(visit: PageRequest, wanted: str) -> ACLToken:
     return answer.token
 
 
-async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
+async def token_grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
     """Return the ACL rules that a token gets from its policies, roles and identities.
 
     Policies and roles that the user cannot read are omitted.
@@ -158,8 +159,8 @@ async def one_token(visit: PageRequest) -> Outcome:
     With ``?resource``, ``?name`` and ``?access``, also explain whether the token has
     that permission.
     """
-    token = await _read(visit, visit.names[0])
-    grants = await _grants(visit, token)
+    token = await read_token(visit, visit.names[0])
+    grants = await token_grants(visit, token)
     permission_check = ACLAuthorizationRequest(
         resource=visit.query.get("resource"),
         segment=visit.query.get("name"),
@@ -198,7 +199,7 @@ async def one_token(visit: PageRequest) -> Outcome:
 
 async def clone(visit: PageRequest, form: Form) -> Outcome:
     """Clone a token and redirect to the new token's page."""
-    token = await _read(visit, visit.names[0])
+    token = await read_token(visit, visit.names[0])
     made: ACLToken = await visit.write(
         "ACL.TokenClone",
         ACLTokenSetRequest,
@@ -250,13 +251,13 @@ async def new(visit: PageRequest) -> Outcome:
 @needs_acls
 async def edit(visit: PageRequest) -> Outcome:
     """Show the form for editing a token."""
-    token = await _read(visit, visit.names[0])
+    token = await read_token(visit, visit.names[0])
     return await _form(visit, token, token)
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
     """Create a token, or update one unless it changed after the form was loaded."""
-    token = await _read(visit, visit.names[0]) if visit.names else None
+    token = await read_token(visit, visit.names[0]) if visit.names else None
     given = replace(
         token or ACLToken(local="local" in form),
         description=form.get("description").strip(),
@@ -303,7 +304,7 @@ async def confirm_delete(visit: PageRequest) -> Outcome:
 
 
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
-    token = await _read(visit, visit.names[0])
+    token = await read_token(visit, visit.names[0])
     return DeleteConfirmation(
         f"token “{token_label(token)}”",
         ("acls", "tokens", token.accessor_id),

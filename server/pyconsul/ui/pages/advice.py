@@ -1,0 +1,197 @@
+"""Pages that compare what tokens may do with what they did, and create a policy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from pyconsul.acl.builtin_policies import MANAGEMENT_ID
+from pyconsul.acl.permissions import ACL_READ, ACL_WRITE
+from pyconsul.types.acl import (
+    ACLPolicy,
+    ACLPolicySetRequest,
+    ACLToken,
+    ACLTokenPolicyLink,
+    ACLTokenSetRequest,
+)
+from pyconsul.types.advice import Advice, AdviceRequest, AdviceSummary, RecordedUse
+from pyconsul.types.errors import BadRequestError, NotFoundError
+from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
+from pyconsul.ui.editors.acl_records import record_fingerprint, token_label
+from pyconsul.ui.editors.common import attempt
+from pyconsul.ui.forms import Form
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.pages.tokens import read_token, token_grants
+from pyconsul.ui.tables import table
+
+_CHANGED = (
+    "Nothing was saved, because another client changed the token. Review it again."
+)
+
+
+@needs_acls
+async def view(visit: PageRequest) -> Outcome:
+    """List the tokens that have recorded uses."""
+    rows: Sequence[AdviceSummary] = ()
+    problem = ""
+    try:
+        rows = await visit.read(
+            "ACL.AdviceList", AdviceRequest, rule=READ, follow=False
+        )
+    except BadRequestError as error:
+        problem = str(error)
+
+    def make() -> dict[str, object]:
+        shown = table(
+            rows,
+            visit.query,
+            names=lambda one: (one.description, one.accessor_id),
+            sorts={
+                "uses": lambda one: -one.uses,
+                "refused": lambda one: -one.refused,
+                "name": lambda one: (one.description or one.accessor_id).casefold(),
+            },
+            facts={},
+        )
+        return {"table": shown, "problem": problem}
+
+    return TemplateResponse("advice_list.html", make)
+
+
+async def _token(visit: PageRequest) -> ACLToken | None:
+    """Return the token in the URL, or ``None`` if the ID is not that of one token."""
+    if len(visit.names[0]) != 36 or ":" in visit.names[0] or "@" in visit.names[0]:
+        return None
+    try:
+        return await read_token(visit, visit.names[0])
+    except NotFoundError:
+        return None
+
+
+@needs_acls
+async def one_token(visit: PageRequest) -> Outcome:
+    """Show the proposed policy of a token as a diff against its current rules."""
+    return await _review(visit, None)
+
+
+async def _review(
+    visit: PageRequest,
+    form: Form | None,
+    message: str = "",
+    failing: Sequence[RecordedUse] = (),
+) -> Outcome:
+    advice, problem = Advice(), ""
+    try:
+        advice = await visit.read(
+            "ACL.AdviceRead",
+            AdviceRequest,
+            rule=READ,
+            follow=False,
+            accessor_id=visit.names[0],
+        )
+    except (NotFoundError, BadRequestError) as error:
+        problem = str(error)
+    token = await _token(visit)
+    grants = await token_grants(visit, token) if token else []
+    is_manager = bool(token) and any(one.id == MANAGEMENT_ID for one in grants)
+    evidence = advice.evidence or []
+    proposed = {one.rule for one in evidence}
+    # A marked rule needs a decision, so it starts unselected.
+    accepted = {one.rule for one in evidence if not one.marks}
+    context = {
+        "advice": advice,
+        "problem": problem,
+        "token": token,
+        "called": token_label(token) if token else visit.names[0],
+        "began": record_fingerprint(token),
+        "is_manager": is_manager,
+        "current": {one.text for one in grants},
+        "removed": [
+            one for one in grants if one.text not in proposed and not is_manager
+        ],
+        "accepted": accepted if form is None else set(form.all("rule")),
+        "name": form.get("name") if form else "",
+        "replaces": form is not None and "replace" in form,
+        "failing": failing,
+        "wrong": message,
+    }
+    return TemplateResponse("advice.html", lambda: context, 409 if message else 200)
+
+
+async def accept(visit: PageRequest, form: Form) -> Outcome:
+    """Create a policy from the selected rules and, if asked, give it to the token."""
+    rules = "".join(f"{rule}\n" for rule in form.all("rule"))
+    token = await _token(visit) if "replace" in form else None
+    if not rules:
+        return await _review(visit, form, "Select at least one rule.")
+    if "replace" in form and (
+        not token or record_fingerprint(token) != form.get("began")
+    ):
+        return await _review(visit, form, _CHANGED)
+    checked = await attempt(
+        visit.read(
+            "ACL.AdviceCheck",
+            AdviceRequest,
+            rule=READ,
+            follow=False,
+            accessor_id=visit.names[0],
+            rules=rules,
+        )
+    )
+    if checked.error:
+        return await _review(visit, form, checked.error)
+    if checked.value and "anyway" not in form:
+        message = (
+            "Nothing was saved, because the selected rules leave out recorded uses."
+        )
+        return await _review(visit, form, message, checked.value)
+    policy = ACLPolicy(
+        name=form.get("name").strip(),
+        description=f"From the advice for {visit.names[0]}"[:256],
+        rules=rules,
+    )
+    created = await attempt(
+        visit.write("ACL.PolicySet", ACLPolicySetRequest, rule=WRITE, policy=policy)
+    )
+    if created.error:
+        return await _review(visit, form, created.error)
+    if token is None:
+        return Redirect(visit.link("acls", "policies", created.value.id))
+    linked = await attempt(_replace_links(visit, token, created.value))
+    if linked.error:
+        message = f"The policy was created, but the token is unchanged: {linked.error}"
+        return await _review(visit, form, message)
+    return Redirect(visit.link("acls", "tokens", token.accessor_id))
+
+
+async def _replace_links(
+    visit: PageRequest, token: ACLToken, policy: ACLPolicy
+) -> None:
+    narrowed = replace(
+        token,
+        secret_id="",
+        type="",
+        rules="",
+        policies=[ACLTokenPolicyLink(id=policy.id)],
+        roles=None,
+        service_identities=None,
+        node_identities=None,
+        templated_policies=None,
+    )
+    await visit.write(
+        "ACL.TokenSet", ACLTokenSetRequest, rule=WRITE, acl_token=narrowed
+    )
+
+
+PAGES = (
+    Page("acls/advice", view, live=False, acl=ACL_READ),
+    Page(
+        "acls/advice/{}",
+        one_token,
+        act=accept,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+)
