@@ -150,7 +150,7 @@ def wrk(
 def h2load(
     path: str, count: int, *, streams: int = CONCURRENCY, at_server: bool = False
 ) -> Load:
-    """Return an HTTP/2 load on one connection, which is what a Go program opens.
+    """Return an HTTP/2 load on one connection, as a Go program uses.
 
     ``path`` is formatted with each number below ``count``, in random order.
     """

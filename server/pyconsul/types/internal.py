@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
 
 import msgspec
 
 from pyconsul.types.config_entries import GatewayService
+from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import Row
 from pyconsul.types.records import HealthCheck, NodeService, Record
 
@@ -79,7 +81,7 @@ class RaftServer(Record, frozen=True, kw_only=True):
     leader: bool = False
     protocol_version: str = ""
     voter: bool = False
-    last_index: int = 0
+    last_index: Annotated[int, Trait.NEWER] = 0
     """The server's last Raft log index as autopilot last saw it, or 0 if unknown."""
 
 

@@ -146,7 +146,7 @@ class ReplyDecoder:
 
 
 class _BodyFile:
-    """Lets an unpacker read a body in pieces, without copying all of it at once."""
+    """Lets an unpacker read a body in pieces, instead of copying the whole body."""
 
     def __init__(self, body: Body) -> None:
         self._body = body
