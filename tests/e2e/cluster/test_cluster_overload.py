@@ -2,28 +2,38 @@
 
 import contextlib
 import socket
+from urllib.parse import urlencode
 
 import msgpack
 from cluster import running
 
-CONNECTIONS = 90
-READS = 100
-"""Reads that each connection sends at once. Together they need seconds of CPU."""
+CONNECTIONS = 30
+READS = 40
+"""Reads that each connection sends together. In total they need seconds of CPU."""
+
+
+def expensive_filter(*unique):
+    """Return a filter that is slow to parse and that no other request has."""
+    name = "-".join(map(str, unique))
+    return " or ".join(f'Node == "{name}-{n}"' for n in range(150))
 
 
 def http_reads(connection):
-    """Return requests that share no response, because each has a different URL."""
-    request = b"GET /v1/kv/k?recurse&n=%d-%d HTTP/1.1\r\nHost: a\r\n%b\r\n"
-    gzip = b"Accept-Encoding: gzip\r\n"
-    reads = b"".join(request % (connection, n, gzip) for n in range(READS - 1))
-    return reads + request % (connection, READS, b"Connection: close\r\n")
+    requests = []
+    for n in range(READS):
+        query = urlencode({"filter": expensive_filter("http", connection, n)})
+        close = "Connection: close\r\n" if n == READS - 1 else ""
+        requests.append(
+            f"GET /v1/catalog/nodes?{query} HTTP/1.1\r\nHost: a\r\n{close}\r\n"
+        )
+    return "".join(requests).encode()
 
 
 def rpc_reads(connection):
     return b"\0" + b"".join(
-        msgpack.packb({"Seq": n, "ServiceMethod": "KVS.ListKeys"})
+        msgpack.packb({"Seq": n, "ServiceMethod": "Catalog.ListNodes"})
         + msgpack.packb(
-            {"Datacenter": "dc1", "Prefix": "k", "Seperator": f"{connection}-{n}"}
+            {"Datacenter": "dc1", "Filter": expensive_filter(connection, n)}
         )
         for n in range(READS)
     )
@@ -55,9 +65,6 @@ def test_an_overloaded_leader_keeps_its_leadership(tmp_path):
         contextlib.ExitStack() as stack,
     ):
         leader = cluster.leader()
-        for batch in range(6):
-            keys = (f"k/{batch}/{n}" for n in range(64))
-            leader.put("/v1/txn", [{"KV": {"Verb": "set", "Key": key}} for key in keys])
         term = leader.get("/v1/agent/self")["Stats"]["raft"]["term"]
 
         def connect(port):
@@ -65,9 +72,10 @@ def test_an_overloaded_leader_keeps_its_leadership(tmp_path):
             return stack.enter_context(client)
 
         pairs = [(connect(8500), connect(8300)) for _ in range(CONNECTIONS)]
-        for number, (http, rpc) in enumerate(pairs):
-            http.sendall(http_reads(number))
-            rpc.sendall(rpc_reads(number))
+        loads = [(http_reads(n), rpc_reads(n)) for n in range(CONNECTIONS)]
+        for (http, rpc), (http_load, rpc_load) in zip(pairs, loads, strict=True):
+            http.sendall(http_load)
+            rpc.sendall(rpc_load)
         assert leader.put("/v1/kv/during", b"overload") is True
         for http, rpc in pairs:
             assert count_http_responses(http) == READS
