@@ -27,6 +27,7 @@ from pyconsul.agent.metrics.registry import (
 )
 from pyconsul.agent.metrics.settings import TelemetrySettings
 from pyconsul.agent.metrics.sinks import Sink, TcpSink, UdpSink, dogstatsd_line
+from pyconsul.lib.timeslice import SlicedWork, run_sliced, run_to_end
 from pyconsul.types.errors import format_os_error
 from pyconsul_client.limits import Limit
 
@@ -68,6 +69,7 @@ class Telemetry:
         self._sinks = _sinks(settings)
         self._sending: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._ending: Interval | asyncio.Future[Interval] | None = None
         self._loop_monitor: LoopMonitor | None = None
         self._streams: list[Stream] = []
         self._logged: set[tuple[str, str]] = set()
@@ -88,6 +90,8 @@ class Telemetry:
         """Stop collecting metrics and close all sinks and streams."""
         if self._timer is not None:
             self._timer.cancel()
+        if isinstance(self._ending, asyncio.Future):
+            self._ending.cancel()
         if self._loop_monitor is not None:
             self._loop_monitor.stop()
         if self._sending is not None:
@@ -105,7 +109,7 @@ class Telemetry:
 
     def _due(self) -> None:
         self._schedule()
-        self.tick()
+        self._ending = run_sliced(self._end_interval())
 
     def tick(self) -> Interval:
         """End the current metrics interval and return its metrics.
@@ -113,7 +117,10 @@ class Telemetry:
         The metrics are also sent to the sinks, such as statsd, and to streaming HTTP
         clients.
         """
-        self._collect()
+        return run_to_end(self._end_interval())
+
+    def _end_interval(self) -> SlicedWork[Interval]:
+        yield from self._collect()
         ended = self._last = self.metrics.rotate(self._number)
         self._number = self._now()
         if self._streams:
@@ -142,13 +149,14 @@ class Telemetry:
     def _now(self) -> int:
         return int(self._clock()) // INTERVAL_S
 
-    def _collect(self) -> None:
+    def _collect(self) -> SlicedWork[None]:
         for collect in self.collectors:
             try:
                 collect(self.metrics)
             except Exception as error:
                 # A failing collector must not stop the agent.
                 log.error("a metrics collector failed", exc_info=error)
+            yield
 
     def _collect_limits(self, metrics: Metrics) -> None:
         limit(metrics, "metrics_series", len(metrics), NAMES_MAX)
@@ -167,7 +175,7 @@ class Telemetry:
         """
         shown = self._last
         if shown is None:
-            self._collect()
+            run_to_end(self._collect())
             shown = self.metrics.snapshot(self._number)
         return self._json(shown)
 
@@ -190,7 +198,7 @@ class Telemetry:
         retention = self.settings.retention_intervals
         if retention <= 0:
             return None
-        self._collect()
+        run_to_end(self._collect())
         now = self.metrics.snapshot(self._number)
         counters, samples = self.metrics.totals(self._number - retention)
         recent = list(now.samples)

@@ -56,6 +56,8 @@ MAX_SYNCS_QUEUED = 2
 
 One batch is being synced while another is queued.
 """
+_LARGE_ENTRY_BYTES = 2048
+"""An entry above this size, such as a batch of coordinates, can use up a time slice."""
 MAX_CALLERS = 64
 """The maximum number of sender addresses that are cached from incoming messages."""
 
@@ -382,7 +384,8 @@ class RaftPump:
             future = waiting.pop(entry.index, None)
             if future is not None:
                 results.append((future, result))
-            if not at & 15 and time.perf_counter() >= deadline:
+            is_check_due = not at & 15 or len(entry.data) > _LARGE_ENTRY_BYTES
+            if is_check_due and time.perf_counter() >= deadline:
                 break
         self.meters.apply_s += time.perf_counter() - began
         self._snapshots.applied_bytes += size
