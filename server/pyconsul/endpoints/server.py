@@ -109,6 +109,7 @@ from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
@@ -260,7 +261,7 @@ class Server:
         self.read_coalescer = ReadCoalescer(self._start_read, random, hold_s, times)
         self.follower_reads = ReadIndexBatcher(
             self.call_leader,
-            self._serve_read,
+            self._serve_confirmed,
             self.read_coalescer.call,
             self._applied_index,
         )
@@ -376,7 +377,7 @@ class Server:
                 confirmed = log.verify_leader()
                 if confirmed.done() and confirmed.exception() is None:
                     return self._serve_read(method, args)
-                first = then(confirmed, lambda _: self._serve_read(method, args))
+                first = then(confirmed, lambda _: self._serve_confirmed(method, args))
                 return self.forwarded_calls.start(
                     method, args, repeats=True, first=first
                 )
@@ -446,7 +447,7 @@ class Server:
             return then_shielded(confirmed, lambda _: self._write(method, write, args))
         if args.require_consistent or not self.log.has_lease():
             confirmed = self.log.verify_leader()
-            return then(confirmed, lambda _: self._serve_read(method, args))
+            return then(confirmed, lambda _: self._serve_confirmed(method, args))
         return self._serve_read(method, args)
 
     def _start_read(self, method: str, args: Any) -> Future[Reply]:
@@ -478,6 +479,17 @@ class Server:
         return self._call_authorized(method, write, args, token)
 
     # -- reads
+
+    def _serve_confirmed(
+        self, method: str, args: QueryOptions
+    ) -> Reply | Future[Reply]:
+        """Serve a read that has waited for the leader or a quorum.
+
+        One confirmation releases many reads, so they pass the request queue again. A
+        later evaluation only makes the result more recent.
+        """
+        requests = request_queue(asyncio.get_running_loop())
+        return requests.call(lambda: self._serve_read(method, args))
 
     def _serve_read(self, method: str, args: QueryOptions) -> Reply | Future[Reply]:
         read = READS.get(method)

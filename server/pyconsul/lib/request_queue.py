@@ -9,13 +9,17 @@ and gossip do not use this queue.
 from __future__ import annotations
 
 import math
-from asyncio import AbstractEventLoop
+from asyncio import AbstractEventLoop, Future, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from time import perf_counter
+from typing import TypeVar
 from weakref import WeakKeyDictionary, proxy
 
+from pyconsul.lib.futures import EagerFuture, succeed, then
 from pyconsul_client.limits import Limit
+
+T = TypeVar("T")
 
 SLICE_S = 0.005
 """Seconds for requests in each event loop iteration of an agent."""
@@ -79,6 +83,14 @@ class RequestQueue:
             callback(*args)
         else:
             self.delay(callback, *args)
+
+    def call(self, function: Callable[[], T | Future[T]]) -> T | Future[T]:
+        """Return ``function()`` if there is time, and otherwise a future of it."""
+        if self.has_time():
+            return function()
+        admitted: Future[None] = EagerFuture(loop=get_running_loop())
+        self.delay(succeed, admitted, None)
+        return then(admitted, lambda _: function())
 
     def _begin_slice(self) -> None:
         self._until = perf_counter() + self._slice_s

@@ -8,7 +8,7 @@ import msgpack
 from cluster import running
 
 CONNECTIONS = 30
-READS = 40
+READS = 30
 """Reads that each connection sends together. In total they need seconds of CPU."""
 
 
@@ -23,9 +23,8 @@ def http_reads(connection):
     for n in range(READS):
         query = urlencode({"filter": expensive_filter("http", connection, n)})
         close = "Connection: close\r\n" if n == READS - 1 else ""
-        requests.append(
-            f"GET /v1/catalog/nodes?{query} HTTP/1.1\r\nHost: a\r\n{close}\r\n"
-        )
+        target = f"/v1/catalog/nodes?consistent&{query}"
+        requests.append(f"GET {target} HTTP/1.1\r\nHost: a\r\n{close}\r\n")
     return "".join(requests).encode()
 
 

@@ -71,3 +71,18 @@ def test_a_failing_request_does_not_block_the_queue(clock):
         assert (len(errors), served) == (1, [1])
 
     asyncio.run(main())
+
+
+def test_a_delayed_call_returns_a_future_and_can_be_cancelled(clock):
+    async def main():
+        queue, calls = request_queue(asyncio.get_running_loop()), []
+        queue.limit(5)
+        assert queue.call(lambda: "now") == "now"
+        clock.now += 6
+        queue.call(lambda: calls.append("cancelled")).cancel()
+        failing = queue.call(lambda: int("x"))
+        assert await queue.call(lambda: "later") == "later"
+        assert isinstance(failing.exception(), ValueError)
+        assert not calls
+
+    asyncio.run(main())

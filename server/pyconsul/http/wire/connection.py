@@ -48,6 +48,7 @@ HEAD_SECONDS = 60.0
 LINGER_SECONDS = 5.0
 """Seconds that a client has to read an error response before the socket is closed."""
 
+_PARSE_BYTES = 1 << 14
 _DRAIN = 1 << 20
 _MAX_JOINED_BODY = 4096
 _HTTP2_PREFACE = b"PRI *"
@@ -189,6 +190,7 @@ class Connection(asyncio.Protocol):
         "_stream",
         "_target",
         "_transport",
+        "_unparsed",
         "_written",
         "parser",
         "subscribed_to",
@@ -226,6 +228,7 @@ class Connection(asyncio.Protocol):
         self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
         self._left_s = 0.0  # the next request's remaining wait; 0 means all of it
         self._requests = request_queue(server.loop)
+        self._unparsed = b""  # input that waits in ``_requests``
         self._delayed = False  # the first queued request waits in ``_requests``
         self._stream: Stream | None = None
         self._paused = False
@@ -289,6 +292,9 @@ class Connection(asyncio.Protocol):
         """
         if self._close_after or self._final:
             return
+        if self._unparsed:
+            self._unparsed += data
+            return
         if self.subscribed_to is not None:
             # The client is pipelining, so run its coalesced request first.
             flight = self.subscribed_to
@@ -319,9 +325,27 @@ class Connection(asyncio.Protocol):
                 return
             if not self._paused and self._handle_without_parser(data):
                 return
+        elif len(data) > MAX_REQUEST:
+            self._unparsed = data
+            self._feed_unparsed()
+            return
         else:
             idle = False
         self._feed(data, idle)
+
+    def _feed_unparsed(self, is_admitted: bool = False) -> None:
+        """Parse a large read in pieces, because it can hold thousands of requests."""
+        data, self._unparsed = self._unparsed, b""
+        for at in range(0, len(data), _PARSE_BYTES):
+            if self._close_after or self._final:
+                break
+            if not (is_admitted or self._requests.has_time()):
+                self._unparsed = data[at:]
+                self._requests.delay(self._feed_unparsed, True)
+                break
+            is_admitted = False
+            self._feed(data[at : at + _PARSE_BYTES], False)
+        self._pump()
 
     def run_request(self, data: bytes, left_s: float = 0.0) -> None:
         """Run a request that has stopped waiting to share an identical request's
@@ -717,7 +741,7 @@ class Connection(asyncio.Protocol):
         if self._expects_continue and not backlog and self._pending_response is None:
             self._expects_continue = False
             self._transport.write(_CONTINUE)
-        if len(backlog) > MAX_BACKLOG or self._admissions:
+        if len(backlog) > MAX_BACKLOG or self._admissions or self._unparsed:
             if self._reading:
                 MAX_BACKLOG.is_below(len(backlog))  # Counts if the limit is the reason.
                 self._reading = False
