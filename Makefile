@@ -8,6 +8,7 @@
 #   make test-all   end-to-end, interop and cluster conformance tests
 #   make lowest     the unit tests with the lowest supported dependency versions
 #   make lint       ruff and pyright
+#   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
 #                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS), then real
@@ -27,7 +28,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
-	conformance-security e2e lowest lint format docs \
+	conformance-security e2e lowest lint format docs docs-site \
 	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-tls bench-wan bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -104,6 +105,9 @@ format: $(VENV)/.dev
 # Regenerates the reference pages that come from the source code.
 docs: $(VENV)/.dev
 	$(BIN)/python docs/generate.py
+
+docs-site: $(VENV)/.dev
+	$(BIN)/python docs/build_site.py
 
 bench: $(VENV)/.dev
 	$(BIN)/python tests/bench/run.py $(ARGS)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import sys
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
+from generators import cli, config_entries, http_api
+from generators.text import DescriptionError
 from pyconsul.agent.metrics.catalog import SECTIONS
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import METHODS
@@ -160,11 +163,32 @@ def _flag_rows() -> Iterator[str]:
 
 PAGES = {
     "design/rpc-methods.md": rpc_methods,
+    "reference/config-entry-fields.md": config_entries.reference,
     "reference/configuration-keys.md": key_table.table,
+    "reference/filters.md": http_api.filters_page,
     "reference/limits.md": limits,
     "reference/metrics.md": metrics,
 }
+DIRECTORIES = {"reference/cli": cli.pages, "reference/http-api": http_api.pages}
+"""The directories that contain only generated pages."""
+
+
+def write_pages() -> None:
+    """Write every page, and delete the generated pages that no longer exist."""
+    docs = ROOT / "docs"
+    texts = {name: page() for name, page in PAGES.items()}
+    for directory, pages in DIRECTORIES.items():
+        texts |= pages()
+        (docs / directory).mkdir(exist_ok=True)
+        for path in (docs / directory).glob("*.md"):
+            if path.relative_to(docs).as_posix() not in texts:
+                path.unlink()
+    for name, text in texts.items():
+        (docs / name).write_text(text, encoding="utf-8")
+
 
 if __name__ == "__main__":
-    for name, page in PAGES.items():
-        (Path(__file__).parent / name).write_text(page(), encoding="utf-8")
+    try:
+        write_pages()
+    except DescriptionError as error:
+        sys.exit(str(error))

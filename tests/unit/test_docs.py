@@ -1,4 +1,4 @@
-"""Pages that are made from the sources are those of today."""
+"""The generated pages match the source code."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import runpy
 from pathlib import Path
 
 import pytest
-
-from pyconsul.cli.main import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 GENERATE = runpy.run_path(str(ROOT / "docs" / "generate.py"))
@@ -21,14 +19,13 @@ def test_a_page_is_that_of_the_sources(name: str) -> None:
     assert page.read_text("utf-8") == PAGES[name](), "run make docs"
 
 
-def test_the_page_of_the_command_line_has_every_command() -> None:
-    table = (
-        (ROOT / "docs/reference/commands.md").read_text("utf-8").partition("\n## ")[0]
-    )
-    named = set(re.findall(r"`([a-z -]+)`", table))
-    assert [
-        name for name in COMMANDS if not {name, name.rpartition(" ")[0]} & named
-    ] == []
+@pytest.mark.parametrize("directory", GENERATE["DIRECTORIES"])
+def test_a_generated_directory_is_up_to_date(directory: str) -> None:
+    stored = {
+        f"{directory}/{path.name}": path.read_text("utf-8")
+        for path in (ROOT / "docs" / directory).glob("*.md")
+    }
+    assert stored == GENERATE["DIRECTORIES"][directory](), "run make docs"
 
 
 def test_who_reaches_a_limit_of_an_agent_is_counted() -> None:

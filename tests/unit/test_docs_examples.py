@@ -62,6 +62,8 @@ RUN = {
             r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', path.read_text("utf-8")
         )
     ),
+    # test_api_reference.py runs the commands from which these pages are generated.
+    *((page, "") for page in PAGES if "/http-api/" in page),
 }
 """Pages and their sections that are run by tests; a whole page has none."""
 _FENCED = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.M | re.S)
@@ -121,7 +123,7 @@ def test_data_has_the_keys_of_today(page: str, tmp_path: Path) -> None:
             settings_reader(page)(text, tmp_path / "settings.hcl")
         elif language == "jinja":
             Environment().parse(text)
-        elif language not in ("", "sh", "python") and (page, "") not in RUN:
+        elif language not in ("", "sh", "python", "text") and (page, "") not in RUN:
             FORMATS[language](text)
 
 

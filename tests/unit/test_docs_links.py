@@ -48,4 +48,8 @@ def test_relative_links_resolve(page: Path) -> None:
 
 def test_the_index_lists_every_page() -> None:
     listed = {target for target, _ in links(INDEX)}
+    for index in (ROOT / "docs").glob("*/**/README.md"):
+        listed |= {
+            target for target, _ in links(index) if target.parent == index.parent
+        }
     assert {page.resolve() for page in MANUAL if page != INDEX} - listed == set()

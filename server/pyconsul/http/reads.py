@@ -198,6 +198,33 @@ def read_options(
     return options
 
 
+"""
+Shared parameters: dc
+?dc: The datacenter to use. The default is the agent's datacenter.
+
+Shared parameters: blocking
+?index: Makes the request a
+    [blocking query](getting-started/concepts.md#blocking-queries), which waits until
+    the `X-Consul-Index` response header would exceed this value.
+?wait: The longest time that a blocking query waits, such as `30s`. The default is
+    `default_query_time`, and the maximum is `max_query_time`.
+
+Shared parameters: consistency
+?stale: Selects the stale
+    [consistency mode](getting-started/concepts.md#consistency-modes).
+?consistent: Selects the consistent mode. It cannot be combined with `stale` or
+    `cached`.
+?leader: Selects the default mode, even if `discovery_max_stale` is set.
+?max_stale: Selects the stale mode. Catalog, health and prepared query reads are
+    repeated on the leader if the server's last contact with the leader is older than
+    this duration.
+
+Shared parameters: cached
+?cached: Serves the response from the
+    [agent cache](how-to/use/services.md#agent-cache-cached).
+"""
+
+
 def _max_stale(text: str) -> int:
     try:
         return parse_duration(text) if text else 0
@@ -255,6 +282,13 @@ def node_meta(request: Request) -> dict[str, str] | None:
     return {name: value for name, _, value in (p.partition(":") for p in pairs)}
 
 
+"""
+Shared parameters: node-meta
+?node-meta: Selects the nodes that have this metadata, as `KEY:VALUE`. If it is
+    repeated, all pairs must match.
+"""
+
+
 def source_of(request: Request) -> QuerySource:
     """Return the node that ``?near`` names, for sorting results by RTT from that node.
 
@@ -269,6 +303,13 @@ def source_of(request: Request) -> QuerySource:
         segment=options.segment,
         node=options.node_name if near == "_agent" else near,
     )
+
+
+"""
+Shared parameters: near
+?near: Sorts the results by estimated round-trip time from this node. `_agent` means
+    this agent's node.
+"""
 
 
 def parse_bool(text: str) -> bool | None:

@@ -8,6 +8,9 @@ of the ``Allow`` header.
 ``acl`` declares the ACL permission that the route's handlers check. ``write_acl``
 replaces it for all HTTP methods except ``GET`` and ``HEAD``.
 
+A string after each ``add`` call describes the route's endpoints for the manual.
+``docs/generators/endpoints.py`` shows the format.
+
 A handler is a plain function ``(Request) -> Response | Future[Response]``. It can raise
 ``ConsulError``, which ``errors.py`` converts to a response.
 """

@@ -6,6 +6,8 @@ Three formats are derived from the ``KINDS`` table:
 - HTTP request bodies can use any spelling of the field names.
 - JSON responses list the fields in the table's order. An empty field is left out if its
   ``Field.omit`` flag is set, as with Go's ``omitempty``.
+
+The strings after the constants describe the fields for the manual (``make docs``).
 """
 
 from __future__ import annotations
@@ -79,6 +81,10 @@ def _string_list_field(name: str, *, omit: bool = True) -> Field:
 _PEER = _unsupported(PEERING, Field("Peer", "str"))
 _SAMENESS_GROUP = _unsupported(_SAMENESS, Field("SamenessGroup", "str"))
 _PARTITION = _newer(Field("Partition", "str"))
+"""
+Partition: Leave it empty or `default`, because admin partitions are not supported.
+Namespace: Leave it empty or `default`, because namespaces are not supported.
+"""
 _BY_LOCALITY = "routing by locality"
 _PRIORITIZE = _unsupported(
     _BY_LOCALITY, _struct("PrioritizeByLocality", Field("Mode", "str"))
@@ -112,6 +118,13 @@ _TLS_VERSIONS = _newer(
     *_string_fields("TLSMinVersion", "TLSMaxVersion"),
     _string_list_field("CipherSuites"),
 )
+"""
+TLSMinVersion: `TLS_AUTO` (Envoy's default), `TLSv1_0`, `TLSv1_1`, `TLSv1_2` or
+    `TLSv1_3`.
+TLSMaxVersion: The highest version, with the same values as `TLSMinVersion`.
+CipherSuites: IANA names, such as `TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384`. They apply
+    up to TLS 1.2. Leaf certificates have ECDSA keys, so include an ECDSA suite.
+"""
 _MODIFIERS = (
     Field("Add", "str", "map"),
     Field("Set", "str", "map"),
@@ -120,6 +133,14 @@ _MODIFIERS = (
 _HEADER_MODIFIERS = _newer(
     _struct("RequestHeaders", *_MODIFIERS), _struct("ResponseHeaders", *_MODIFIERS)
 )
+"""
+RequestHeaders: [Header modifications](reference/config-entries.md#header-modification)
+    for HTTP requests.
+ResponseHeaders: Header modifications for HTTP responses.
+Add: Headers to add. A header keeps its existing values.
+Set: Headers to set. The value replaces a header's existing values.
+Remove: The names of headers to remove.
+"""
 _PASSIVE_HEALTH_CHECK = _struct(
     "PassiveHealthCheck",
     Field("Interval", "nanoseconds"),
@@ -130,14 +151,45 @@ _PASSIVE_HEALTH_CHECK = _struct(
         Field("BaseEjectionTime", "nanoseconds", "pointer"),
     ),
 )
+"""
+PassiveHealthCheck: Outlier detection, which ejects an instance that keeps failing.
+Interval: The time between checks for instances that can return. The default is 10 s.
+MaxFailures: The consecutive failures that cause an ejection. The default is 5.
+EnforcingConsecutive5xx: The probability in percent that the ejection happens. The
+    default is 100, and 0 turns it off.
+MaxEjectionPercent: The largest share of instances that can be ejected. The default is
+    10.
+BaseEjectionTime: The duration of the first ejection. Repeated ejections last longer.
+    The default is 30 s.
+"""
 _META = Field("Meta", "str", "map")
 _HEAD = (Field("Kind", "str", omit=False), Field("Name", "str", omit=False))
+"""
+Kind: Required. The kind of the entry.
+Name: Required. The name of the service.
+Meta: Your own key/value pairs.
+"""
 _MESH_GATEWAY = Field("MeshGateway", _string_fields("Mode"), omit=False)
+"""
+MeshGateway: How connections reach other datacenters.
+MeshGateway.Mode: `none` connects directly, `local` through this datacenter's mesh
+    gateway, and `remote` through the destination's mesh gateway.
+"""
 _TRANSPARENT = Field(
     "TransparentProxy",
     (Field("OutboundListenerPort", "int"), Field("DialedDirectly", "bool")),
     omit=False,
 )
+"""
+Mode: `direct`, or `transparent` for a
+    [transparent proxy](how-to/mesh/envoy.md#transparent-proxy).
+TransparentProxy: Settings for transparent proxies.
+OutboundListenerPort: The port to which outbound traffic is redirected. The default is
+    15001.
+DialedDirectly: Lets transparent proxies connect to a single instance by its IP address.
+MutualTLSMode: `strict` (the default) or
+    [`permissive`](reference/config-entries.md#permissive-mtls).
+"""
 _EXPOSE = Field(
     "Expose",
     (
@@ -156,6 +208,17 @@ _EXPOSE = Field(
     ),
     omit=False,
 )
+"""
+Expose: HTTP paths that the sidecar serves without mTLS.
+Expose.Checks: [Exposes the health checks](how-to/mesh/envoy.md#expose-health-checks) of
+    the service.
+Expose.Paths: Additional paths to expose.
+Paths.ListenerPort: The port on which the sidecar serves the path.
+Paths.Path: The exact path, such as `/metrics`.
+Paths.LocalPathPort: The application's port for the path.
+Paths.Protocol: `http` (the default) or `http2`.
+Paths.ParsedFromCheck: Set by the agent on the paths that come from checks.
+"""
 _UPSTREAM = (
     *_string_fields("Name", "EnvoyListenerJSON", "EnvoyClusterJSON", "Protocol"),
     Field("ConnectTimeoutMs", "int"),
@@ -173,6 +236,22 @@ _UPSTREAM = (
     *_newer(Field("BalanceOutboundConnections", "str")),
     *_PEER,
 )
+"""
+UpstreamConfig: Settings for the service's connections to its upstreams.
+Overrides: Settings for individual upstreams. They override `Defaults`.
+UpstreamConfig.Defaults: Settings for all upstreams. Leave `Name` empty.
+Overrides.Name: The name of the upstream service.
+EnvoyListenerJSON: An Envoy listener in JSON that replaces the generated one.
+EnvoyClusterJSON: An Envoy cluster in JSON that replaces the generated one.
+Overrides.Protocol: Overrides the protocol of the upstream service.
+ConnectTimeoutMs: The time in milliseconds to connect to the upstream.
+Limits: Limits for calls to the upstream.
+MaxConnections: The most connections that each proxy opens to the service.
+MaxPendingRequests: The most HTTP requests that can wait for a connection.
+MaxConcurrentRequests: The most HTTP requests in progress.
+BalanceOutboundConnections: `exact_balance` spreads connections evenly over Envoy's
+    threads.
+"""
 _SERVICE_DEFAULTS = (
     *_HEAD,
     Field("Protocol", "str", omit=False),
@@ -211,6 +290,24 @@ _SERVICE_DEFAULTS = (
     *_EXTENSIONS,
     _META,
 )
+"""
+Sets a service's protocol and the defaults of its proxies. See [central proxy
+configuration](how-to/mesh/traffic-management.md#central-proxy-configuration) for the
+precedence.
+
+Protocol: `tcp`, `http`, `http2` or `grpc`. The default comes from `proxy-defaults`, or
+    else it is `tcp`. Routing, splitting and L7 permissions need an HTTP-based protocol.
+ExternalSNI: The TLS server name (SNI) for a service that is outside the mesh.
+BalanceInboundConnections: `exact_balance` spreads connections evenly over Envoy's
+    threads.
+MaxInboundConnections: The most connections that each sidecar accepts. It closes
+    additional connections.
+LocalConnectTimeoutMs: The time in milliseconds for a sidecar to connect to its
+    application. The default is 5 s.
+LocalRequestTimeoutMs: The time in milliseconds for the application to respond to its
+    sidecar. The default is 15 s. To allow longer requests, also raise the resolver's
+    `RequestTimeout`.
+"""
 _PROXY_DEFAULTS = (
     *_HEAD,
     Field("Config", "any", "map", omit=False),
@@ -232,6 +329,22 @@ _PROXY_DEFAULTS = (
     *_PRIORITIZE,
     _META,
 )
+"""
+Sets the defaults of all proxies.
+
+Name: Required. It must be `global`.
+Config: [Proxy settings](how-to/mesh/envoy.md#proxy-settings), such as `protocol`.
+AccessLogs: Envoy access logs for all sidecars and gateways. An `access_logs` block in a
+    proxy's registration replaces it for that proxy.
+Enabled: Logs each HTTP request and each TCP connection.
+DisableListenerLogs: Omits connections that match no filter chain, such as those with an
+    unknown SNI.
+Type: `stdout` (the default), `stderr` or `file`.
+Path: The log file, for the type `file`.
+JSONFormat: A JSON object with Envoy variables. The default has the addresses, status,
+    sizes and duration.
+TextFormat: A line of text with Envoy variables, instead of `JSONFormat`.
+"""
 _HEADER = (
     Field("Name", "str", omit=False),
     Field("Present", "bool"),
@@ -253,6 +366,23 @@ _ROUTE_MATCH = (
     ),
     _string_list_field("Methods"),
 )
+"""
+PathExact: The path must equal this value. Set at most one of the three path fields.
+PathPrefix: The path must start with this value.
+PathRegex: The path must match this regular expression.
+CaseInsensitive: Ignores case in the path.
+Header: Conditions on headers, all of which must match. Each has a `Name` and one test.
+Header.Name: The name of the header.
+QueryParam: Conditions on query parameters, all of which must match.
+QueryParam.Name: The name of the parameter.
+Present: Matches any value.
+Exact: The value must equal this string.
+Prefix: The value must start with this string.
+Suffix: The value must end with this string.
+Regex: The value must match this regular expression.
+Invert: Negates the test.
+Methods: HTTP methods, any of which can match.
+"""
 _LOOSE_HEADER_MATCH = _unsupported(
     "this header match (use Regex instead)",
     Field("Contains", "str"),
@@ -281,6 +411,29 @@ ROUTE = (
     ),
 )
 _SERVICE_ROUTER = (*_HEAD, Field("Routes", ROUTE, "list", omit=False), _META)
+"""
+[Routes HTTP requests](how-to/mesh/traffic-management.md#request-routing) by path,
+header, query parameter or method.
+
+Routes: The routes. The first match applies.
+Match: The condition. A route without one matches every request.
+Match.HTTP: Conditions on the request, all of which must match.
+Destination: Where and how to send the request.
+RequestTimeout: Overrides the resolver's timeout for this route. A negative value means
+    no limit.
+Service: The destination service. The default is the entry's `Name`.
+ServiceSubset: A subset from the destination's resolver.
+PrefixRewrite: Replaces the matched `PathPrefix` or `PathExact`.
+NumRetries: The most retries for one request.
+RetryOnConnectFailure: Retries if the connection fails.
+RetryOnStatusCodes: Retries on these HTTP status codes.
+IdleTimeout: The time after which a request ends if no data flows. The default is 5 min,
+    and a negative value means no limit.
+RetryOn: Retries on these Envoy conditions: `5xx`, `gateway-error`, `reset`,
+    `reset-before-request`, `connect-failure`, `envoy-ratelimited`, `retriable-4xx`,
+    `refused-stream`, and for gRPC `cancelled`, `deadline-exceeded`, `internal`,
+    `resource-exhausted`, `unavailable`.
+"""
 SPLIT = (
     Field("Weight", "float", omit=False),
     *_string_fields("Service", "ServiceSubset", "Namespace"),
@@ -288,6 +441,14 @@ SPLIT = (
     *_PARTITION,
 )
 _SERVICE_SPLITTER = (*_HEAD, Field("Splits", SPLIT, "list", omit=False), _META)
+"""
+Splits HTTP requests by percentage, for example for a canary deployment.
+
+Splits: The shares of the requests.
+Weight: A percentage with up to two decimal places. The weights must add up to 100.
+Service: The destination service. The default is the entry's `Name`.
+ServiceSubset: A subset from the destination's resolver.
+"""
 BALANCER = (
     Field("Policy", "str"),
     Field(
@@ -315,6 +476,26 @@ BALANCER = (
         "list",
     ),
 )
+"""
+LoadBalancer: How proxies
+    [choose an instance](how-to/mesh/traffic-management.md#load-balancing).
+LoadBalancer.Policy: `round_robin` (the default), `random`, `least_request`, `ring_hash`
+    or `maglev`.
+RingHashConfig: Settings for `ring_hash`.
+MinimumRingSize: The fewest entries in the hash ring.
+MaximumRingSize: The most entries in the hash ring.
+LeastRequestConfig: Settings for `least_request`.
+ChoiceCount: The number of random instances among which the least busy one is chosen.
+HashPolicies: The request attributes that `ring_hash` and `maglev` hash.
+HashPolicies.Field: `header`, `cookie` or `query_parameter`.
+FieldValue: The name of the header, cookie or parameter.
+CookieConfig: Makes the proxy generate the cookie if it is missing.
+CookieConfig.Session: Generates a session cookie, which has no expiry time.
+CookieConfig.TTL: The lifetime of the cookie.
+CookieConfig.Path: The path of the cookie.
+SourceIP: Hashes the client's IP address instead of a `Field`.
+Terminal: Skips the remaining policies if this one produces a hash.
+"""
 SUBSET = (Field("Filter", "str"), Field("OnlyPassing", "bool"))
 _FAILOVER_TARGET = (
     *_string_fields("Service", "ServiceSubset", "Datacenter"),
@@ -353,6 +534,28 @@ _SERVICE_RESOLVER = (
     *_PRIORITIZE,
     _META,
 )
+"""
+Selects the instances that receive a service's traffic, with subsets, redirects,
+[failover](how-to/mesh/traffic-management.md#failover) and load balancing.
+
+ConnectTimeout: The time for a caller's proxy to connect. The default is 5 s.
+RequestTimeout: The time for the service to respond to a caller's proxy. The default is
+    15 s. If a splitter leads to several resolvers, the longest timeout applies.
+DefaultSubset: The subset for traffic that names none. By default, all instances are
+    used.
+Subsets: Groups of instances, keyed by subset name.
+Filter: A [filter expression](reference/filters.md#instances-with-health) that selects
+    the instances.
+OnlyPassing: Also excludes the instances whose status is `warning`.
+Redirect: Sends all traffic to another service, subset or datacenter.
+Service: The target service. The default is the entry's `Name`.
+ServiceSubset: The target subset.
+Datacenter: The target datacenter.
+Failover: Where traffic goes if no instance is healthy, keyed by subset name or `*`.
+Datacenters: The datacenters to try, in order.
+Targets: The targets to try, in order, instead of `Service`, `ServiceSubset` and
+    `Datacenters`.
+"""
 _INGRESS_TLS = (Field("Enabled", "bool", omit=False), *_TLS_VERSIONS, *_SDS)
 _INGRESS_LIMITS = _newer(
     Field("MaxConnections", "uint32", "pointer"),
@@ -389,6 +592,26 @@ _INGRESS_GATEWAY = (
     *_newer(_struct("Defaults", *_INGRESS_LIMITS)),
     _META,
 )
+"""
+Exposes services to clients outside the mesh through an
+[ingress gateway](how-to/mesh/envoy.md#gateways).
+
+Name: Required. The service name of the gateway.
+TLS: TLS for connections from clients.
+TLS.Enabled: Serves TLS with a certificate from the mesh CA.
+Listeners: The ports on which the gateway listens.
+Listeners.Port: The port number.
+Listeners.Protocol: `tcp` (the default), `http`, `http2` or `grpc`. It must match the
+    protocol of the services.
+Listeners.Services: The services on this port. A `tcp` listener has only one.
+Services.Name: The service name, or `*` for all services that have the listener's
+    HTTP-based protocol.
+Hosts: The `Host` headers that select this service. The default is `NAME.ingress.*`.
+Services.TLS: Has no supported fields.
+Listeners.TLS: Overrides the gateway's `TLS` fields. The listener uses TLS if either
+    block has `Enabled = true`.
+Defaults: Limits for calls to all services. A service's own values override them.
+"""
 _TERMINATING_GATEWAY = (
     *_HEAD,
     Field(
@@ -403,6 +626,21 @@ _TERMINATING_GATEWAY = (
     ),
     _META,
 )
+"""
+Links services that have no proxy to a
+[terminating gateway](how-to/mesh/traffic-management.md#terminating-gateways).
+
+Name: Required. The service name of the gateway.
+Services: The services behind the gateway.
+Services.Name: The service name, or `*` for all services.
+CAFile: A CA file on the gateway's host. If it is set, the gateway connects to the
+    service over TLS.
+CertFile: The client certificate file, for mTLS.
+KeyFile: The private key file of the client certificate.
+SNI: The server name for the TLS connection.
+DisableAutoHostRewrite: Keeps the `Host` header. By default, the gateway replaces it
+    with the host name of the instance.
+"""
 _REQUEST_NORMALIZATION = (
     Field("InsecureDisablePathNormalization", "bool"),
     Field("MergeSlashes", "bool"),
@@ -438,6 +676,35 @@ _MESH = (
     ),
     _META,
 )
+"""
+Holds the settings for the whole mesh. There is one entry of this kind. It needs only
+`Kind = "mesh"`, and its name is `mesh`.
+
+MeshDestinationsOnly: Prevents transparent proxies from connecting to addresses outside
+    the mesh.
+HTTP: Settings for HTTP-based services.
+SanitizeXForwardedClientCert: Has no effect. Proxies always remove the
+    `X-Forwarded-Client-Cert` header.
+HTTP.Incoming: Settings for requests to sidecars and terminating gateways.
+RequestNormalization:
+    [Normalizes requests](how-to/mesh/intentions.md#request-normalization) before
+    intentions are matched.
+InsecureDisablePathNormalization: Stops Envoy from normalizing `.`, `..` and
+    percent-encoded characters in paths.
+MergeSlashes: Replaces repeated slashes with one.
+PathWithEscapedSlashesAction: Handles `%2F` and `%5C`: `KEEP_UNCHANGED` (the default),
+    `REJECT_REQUEST`, `UNESCAPE_AND_REDIRECT` or `UNESCAPE_AND_FORWARD`.
+HeadersWithUnderscoresAction: Handles header names with underscores: `ALLOW` (the
+    default), `REJECT_REQUEST` or `DROP_HEADER`.
+AllowEnablingPermissiveMutualTLS: Allows other entries to turn on
+    [permissive mTLS](reference/config-entries.md#permissive-mtls).
+ValidateClusters: Has no effect. Proxies always validate the clusters of a route.
+TLS: TLS versions and cipher suites for mTLS.
+TLS.Incoming: Applies to connections that sidecars and terminating gateways accept.
+TLS.Outgoing: Applies to connections that sidecars and ingress gateways open. If
+    `Incoming` requires TLS 1.3 and this block sets no limit, proxies offer TLS 1.3
+    automatically.
+"""
 
 _SERVICE_INTENTIONS = (
     *_HEAD,
@@ -469,6 +736,26 @@ _SERVICE_INTENTIONS = (
     *_JWT,
     _META,
 )
+"""
+Holds all [intentions](how-to/mesh/intentions.md) for one destination.
+
+Name: Required. The destination service, or `*` for all services.
+Sources: One intention for each source.
+Sources.Name: The source service, or `*` for all services.
+Sources.Action: `allow` or `deny` for whole connections. Set either this field or
+    `Permissions`.
+Permissions: [L7 permissions](how-to/mesh/intentions.md#l7-permissions) for single
+    requests. The first match applies.
+Permissions.Action: `allow` or `deny`.
+Permissions.HTTP: Conditions on the request, all of which must match.
+Precedence: Read-only. The servers compute it from the wildcards in the names.
+LegacyID: Read-only. The ID of an intention that was created through the legacy API.
+Type: The only type is `consul`, which is the default.
+Description: A text for operators.
+LegacyMeta: Read-only. The metadata of a legacy intention.
+LegacyCreateTime: Read-only. When a legacy intention was created.
+LegacyUpdateTime: Read-only. When a legacy intention was last changed.
+"""
 
 KINDS: dict[str, tuple[Field, ...]] = {
     "service-defaults": _SERVICE_DEFAULTS,

@@ -135,8 +135,31 @@ _AUTHORIZATION_REQUEST = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the token, policy and role routes, for an agent with ACLs enabled."""
     routes.add("acl/bootstrap", PUT=bootstrap, acl=rpc_acl("ACL.BootstrapTokens"))
+    """
+    PUT /v1/acl/bootstrap
+    Creates the bootstrap token, which has the `global-management` policy. The request
+    succeeds only once in a cluster; afterwards it returns 403. The secret is in the
+    response's `SecretID`.
+    Shared: dc
+    Example: /v1/acl/bootstrap
+    """
     routes.add("acl/token", PUT=create_token, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/token
+    Creates a token and returns it. The servers generate `AccessorID` and `SecretID`
+    unless the body sets them. A `Local` token is valid only in this datacenter.
+    Shared: dc
+    Body: _TOKEN
+    Example: /v1/acl/token {"Description": "orders", "ServiceIdentities":
+        [{"ServiceName": "orders"}], "ExpirationTTL": "24h"}
+    """
     routes.add("acl/token/self", GET=own_token, acl=authenticated("the token to read"))
+    """
+    GET /v1/acl/token/self
+    Returns the token that the request itself uses.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/token/self
+    """
     routes.add(
         "acl/token/",
         GET=read_token,
@@ -145,10 +168,66 @@ def add_routes(routes: Routes) -> None:
         acl=rpc_acl("ACL.TokenList"),
         write_acl=ACL_WRITE,
     )
+    """
+    GET /v1/acl/token/{accessor_id}
+    Returns a token.
+    ?expanded: Also returns the token's policies and roles in full.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/token/$ACCESSOR_ID
+
+    PUT /v1/acl/token/{accessor_id}
+    Replaces a token's description, policies, roles and identities, and returns the
+    token. Omitted fields are cleared.
+    Shared: dc
+    Body: _TOKEN
+    Example: /v1/acl/token/$ACCESSOR_ID {"Policies": [{"ID": "$POLICY_ID"}]}
+
+    PUT /v1/acl/token/{accessor_id}/clone
+    Creates a token with the same permissions as an existing token. The body can set a
+    new `Description`.
+    Shared: dc
+    Example: /v1/acl/token/$ACCESSOR_ID/clone {"Description": "second deployment"}
+
+    DELETE /v1/acl/token/{accessor_id}
+    Deletes a token.
+    Shared: dc
+    Example: /v1/acl/token/$ACCESSOR_ID
+    """
     routes.add("acl/tokens", GET=list_tokens, acl=rpc_acl("ACL.TokenList"))
+    """
+    GET /v1/acl/tokens
+    Lists the tokens.
+    ?policy: Selects the tokens that are linked to this policy ID.
+    ?role: Selects the tokens that are linked to this role ID.
+    ?authmethod: Selects the tokens that this auth method created.
+    ?servicename: Selects the tokens that have an identity for this service.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/tokens
+    """
     routes.add("acl/replication", GET=replication, acl=rpc_acl("ACL.ReplicationStatus"))
+    """
+    GET /v1/acl/replication
+    Returns the status of ACL replication from the primary datacenter.
+    Shared: dc
+    Example: /v1/acl/replication
+    """
     routes.add("acl/policy", PUT=create_policy, acl=ACL_WRITE)
+    r"""
+    PUT /v1/acl/policy
+    Creates a policy and returns it. `Name` must be unique. If `Datacenters` is set, the
+    policy applies only in those datacenters. The write always goes to the primary
+    datacenter.
+    Body: _POLICY
+    Example: /v1/acl/policy {"Name": "read-app", "Rules": "key_prefix \"app/\" { policy
+        = \"read\" }"}
+    """
     routes.add("acl/policy/name/", GET=policy_by_name, acl=ACL_READ)
+    """
+    GET /v1/acl/policy/name/{name}
+    Returns the policy that has this name.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/policy/name/global-management
+    """
     routes.add(
         "acl/policy/",
         GET=read_policy,
@@ -157,12 +236,64 @@ def add_routes(routes: Routes) -> None:
         acl=ACL_READ,
         write_acl=ACL_WRITE,
     )
+    r"""
+    GET /v1/acl/policy/{id}
+    Returns a policy with its rules.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/policy/$POLICY_ID
+
+    PUT /v1/acl/policy/{id}
+    Replaces a policy and returns it. The write always goes to the primary datacenter.
+    Body: _POLICY
+    Example: /v1/acl/policy/$POLICY_ID {"Name": "read-operator", "Rules": "operator =
+        \"read\""}
+
+    DELETE /v1/acl/policy/{id}
+    Deletes a policy, even if tokens or roles still use it. The write always goes to the
+    primary datacenter.
+    Example: /v1/acl/policy/$POLICY_ID
+    """
     routes.add("acl/policies", GET=list_policies, acl=ACL_READ)
+    """
+    GET /v1/acl/policies
+    Lists the policies without their rules.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/policies
+    """
     routes.add("acl/templated-policies", GET=list_templates, acl=ACL_READ)
+    """
+    GET /v1/acl/templated-policies
+    Returns the built-in policy templates, keyed by name.
+    Example: /v1/acl/templated-policies
+    """
     routes.add("acl/templated-policy/name/", GET=read_template, acl=ACL_READ)
+    """
+    GET /v1/acl/templated-policy/name/{name}
+    Returns a policy template and the schema of its variables.
+    Example: /v1/acl/templated-policy/name/builtin/service
+    """
     routes.add("acl/templated-policy/preview/", POST=preview_template, acl=ACL_READ)
+    """
+    POST /v1/acl/templated-policy/preview/{name}
+    Returns the policy that a template produces for the variables in the body.
+    Body: TEMPLATE_VARIABLES
+    Example: /v1/acl/templated-policy/preview/builtin/service {"Name": "orders"}
+    """
     routes.add("acl/role", PUT=create_role, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/role
+    Creates a role and returns it. `Name` must be unique. The write always goes to the
+    primary datacenter.
+    Body: _ROLE
+    Example: /v1/acl/role {"Name": "deployer", "Policies": [{"ID": "$POLICY_ID"}]}
+    """
     routes.add("acl/role/name/", GET=role_by_name, acl=ACL_READ)
+    """
+    GET /v1/acl/role/name/{name}
+    Returns the role that has this name.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/role/name/$ROLE_NAME
+    """
     routes.add(
         "acl/role/",
         GET=read_role,
@@ -171,9 +302,52 @@ def add_routes(routes: Routes) -> None:
         acl=ACL_READ,
         write_acl=ACL_WRITE,
     )
+    """
+    GET /v1/acl/role/{id}
+    Returns a role.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/role/$ROLE_ID
+
+    PUT /v1/acl/role/{id}
+    Replaces a role and returns it. The write always goes to the primary datacenter.
+    Body: _ROLE
+    Example: /v1/acl/role/$ROLE_ID {"Name": "orders", "ServiceIdentities":
+        [{"ServiceName": "orders"}]}
+
+    DELETE /v1/acl/role/{id}
+    Deletes a role, even if tokens still use it. The write always goes to the primary
+    datacenter.
+    Example: /v1/acl/role/$ROLE_ID
+    """
     routes.add("acl/roles", GET=list_roles, acl=ACL_READ)
+    """
+    GET /v1/acl/roles
+    Lists the roles.
+    ?policy: Selects the roles that are linked to this policy ID.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/roles
+    """
     routes.add("internal/acl/authorize", POST=authorize, acl=rpc_acl("ACL.Authorize"))
+    """
+    POST /v1/internal/acl/authorize
+    Returns whether the request's token has each permission. The body is an array of
+    permissions, and the response adds `Allow` to each.
+    Shared: dc
+    Body: _AUTHORIZATION_REQUEST
+    Example: /v1/internal/acl/authorize [{"Resource": "key", "Segment": "app/",
+        "Access": "read"}]
+    """
     routes.add("acl/explain", GET=explain, acl=rpc_acl("ACL.Explain"))
+    """
+    GET /v1/acl/explain
+    Returns whether the request's token has a permission, and the rule that decides it.
+    This endpoint is a pyconsul extension.
+    ?resource: Required. The resource type, such as `key` or `service`.
+    ?segment: The name of the key, service or other resource.
+    ?access: Required. `read`, `list` or `write`.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/explain?resource=key&segment=app/port&access=write
+    """
 
 
 # -- views

@@ -82,6 +82,15 @@ _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRI
 def add_routes(routes: Routes) -> None:
     """Add the auth method, binding rule and login routes of an ACL-enabled agent."""
     routes.add("acl/auth-method", PUT=create_method, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/auth-method
+    Creates an auth method and returns it. [Auth methods](how-to/secure/auth-methods.md)
+    describes the `Config` of each `Type`.
+    Shared: dc
+    Body: _METHOD
+    Example: /v1/acl/auth-method {"Name": "ci", "Type": "jwt", "Config":
+        {"JWTValidationPubKeys": [$PUBLIC_KEY_JSON], "JWTSupportedAlgs": ["ES256"]}}
+    """
     routes.add(
         "acl/auth-method/",
         GET=read_method,
@@ -90,8 +99,41 @@ def add_routes(routes: Routes) -> None:
         acl=ACL_READ,
         write_acl=ACL_WRITE,
     )
+    """
+    GET /v1/acl/auth-method/{name}
+    Returns an auth method with its configuration.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/auth-method/$AUTH_METHOD
+
+    PUT /v1/acl/auth-method/{name}
+    Replaces an auth method and returns it. The `Type` cannot change.
+    Shared: dc
+    Body: _METHOD
+    Example: /v1/acl/auth-method/$AUTH_METHOD {"Type": "jwt", "MaxTokenTTL": "1h",
+        "Config": {"JWTValidationPubKeys": [$PUBLIC_KEY_JSON]}}
+
+    DELETE /v1/acl/auth-method/{name}
+    Deletes an auth method with its binding rules and tokens.
+    Shared: dc
+    Example: /v1/acl/auth-method/$AUTH_METHOD
+    """
     routes.add("acl/auth-methods", GET=list_methods, acl=ACL_READ)
+    """
+    GET /v1/acl/auth-methods
+    Lists the auth methods.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/auth-methods
+    """
     routes.add("acl/binding-rule", PUT=create_rule, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/binding-rule
+    Creates a binding rule and returns it. The rule grants `BindName` to logins whose
+    identity matches `Selector`.
+    Shared: dc
+    Body: _RULE
+    Example: /v1/acl/binding-rule {"AuthMethod": "$AUTH_METHOD", "BindType": "service",
+        "BindName": "orders"}
+    """
     routes.add(
         "acl/binding-rule/",
         GET=read_rule,
@@ -100,9 +142,47 @@ def add_routes(routes: Routes) -> None:
         acl=ACL_READ,
         write_acl=ACL_WRITE,
     )
+    """
+    GET /v1/acl/binding-rule/{id}
+    Returns a binding rule.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/binding-rule/$RULE_ID
+
+    PUT /v1/acl/binding-rule/{id}
+    Replaces a binding rule and returns it.
+    Shared: dc
+    Body: _RULE
+    Example: /v1/acl/binding-rule/$RULE_ID {"AuthMethod": "$AUTH_METHOD", "BindType":
+        "role", "BindName": "deployer"}
+
+    DELETE /v1/acl/binding-rule/{id}
+    Deletes a binding rule. Existing tokens keep the permissions that it granted.
+    Shared: dc
+    Example: /v1/acl/binding-rule/$RULE_ID
+    """
     routes.add("acl/binding-rules", GET=list_rules, acl=ACL_READ)
+    """
+    GET /v1/acl/binding-rules
+    Lists the binding rules.
+    ?authmethod: Selects the rules of this auth method.
+    Shared: blocking, consistency, dc
+    Example: /v1/acl/binding-rules
+    """
     routes.add("acl/login", POST=login, acl=rpc_acl("ACL.Login"))
+    """
+    POST /v1/acl/login
+    Exchanges a bearer token for a new ACL token. At least one binding rule must match.
+    Shared: dc
+    Body: _LOGIN
+    Example: /v1/acl/login {"AuthMethod": "$AUTH_METHOD", "BearerToken": "$JWT"}
+    """
     routes.add("acl/logout", POST=logout, acl=rpc_acl("ACL.Logout"))
+    """
+    POST /v1/acl/logout
+    Deletes the request's own token, which must have been created by a login.
+    Shared: dc
+    Example: /v1/acl/logout
+    """
 
 
 # -- auth methods

@@ -60,13 +60,62 @@ _ACL = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the legacy ACL routes, for an agent with ACLs enabled."""
     routes.add("acl/create", PUT=create, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/create
+    Creates a legacy token with embedded rules, and returns its secret as `ID`. `Type`
+    is `client` (the default) or `management`. The write always goes to the primary
+    datacenter.
+    Body: _ACL
+    Example: /v1/acl/create {"Name": "old-app"}
+    """
     routes.add("acl/update", PUT=update, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/update
+    Replaces the legacy token whose secret is `ID`, or creates it. The write always goes
+    to the primary datacenter.
+    Body: _ACL
+    Example: /v1/acl/update {"ID": "$LEGACY_SECRET", "Name": "renamed"}
+    """
     routes.add("acl/destroy/", PUT=destroy, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/destroy/{secret}
+    Deletes a legacy token. The write always goes to the primary datacenter.
+    Example: /v1/acl/destroy/$LEGACY_SECRET
+    """
     routes.add("acl/info/", GET=info, acl=rpc_acl("ACL.Get"))
+    """
+    GET /v1/acl/info/{secret}
+    Returns a legacy token in an array, which is empty if the token does not exist.
+    Shared: blocking, consistency
+    Example: /v1/acl/info/$LEGACY_SECRET
+    """
     routes.add("acl/clone/", PUT=clone, acl=ACL_WRITE)
+    """
+    PUT /v1/acl/clone/{secret}
+    Creates a legacy token with the same rules as an existing one. The write always goes
+    to the primary datacenter.
+    Example: /v1/acl/clone/$LEGACY_SECRET
+    """
     routes.add("acl/list", GET=list_tokens, acl=ACL_WRITE)
+    """
+    GET /v1/acl/list
+    Lists the legacy tokens with their secrets.
+    Shared: blocking, consistency
+    Example: /v1/acl/list
+    """
     routes.add("acl/rules/translate", POST=translate_rules, acl=ACL_READ)
+    """
+    POST /v1/acl/rules/translate
+    Translates the legacy rules in the body to the current syntax.
+    Example: /v1/acl/rules/translate key "app/" { policy = "read" }
+    """
     routes.add("acl/rules/translate/", GET=translate_token, acl=ACL_READ)
+    """
+    GET /v1/acl/rules/translate/{accessor_id}
+    Translates the embedded rules of a legacy token to the current syntax.
+    Shared: consistency, dc
+    Example: /v1/acl/rules/translate/$ACCESSOR_ID
+    """
 
 
 def _view(acl: ACL) -> dict[str, Any]:

@@ -42,6 +42,15 @@ def _call(request: Request, method: str, **fields: Any) -> HandlerResult:
     return then(done, lambda reply: json_response(request, reply.value))
 
 
+"""
+Shared parameters: advice
+?window: How far back the advice looks, as a duration that is rounded up to whole days.
+    The default is `672h`.
+?min-days: Omits from a proposed policy the rules that were used on fewer days.
+?deny-rest: Adds rules that deny everything else to a proposed policy.
+"""
+
+
 def list_advice(request: Request) -> HandlerResult:
     """Summarize the advice for every token that has recorded uses."""
     return _call(request, "ACL.AdviceList")
@@ -71,10 +80,38 @@ def intention_advice(request: Request) -> HandlerResult:
 def add_routes(routes: Routes) -> None:
     """Add the advice routes. They also work without ACLs, to prepare for them."""
     routes.add("acl/advice", GET=list_advice, acl=rpc_acl("ACL.AdviceList"))
+    """
+    GET /v1/acl/advice
+    Summarizes the [least-privilege advice](how-to/secure/least-privilege.md) for each
+    token that has recorded uses. The advice endpoints are pyconsul extensions.
+    Shared: dc, advice
+    Example: /v1/acl/advice
+    """
     routes.add("acl/advice/", GET=read_advice, acl=rpc_acl("ACL.AdviceRead"))
+    """
+    GET /v1/acl/advice/{accessor_id}
+    Returns the proposed policy of a token, with the evidence for each rule.
+    Shared: dc, advice
+    Example: /v1/acl/advice/$ACCESSOR_ID?window=168h
+    """
     routes.add("acl/advice/check", PUT=check_rules, acl=rpc_acl("ACL.AdviceCheck"))
+    r"""
+    PUT /v1/acl/advice/check
+    Returns the recorded uses of a token that `Rules` would not allow. It changes
+    nothing.
+    Shared: dc, advice
+    Body: _CHECK
+    Example: /v1/acl/advice/check {"AccessorID": "$ACCESSOR_ID", "Rules": "operator =
+        \"read\""}
+    """
     routes.add(
         "connect/intentions/advice",
         GET=intention_advice,
         acl=rpc_acl("Intention.Advice"),
     )
+    """
+    GET /v1/connect/intentions/advice
+    Proposes intentions that allow the known connections.
+    Shared: dc, advice
+    Example: /v1/connect/intentions/advice
+    """

@@ -44,6 +44,18 @@ def add_routes(routes: Routes) -> None:
         acl=OPERATOR_READ,
         write_acl=OPERATOR_WRITE,
     )
+    """
+    GET /v1/operator/area
+    Lists the [network areas](how-to/operate/federation.md).
+    Shared: blocking, consistency, dc
+    Example: /v1/operator/area
+
+    POST /v1/operator/area
+    Creates a network area and returns its `ID`.
+    Shared: dc
+    Body: _AREA
+    Example: /v1/operator/area {"PeerDatacenter": "dc2"}
+    """
     routes.add(
         "operator/area/",
         GET=of_area,
@@ -52,6 +64,33 @@ def add_routes(routes: Routes) -> None:
         acl=OPERATOR_READ,
         write_acl=OPERATOR_WRITE,
     )
+    """
+    GET /v1/operator/area/{id}
+    Returns a network area in an array.
+    Shared: blocking, consistency, dc
+    Example: /v1/operator/area/$AREA_ID
+
+    PUT /v1/operator/area/{id}
+    Changes `UseTLS`, the only field of an area that can be updated.
+    Shared: dc
+    Example: /v1/operator/area/$AREA_ID {"UseTLS": true}
+
+    DELETE /v1/operator/area/{id}
+    Leaves a network area and deletes it.
+    Shared: dc
+    Example: /v1/operator/area/$AREA_ID
+
+    GET /v1/operator/area/{id}/members
+    Lists the servers in a network area.
+    Shared: consistency, dc
+    Example: /v1/operator/area/$AREA_ID/members
+
+    PUT /v1/operator/area/{id}/join
+    Joins servers of the peer datacenter. The body is an array of addresses, and the
+    response has `Joined` and `Error` for each.
+    Shared: dc
+    Example: /v1/operator/area/$AREA_ID/join ["$PEER_ADDRESS"]
+    """
 
 
 def list_areas(request: Request) -> HandlerResult:

@@ -55,16 +55,84 @@ _MERGE = "merge-central-config"
 def add_routes(routes: Routes) -> None:
     """Add the catalog routes."""
     routes.add("catalog/register", PUT=register, acl=rpc_acl("Catalog.Register"))
+    """
+    PUT /v1/catalog/register
+    Registers a node, and optionally a service and checks, directly in the catalog. Use
+    it for external services. On a node that runs an agent, anti-entropy removes what
+    the agent does not know. `SkipNodeUpdate` leaves an existing node unchanged.
+    Body: REGISTER
+    Example: /v1/catalog/register {"Node": "search-1", "Address": "192.0.2.10",
+        "Service": {"Service": "search", "Port": 9200}}
+    """
     routes.add("catalog/deregister", PUT=deregister, acl=rpc_acl("Catalog.Deregister"))
+    """
+    PUT /v1/catalog/deregister
+    Removes a service (`ServiceID`) or a check (`CheckID`) from the catalog. Without
+    either, it removes the node with its services and checks.
+    Body: DEREGISTER
+    Example: /v1/catalog/deregister {"Node": "$NODE"}
+    """
     routes.add(
         "catalog/datacenters", GET=datacenters, acl=rpc_acl("Catalog.ListDatacenters")
     )
+    """
+    GET /v1/catalog/datacenters
+    Lists the known datacenters, nearest first.
+    Shared: cached
+    Example: /v1/catalog/datacenters
+    """
     routes.add("catalog/nodes", GET=nodes, acl=BY_NODE)
+    """
+    GET /v1/catalog/nodes
+    Lists the nodes.
+    Shared: blocking, consistency, dc, near, node-meta
+    Filter: NODE
+    Example: /v1/catalog/nodes
+    """
     routes.add("catalog/services", GET=services, acl=BY_SERVICE)
+    """
+    GET /v1/catalog/services
+    Returns the service names with their tags. A filter selects instances, and the
+    response has the names and tags of those instances.
+    Shared: blocking, consistency, dc, cached, node-meta
+    Filter: SERVICE_NODE
+    Example: /v1/catalog/services
+    """
     routes.add("catalog/service/", GET=service, acl=BY_INSTANCE)
+    """
+    GET /v1/catalog/service/{service}
+    Lists the instances of a service, regardless of their health.
+    Shared: blocking, consistency, dc, cached, near, node-meta, tag,
+        merge-central-config
+    Filter: SERVICE_NODE
+    Example: /v1/catalog/service/orders
+    """
     routes.add("catalog/connect/", GET=connect, acl=BY_INSTANCE)
+    """
+    GET /v1/catalog/connect/{service}
+    Lists the proxies and mesh-native instances of a service.
+    Shared: blocking, consistency, dc, cached, near, node-meta, tag,
+        merge-central-config
+    Filter: SERVICE_NODE
+    Example: /v1/catalog/connect/orders
+    """
     routes.add("catalog/node/", GET=node, acl=BY_INSTANCE)
+    """
+    GET /v1/catalog/node/{node}
+    Returns a node and its services, keyed by service ID. The response is `null` for an
+    unknown node.
+    Shared: blocking, consistency, dc, merge-central-config
+    Filter: NODE_SERVICE
+    Example: /v1/catalog/node/db-node
+    """
     routes.add("catalog/node-services/", GET=node_services, acl=BY_INSTANCE)
+    """
+    GET /v1/catalog/node-services/{node}
+    Returns a node and an array of its services.
+    Shared: blocking, consistency, dc, merge-central-config
+    Filter: NODE_SERVICE
+    Example: /v1/catalog/node-services/db-node
+    """
 
 
 def _write(request: Request, method: str, args: Any) -> HandlerResult:
@@ -221,6 +289,16 @@ def service_request(
         source=source_of(request),
         **read_options(request, discovery=True, filtered=True),
     )
+
+
+"""
+Shared parameters: tag
+?tag: Selects the instances that have this tag. If it is repeated, all tags must match.
+
+Shared parameters: merge-central-config
+?merge-central-config: Merges `proxy-defaults` and `service-defaults` into the
+    configuration of the returned proxies.
+"""
 
 
 def _instances_of(request: Request, connect: bool) -> HandlerResult:

@@ -59,6 +59,15 @@ prefixes (``0x``, ``0o``, ``0b``).
 def add_routes(routes: Routes) -> None:
     """Add the config entry routes and ``catalog/gateway-services``."""
     routes.add("config", PUT=apply, acl=rpc_acl("ConfigEntry.Apply"))
+    """
+    PUT /v1/config
+    Creates or replaces the [config entry](reference/config-entry-fields.md) in the
+    body, and returns whether it was written. The write always goes to the primary
+    datacenter.
+    ?cas: Writes only if the entry's `ModifyIndex` equals this value. 0 means that the
+        entry must not exist.
+    Example: /v1/config {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
+    """
     routes.add(
         "config/",
         GET=get,
@@ -66,11 +75,36 @@ def add_routes(routes: Routes) -> None:
         acl=rpc_acl("ConfigEntry.Get"),
         write_acl=rpc_acl("ConfigEntry.Delete"),
     )
+    """
+    GET /v1/config/{kind}
+    Lists the config entries of a kind.
+    Shared: blocking, consistency, dc
+    Filter: CONFIG_ENTRY
+    Example: /v1/config/service-defaults
+
+    GET /v1/config/{kind}/{name}
+    Returns a config entry, or status 404.
+    Shared: blocking, consistency, dc
+    Example: /v1/config/ingress-gateway/inbound
+
+    DELETE /v1/config/{kind}/{name}
+    Deletes a config entry. Deleting a missing entry succeeds. The write always goes to
+    the primary datacenter.
+    ?cas: Deletes only if the entry's `ModifyIndex` equals this value, and returns
+        `true` or `false`.
+    Example: /v1/config/service-defaults/web
+    """
     routes.add(
         "catalog/gateway-services/",
         GET=gateway_services,
         acl=rpc_acl("Catalog.GatewayServices"),
     )
+    """
+    GET /v1/catalog/gateway-services/{gateway}
+    Lists the services behind an ingress or terminating gateway.
+    Shared: blocking, consistency, dc, cached
+    Example: /v1/catalog/gateway-services/inbound
+    """
 
 
 def apply(request: Request) -> HandlerResult:

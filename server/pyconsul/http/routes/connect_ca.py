@@ -58,12 +58,38 @@ _CONFIGURATION = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the CA routes."""
     routes.add("connect/ca/roots", GET=roots, acl=rpc_acl("ConnectCA.Roots"))
+    """
+    GET /v1/connect/ca/roots
+    Returns the mesh CA's root certificates and the trust domain.
+    ?pem: `true` returns the root and intermediate certificates as one PEM file.
+    Shared: blocking, consistency, dc
+    Example: /v1/connect/ca/roots
+    """
     routes.add(
         "connect/ca/configuration", GET=configuration, PUT=configure, acl=OPERATOR_WRITE
     )
+    """
+    GET /v1/connect/ca/configuration
+    Returns the configuration of the [mesh CA](how-to/mesh/certificate-authority.md).
+    Shared: consistency, dc
+    Example: /v1/connect/ca/configuration
+
+    PUT /v1/connect/ca/configuration
+    Replaces the CA configuration. A new provider or key starts a root rotation.
+    Shared: dc
+    Body: _CONFIGURATION
+    Example: /v1/connect/ca/configuration {"Provider": "consul", "Config":
+        {"LeafCertTTL": "48h"}}
+    """
     routes.add(
         "agent/connect/ca/roots", GET=cached_roots, acl=rpc_acl("ConnectCA.Roots")
     )
+    """
+    GET /v1/agent/connect/ca/roots
+    Returns the mesh CA's root certificates, always from the agent cache.
+    Shared: blocking, cached, dc
+    Example: /v1/agent/connect/ca/roots
+    """
 
 
 def _root_view(root: CARoot) -> dict[str, Any]:

@@ -82,14 +82,50 @@ def add_routes(routes: Routes, *, disabled: bool = False) -> None:
         GET=gate(datacenters),
         acl=rpc_acl("Coordinate.ListDatacenters"),
     )
+    """
+    GET /v1/coordinate/datacenters
+    Returns the WAN network coordinates of the servers, by datacenter.
+    Example: /v1/coordinate/datacenters
+    """
     routes.add(
         "coordinate/round-trip",
         GET=gate(round_trip),
         acl=rpc_acl("Coordinate.RoundTrips"),
     )
+    """
+    GET /v1/coordinate/round-trip
+    Returns the estimated and measured round-trip time between two servers, in seconds.
+    This endpoint is a pyconsul extension.
+    ?from: Required. The first server, as `NODE.DATACENTER`.
+    ?to: Required. The second server, in the same form.
+    Example: /v1/coordinate/round-trip?from=$SERVER.dc1&to=$OTHER_SERVER.dc1
+    """
     routes.add("coordinate/nodes", GET=gate(nodes), acl=BY_NODE)
+    """
+    GET /v1/coordinate/nodes
+    Lists the LAN network coordinates of all nodes.
+    ?segment: Selects this network segment. An empty value selects the default segment.
+    Shared: blocking, consistency, dc
+    Example: /v1/coordinate/nodes
+    """
     routes.add("coordinate/node/", GET=gate(node), acl=NODE_READ)
+    """
+    GET /v1/coordinate/node/{node}
+    Returns a node's LAN network coordinates, or status 404.
+    ?segment: Selects this network segment. An empty value selects the default segment.
+    Shared: blocking, consistency, dc
+    Example: /v1/coordinate/node/db-node
+    """
     routes.add("coordinate/update", PUT=gate(update), acl=NODE_WRITE)
+    """
+    PUT /v1/coordinate/update
+    Sets the network coordinate of a node. Agents update their own coordinates
+    automatically.
+    Shared: dc
+    Body: _UPDATE
+    Example: /v1/coordinate/update {"Node": "db-node", "Coord": {"Vec": [0, 0, 0, 0, 0,
+        0, 0, 0.01], "Error": 1.5, "Height": 0.001}}
+    """
 
 
 def _disabled_response(request: Request) -> HandlerResult:

@@ -70,11 +70,45 @@ def add_routes(routes: Routes, agent: AgentApi, command_line: Sequence[str]) -> 
 
     profiler = _Profiler()
     routes.add("/debug/pprof/cmdline", GET=guarded(cmdline), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/cmdline
+    Returns the agent's command line, with secrets redacted.
+    Example: /debug/pprof/cmdline
+    """
     routes.add("/debug/pprof/goroutine", GET=guarded(goroutine), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/goroutine
+    Returns the stack of every task and thread as text.
+    Example: /debug/pprof/goroutine
+    """
     routes.add("/debug/pprof/heap", GET=guarded(heap), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/heap
+    Returns the number of Python objects of each type as text.
+    Example: /debug/pprof/heap
+    """
     routes.add("/debug/pprof/profile", GET=guarded(profiler.profile), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/profile
+    Profiles the event loop and returns the result in Python's `pstats` format.
+    ?seconds: The duration. The default is 30, and the maximum is 300.
+    Example: /debug/pprof/profile?seconds=0.1
+    Output: agent.pstats
+    """
     routes.add("/debug/pprof/trace", GET=guarded(profiler.trace), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/trace
+    Samples all threads and returns each stack with its count, as input for a flame
+    graph.
+    ?seconds: The duration. The default is 30, and the maximum is 300.
+    Example: /debug/pprof/trace?seconds=0.1
+    """
     routes.add("/debug/pprof/", GET=guarded(index), acl=OPERATOR_READ)
+    """
+    GET /debug/pprof/
+    Lists the debug endpoints. They exist only if `enable_debug` is set.
+    Example: /debug/pprof/
+    """
 
 
 def index(request: Request) -> Response:

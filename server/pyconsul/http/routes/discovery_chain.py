@@ -92,6 +92,21 @@ _CHAIN = (
 def add_routes(routes: Routes) -> None:
     """Add the discovery chain route."""
     routes.add("discovery-chain/", GET=chain, POST=chain, acl=SERVICE_READ)
+    """
+    GET /v1/discovery-chain/{service}
+    Returns a service's compiled [discovery
+    chain](how-to/mesh/traffic-management.md#inspect-the-discovery-chain).
+    ?compile-dc: Compiles the chain for a caller in this datacenter.
+    Shared: blocking, consistency, dc, cached
+    Example: /v1/discovery-chain/orders
+
+    POST /v1/discovery-chain/{service}
+    Returns a discovery chain that is compiled with the overrides in the body:
+    `OverrideProtocol`, `OverrideConnectTimeout` and `OverrideMeshGateway.Mode`.
+    ?compile-dc: Compiles the chain for a caller in this datacenter.
+    Shared: blocking, consistency, dc, cached
+    Example: /v1/discovery-chain/orders {"OverrideConnectTimeout": "2s"}
+    """
 
 
 def chain_view(chain: CompiledDiscoveryChain) -> dict[str, Any]:

@@ -43,11 +43,59 @@ _instances = by_datacenter(rows_view(healthy_json), rows_view(_wan_healthy_json)
 def add_routes(routes: Routes) -> None:
     """Add the health routes."""
     routes.add("health/node/", GET=node_checks, acl=BY_INSTANCE)
+    """
+    GET /v1/health/node/{node}
+    Lists the checks of a node and of its services.
+    Shared: blocking, consistency, dc
+    Filter: HEALTH_CHECK
+    Example: /v1/health/node/db-node
+    """
     routes.add("health/checks/", GET=service_checks, acl=BY_INSTANCE)
+    """
+    GET /v1/health/checks/{service}
+    Lists the checks of a service's instances.
+    Shared: blocking, consistency, dc, near, node-meta
+    Filter: HEALTH_CHECK
+    Example: /v1/health/checks/orders
+    """
     routes.add("health/state/", GET=checks_in_state, acl=BY_INSTANCE)
+    """
+    GET /v1/health/state/{state}
+    Lists the checks whose status is `passing`, `warning` or `critical`, or all checks
+    with `any`.
+    Shared: blocking, consistency, dc, near, node-meta
+    Filter: HEALTH_CHECK
+    Example: /v1/health/state/critical
+    """
     routes.add("health/service/", GET=service, acl=BY_INSTANCE)
+    """
+    GET /v1/health/service/{service}
+    Lists the instances of a service, each with its node and checks. Use this endpoint
+    for service discovery.
+    Shared: blocking, consistency, dc, cached, passing, near, node-meta, tag,
+        merge-central-config
+    Filter: CHECK_SERVICE_NODE
+    Example: /v1/health/service/orders?passing
+    """
     routes.add("health/connect/", GET=connect, acl=BY_INSTANCE)
+    """
+    GET /v1/health/connect/{service}
+    Lists the proxies and mesh-native instances of a service, each with its node and
+    checks.
+    Shared: blocking, consistency, dc, cached, passing, near, node-meta, tag,
+        merge-central-config
+    Filter: CHECK_SERVICE_NODE
+    Example: /v1/health/connect/orders
+    """
     routes.add("health/ingress/", GET=ingress, acl=BY_INSTANCE)
+    """
+    GET /v1/health/ingress/{service}
+    Lists the ingress gateways that expose a service, each with its node and checks.
+    Shared: blocking, consistency, dc, cached, passing, near, node-meta, tag,
+        merge-central-config
+    Filter: CHECK_SERVICE_NODE
+    Example: /v1/health/ingress/orders
+    """
 
 
 def node_checks(request: Request) -> HandlerResult:
@@ -104,6 +152,12 @@ def _instances_of(request: Request, args: ServiceSpecificRequest) -> HandlerResu
         discovery=True,
         cacheable=True,
     )
+
+
+"""
+Shared parameters: passing
+?passing: Selects the instances whose checks, including those of their node, all pass.
+"""
 
 
 def service(request: Request) -> HandlerResult:

@@ -55,6 +55,20 @@ def add_routes(routes: Routes) -> None:
         acl=BY_INTENTION,
         write_acl=INTENTION_WRITE,
     )
+    """
+    GET /v1/connect/intentions
+    Lists the [intentions](how-to/mesh/intentions.md), highest precedence first.
+    Shared: blocking, consistency, dc
+    Filter: INTENTION
+    Example: /v1/connect/intentions
+
+    POST /v1/connect/intentions
+    Creates a legacy intention and returns its `ID`. Prefer `PUT
+    /v1/connect/intentions/exact`. The write always goes to the primary datacenter.
+    Body: _INTENTION
+    Example: /v1/connect/intentions {"SourceName": "web", "DestinationName": "cache",
+        "Action": "allow"}
+    """
     routes.add(
         "connect/intentions/exact",
         GET=exact,
@@ -63,8 +77,48 @@ def add_routes(routes: Routes) -> None:
         acl=INTENTION_READ,
         write_acl=INTENTION_WRITE,
     )
+    """
+    GET /v1/connect/intentions/exact
+    Returns the intention between two services, or status 404.
+    ?source: Required. The name of the source service.
+    ?destination: Required. The name of the destination service.
+    Shared: blocking, consistency, dc
+    Example: /v1/connect/intentions/exact?source=orders&destination=billing
+
+    PUT /v1/connect/intentions/exact
+    Creates or replaces the intention between two services. Set either `Action` (`allow`
+    or `deny`) or `Permissions`. The write always goes to the primary datacenter.
+    ?source: Required. The name of the source service.
+    ?destination: Required. The name of the destination service.
+    Body: _INTENTION
+    Example: /v1/connect/intentions/exact?source=web&destination=db {"Action": "allow"}
+
+    DELETE /v1/connect/intentions/exact
+    Deletes the intention between two services, if it exists. The write always goes to
+    the primary datacenter.
+    ?source: Required. The name of the source service.
+    ?destination: Required. The name of the destination service.
+    Example: /v1/connect/intentions/exact?source=web&destination=db
+    """
     routes.add("connect/intentions/match", GET=match, acl=INTENTION_READ)
+    """
+    GET /v1/connect/intentions/match
+    Returns the intentions that apply to each named service, highest precedence first.
+    ?by: Required. `source` or `destination`.
+    ?name: Required. A service name. Can be repeated.
+    Shared: blocking, consistency, dc
+    Example: /v1/connect/intentions/match?by=destination&name=billing
+    """
     routes.add("connect/intentions/check", GET=check, acl=SERVICE_READ)
+    """
+    GET /v1/connect/intentions/check
+    Returns whether intentions allow a connection, as `Allowed`.
+    ?source: Required. The name of the source service.
+    ?destination: Required. The name of the destination service.
+    ?source-type: The only type is `consul`, which is the default.
+    Shared: consistency, dc
+    Example: /v1/connect/intentions/check?source=orders&destination=billing
+    """
     routes.add(
         "connect/intentions/",
         GET=one,
@@ -73,6 +127,22 @@ def add_routes(routes: Routes) -> None:
         acl=INTENTION_READ,
         write_acl=INTENTION_WRITE,
     )
+    """
+    GET /v1/connect/intentions/{id}
+    Returns a legacy intention, or status 404.
+    Shared: blocking, consistency, dc
+    Example: /v1/connect/intentions/$INTENTION_ID
+
+    PUT /v1/connect/intentions/{id}
+    Replaces a legacy intention. The write always goes to the primary datacenter.
+    Body: _INTENTION
+    Example: /v1/connect/intentions/$INTENTION_ID {"SourceName": "web",
+        "DestinationName": "$DESTINATION", "Action": "deny"}
+
+    DELETE /v1/connect/intentions/{id}
+    Deletes a legacy intention. The write always goes to the primary datacenter.
+    Example: /v1/connect/intentions/$INTENTION_ID
+    """
 
 
 def _header_view(header: IntentionHTTPHeaderPermission) -> dict[str, Any]:

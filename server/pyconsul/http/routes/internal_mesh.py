@@ -43,16 +43,46 @@ def add_routes(routes: Routes) -> None:
         GET=gateway_services,
         acl=rpc_acl("Internal.GatewayServiceDump"),
     )
+    """
+    GET /v1/internal/ui/gateway-services-nodes/{gateway}
+    Summarizes each service behind a gateway.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/gateway-services-nodes/inbound
+    """
     routes.add(
         "internal/ui/gateway-intentions/",
         GET=gateway_intentions,
         acl=rpc_acl("Internal.GatewayIntentions"),
     )
+    """
+    GET /v1/internal/ui/gateway-intentions/{gateway}
+    Lists the intentions whose destination is behind a terminating gateway.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/gateway-intentions/outbound
+    """
     routes.add("internal/federation-states", GET=federation_states, acl=OPERATOR_READ)
+    """
+    GET /v1/internal/federation-states
+    Lists the federation state of each datacenter.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/federation-states
+    """
     routes.add(
         "internal/federation-states/mesh-gateways", GET=mesh_gateways, acl=BY_INSTANCE
     )
+    """
+    GET /v1/internal/federation-states/mesh-gateways
+    Returns the mesh gateways, keyed by datacenter.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/federation-states/mesh-gateways
+    """
     routes.add("internal/federation-state/", GET=federation_state, acl=OPERATOR_READ)
+    """
+    GET /v1/internal/federation-state/{datacenter}
+    Returns the federation state of a datacenter, or status 404.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/federation-state/dc9
+    """
 
 
 # -- gateways

@@ -17,6 +17,11 @@ from pyconsul.types.messages import Reply
 from pyconsul.types.operator import KeyringRequest, KeyringResponse
 
 _RELAYS_MAX = 5
+"""
+Shared parameters: relay-factor
+?relay-factor: The number of additional members, from 0 to 5, that relay each response
+    to a keyring operation.
+"""
 _KEY = Shape(
     {"Key": STRING, "Token": STRING, "RelayFactor": UINT, "LocalOnly": BOOL},
     go_type="agent.keyringArgs",
@@ -35,6 +40,32 @@ def add_routes(routes: Routes) -> None:
         acl=requires("keyring:read"),
         write_acl=requires("keyring:write"),
     )
+    """
+    GET /v1/operator/keyring
+    Lists the [gossip encryption keys](how-to/secure/gossip-encryption.md) of all pools,
+    with the number of members that have each key. Send keyring requests to a server.
+    ?local-only: `true` queries only this datacenter.
+    Shared: relay-factor
+    Example: /v1/operator/keyring
+
+    POST /v1/operator/keyring
+    Installs the key in the body's `Key` on all members.
+    ?local-only: Must not be `true`, because a change applies to all datacenters.
+    Shared: relay-factor
+    Example: /v1/operator/keyring {"Key": "$NEW_KEY"}
+
+    PUT /v1/operator/keyring
+    Makes an installed key the primary key, which encrypts messages.
+    ?local-only: Must not be `true`, because a change applies to all datacenters.
+    Shared: relay-factor
+    Example: /v1/operator/keyring {"Key": "$INSTALLED_KEY"}
+
+    DELETE /v1/operator/keyring
+    Removes a key from all members. The primary key cannot be removed.
+    ?local-only: Must not be `true`, because a change applies to all datacenters.
+    Shared: relay-factor
+    Example: /v1/operator/keyring {"Key": "$OLD_KEY"}
+    """
 
 
 def keyring(request: Request) -> HandlerResult:

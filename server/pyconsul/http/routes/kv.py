@@ -56,6 +56,39 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
         ),
         write_acl=KEY_WRITE,
     )
+    """
+    GET /v1/kv/{key}
+    Returns an array with the key's entry, whose `Value` is base64-encoded. The status
+    is 404 if nothing matches.
+    ?raw: Returns only the value, without encoding.
+    ?recurse: Returns all entries whose keys start with `key`.
+    ?keys: Returns only the names of the keys that start with `key`.
+    ?separator: With `keys`, truncates each name after this string and omits duplicates,
+        like a directory listing.
+    ?seperator: An old spelling of `separator`.
+    Shared: blocking, consistency, dc
+    Example: /v1/kv/app/database-url?raw
+
+    PUT /v1/kv/{key}
+    Stores the body as the key's value. Returns `true`, or `false` if the condition
+    fails. Use at most one of `cas`, `acquire` and `release`.
+    ?flags: An unsigned 64-bit integer to store with the key.
+    ?cas: Writes only if the key's `ModifyIndex` equals this value. 0 means that the key
+        must not exist.
+    ?acquire: Writes and locks the key for this session ID, unless another session holds
+        the lock or a lock delay applies.
+    ?release: Writes and unlocks the key if this session ID holds the lock.
+    Shared: dc
+    Example: /v1/kv/app/port?cas=0 8080
+
+    DELETE /v1/kv/{key}
+    Deletes a key. Deleting a missing key succeeds.
+    ?recurse: Deletes all keys that start with `key`.
+    ?cas: Deletes only if the key's `ModifyIndex` equals this value. It cannot be
+        combined with `recurse`.
+    Shared: dc
+    Example: /v1/kv/tmp/?recurse
+    """
 
 
 def public_key(key: str) -> str:

@@ -79,13 +79,41 @@ _CONFIG = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the operator routes."""
     routes.add("operator/raft/configuration", GET=raft_configuration, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/raft/configuration
+    Lists the servers in the Raft configuration. With `?stale`, it also works without a
+    leader.
+    Shared: consistency, dc
+    Example: /v1/operator/raft/configuration
+    """
     routes.add(
         "operator/raft/transfer-leader",
         POST=transfer_leader,
         PUT=transfer_leader,
         acl=OPERATOR_WRITE,
     )
+    """
+    POST /v1/operator/raft/transfer-leader
+    Transfers leadership to another voter.
+    ?id: The ID of the new leader. By default, the leader chooses one.
+    Shared: dc
+    Example: /v1/operator/raft/transfer-leader
+
+    PUT /v1/operator/raft/transfer-leader
+    Transfers leadership, as `POST` does.
+    ?id: The ID of the new leader.
+    Shared: dc
+    Example: /v1/operator/raft/transfer-leader
+    """
     routes.add("operator/raft/peer", DELETE=remove_peer, acl=OPERATOR_WRITE)
+    """
+    DELETE /v1/operator/raft/peer
+    Removes a server from the Raft configuration. Set either `id` or `address`.
+    ?id: The server's ID.
+    ?address: The server's RPC address, as `IP:port`.
+    Shared: dc
+    Example: /v1/operator/raft/peer?id=$SERVER_ID
+    """
     routes.add(
         "operator/autopilot/configuration",
         GET=autopilot_config,
@@ -93,15 +121,65 @@ def add_routes(routes: Routes) -> None:
         acl=OPERATOR_READ,
         write_acl=OPERATOR_WRITE,
     )
+    """
+    GET /v1/operator/autopilot/configuration
+    Returns the autopilot configuration.
+    Shared: consistency, dc
+    Example: /v1/operator/autopilot/configuration
+
+    PUT /v1/operator/autopilot/configuration
+    Replaces the autopilot configuration. Omitted fields are set to zero. The fields
+    correspond to the [autopilot keys](reference/configuration-keys.md#autopilot).
+    ?cas: Writes only if the configuration's `ModifyIndex` equals this value.
+    Shared: dc
+    Body: _CONFIG
+    Example: /v1/operator/autopilot/configuration {"CleanupDeadServers": true,
+        "LastContactThreshold": "200ms", "MaxTrailingLogs": 250,
+        "ServerStabilizationTime": "10s"}
+    """
     routes.add("operator/autopilot/health", GET=server_health, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/autopilot/health
+    Returns the health of each server and the failure tolerance. The status is 429 if
+    the cluster is unhealthy.
+    Shared: dc
+    Example: /v1/operator/autopilot/health
+    """
     routes.add("operator/autopilot/state", GET=server_states, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/autopilot/state
+    Returns autopilot's view of the cluster, including the leader, the voters and each
+    server's state.
+    Shared: dc
+    Example: /v1/operator/autopilot/state
+    """
     routes.add("operator/replication", GET=replication, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/replication
+    Returns the status of each type of replication from the primary datacenter. This
+    endpoint is a pyconsul extension.
+    Shared: dc
+    Example: /v1/operator/replication
+    """
     routes.add("operator/segment", GET=segments, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/segment
+    Lists the names of the network segments. The default segment's name is empty.
+    Shared: dc
+    Example: /v1/operator/segment
+    """
     routes.add(
         "operator/usage",
         GET=usage,
         acl=requires("operator:read", filters="node:read service:read"),
     )
+    """
+    GET /v1/operator/usage
+    Counts the nodes, services and service instances.
+    ?global: Counts in every datacenter. Such a request does not block.
+    Shared: blocking, consistency, dc
+    Example: /v1/operator/usage
+    """
 
 
 def _options(request: Request) -> dict[str, Any]:

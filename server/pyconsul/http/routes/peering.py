@@ -18,9 +18,44 @@ _NO_DATA = public("cluster peering is not supported, so there is no data")
 def add_routes(routes: Routes) -> None:
     """Add the routes for peerings and exported services."""
     routes.add("peerings", GET=empty_list, acl=_NO_DATA)
+    """
+    GET /v1/peerings
+    Returns an empty array, because pyconsul does not support cluster peering.
+    Shared: blocking, consistency, dc
+    Example: /v1/peerings
+    """
     routes.add("exported-services", GET=empty_list, acl=_NO_DATA)
+    """
+    GET /v1/exported-services
+    Returns an empty array.
+    Shared: blocking, consistency, dc
+    Example: /v1/exported-services
+    """
     routes.add("internal/ui/exported-services", GET=empty_list, acl=_NO_DATA)
+    """
+    GET /v1/internal/ui/exported-services
+    Returns an empty array, because pyconsul does not support cluster peering.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/exported-services
+    """
     routes.add("peering/", GET=not_found, POST=reject, DELETE=reject, acl=_NO_DATA)
+    """
+    GET /v1/peering/{name}
+    Reports that the peering does not exist.
+    Example: /v1/peering/west
+    Status: 404
+
+    POST /v1/peering/{action}
+    Rejects the request. Use [WAN federation](how-to/operate/federation.md) to connect
+    datacenters.
+    Example: /v1/peering/token
+    Status: 400
+
+    DELETE /v1/peering/{name}
+    Rejects the request.
+    Example: /v1/peering/west
+    Status: 400
+    """
 
 
 def empty_list(request: Request) -> HandlerResult:

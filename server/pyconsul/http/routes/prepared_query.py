@@ -112,6 +112,20 @@ def add_routes(routes: Routes) -> None:
         acl=rpc_acl("PreparedQuery.List"),
         write_acl=rpc_acl("PreparedQuery.Apply"),
     )
+    """
+    GET /v1/query
+    Lists the [prepared queries](how-to/use/prepared-queries.md).
+    Shared: blocking, consistency, dc
+    Example: /v1/query
+
+    POST /v1/query
+    Creates a prepared query and returns its `ID`. It needs a `Name` or a `Session`,
+    unless it is a template.
+    Shared: dc
+    Body: _QUERY
+    Example: /v1/query {"Name": "nearest-orders", "Service": {"Service": "orders",
+        "Failover": {"NearestN": 2}}}
+    """
     routes.add(
         "query/",
         GET=one,
@@ -125,6 +139,41 @@ def add_routes(routes: Routes) -> None:
         ),
         write_acl=rpc_acl("PreparedQuery.Apply"),
     )
+    """
+    GET /v1/query/{id}
+    Returns the definition of a prepared query in an array, or status 404.
+    Shared: blocking, consistency, dc
+    Example: /v1/query/$QUERY_ID
+
+    PUT /v1/query/{id}
+    Replaces a prepared query.
+    Shared: dc
+    Body: _QUERY
+    Example: /v1/query/$QUERY_ID
+        {"Name": "orders", "Service": {"Service": "orders", "OnlyPassing": true}}
+
+    DELETE /v1/query/{id}
+    Deletes a prepared query.
+    Shared: dc
+    Example: /v1/query/$QUERY_ID
+
+    GET /v1/query/{id_or_name}/execute
+    Runs a prepared query and returns the healthy instances, in random order by default.
+    ?near: Sorts by round-trip time from this node. `_agent` means this agent, and `_ip`
+        means the node with the client's IP address.
+    ?limit: The maximum number of instances.
+    ?connect: `true` returns only proxies and mesh-native instances.
+    Shared: cached, consistency, dc
+    Example: /v1/query/$QUERY_ID/execute?limit=3
+
+    GET /v1/query/{id_or_name}/explain
+    Returns the query that a name selects, with its template variables filled in.
+    ?near: Accepted as for `execute`. It has no effect.
+    ?limit: Accepted as for `execute`. It has no effect.
+    ?connect: Accepted as for `execute`. It has no effect.
+    Shared: consistency, dc
+    Example: /v1/query/$QUERY_ID/explain
+    """
 
 
 def _body(request: Request) -> PreparedQuery:

@@ -72,11 +72,51 @@ _CREATE = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the session routes."""
     routes.add("session/create", PUT=create, acl=SESSION_WRITE)
+    """
+    PUT /v1/session/create
+    Creates a session and returns its `ID`. The body is optional. By default, the
+    session belongs to this agent's node, depends on the `serfHealth` check, has no TTL
+    and has a `LockDelay` of 15 seconds. `Behavior` is `release` (the default) or
+    `delete`, and says what happens to the session's locked keys when it ends.
+    Shared: dc
+    Body: _CREATE
+    Example: /v1/session/create {"Name": "leader-election", "TTL": "30s"}
+    """
     routes.add("session/destroy/", PUT=destroy, acl=SESSION_WRITE)
+    """
+    PUT /v1/session/destroy/{id}
+    Destroys a session. Destroying a missing session succeeds.
+    Shared: dc
+    Example: /v1/session/destroy/$SESSION_ID
+    """
     routes.add("session/renew/", PUT=renew, acl=SESSION_WRITE)
+    """
+    PUT /v1/session/renew/{id}
+    Restarts a session's TTL and returns the session in an array, or status 404.
+    Shared: dc
+    Example: /v1/session/renew/$SESSION_ID
+    """
     routes.add("session/info/", GET=info, acl=BY_SESSION)
+    """
+    GET /v1/session/info/{id}
+    Returns a session in an array, which is empty if the session does not exist.
+    Shared: blocking, consistency, dc
+    Example: /v1/session/info/$SESSION_ID
+    """
     routes.add("session/node/", GET=of_node, acl=BY_SESSION)
+    """
+    GET /v1/session/node/{node}
+    Lists the sessions of a node.
+    Shared: blocking, consistency, dc
+    Example: /v1/session/node/db-node
+    """
     routes.add("session/list", GET=all_sessions, acl=BY_SESSION)
+    """
+    GET /v1/session/list
+    Lists all sessions.
+    Shared: blocking, consistency, dc
+    Example: /v1/session/list
+    """
 
 
 def create(request: Request) -> HandlerResult:

@@ -57,6 +57,20 @@ def add_routes(routes: Routes, port: SnapshotService) -> None:
         PUT=handlers.restore,
         acl=ACL_WRITE,
     )
+    """
+    GET /v1/snapshot
+    Streams a [snapshot](how-to/operate/backup-and-restore.md) of the servers' state as
+    a gzip archive.
+    ?stale: Allows any server to respond, even without a leader.
+    Shared: dc
+    Example: /v1/snapshot
+    Output: backup.snap
+
+    PUT /v1/snapshot
+    Replaces the servers' entire state with the snapshot in the body.
+    Shared: dc
+    Example: /v1/snapshot @backup.snap
+    """
 
 
 def _request(request: Request, op: int) -> SnapshotRequest:

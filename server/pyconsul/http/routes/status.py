@@ -16,7 +16,19 @@ from pyconsul.types.messages import EmptyRequest
 def add_routes(routes: Routes) -> None:
     """Add the status routes."""
     routes.add("status/leader", GET=leader, acl=rpc_acl("Status.Leader"))
+    """
+    GET /v1/status/leader
+    Returns the leader's RPC address, or an empty string if there is no leader.
+    Shared: dc
+    Example: /v1/status/leader
+    """
     routes.add("status/peers", GET=peers, acl=rpc_acl("Status.Peers"))
+    """
+    GET /v1/status/peers
+    Lists the RPC addresses of the Raft peers.
+    Shared: dc
+    Example: /v1/status/peers
+    """
 
 
 def _call(request: Request, method: str) -> HandlerResult:

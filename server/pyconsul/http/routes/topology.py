@@ -28,6 +28,14 @@ def add_routes(routes: Routes) -> None:
         GET=topology,
         acl=rpc_acl("Internal.ServiceTopology"),
     )
+    """
+    GET /v1/internal/ui/service-topology/{service}
+    Returns a service's upstreams and downstreams, with the decisions of their
+    intentions.
+    ?kind: Required. Empty for a service, or `ingress-gateway`.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/service-topology/orders?kind=
+    """
 
 
 def topology(request: Request) -> HandlerResult:

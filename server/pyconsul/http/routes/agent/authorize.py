@@ -52,3 +52,12 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         POST=with_authorizer(agent, authorize),
         acl=SERVICE_WRITE,
     )
+    """
+    POST /v1/agent/connect/authorize
+    Returns whether intentions allow a connection to the service `Target`, as
+    `Authorized` and `Reason`. `ClientCertURI` is the SPIFFE ID in the caller's
+    certificate.
+    Body: _REQUEST
+    Example: /v1/agent/connect/authorize {"Target": "billing", "ClientCertURI":
+        "spiffe://$TRUST_DOMAIN/ns/default/dc/dc1/svc/orders"}
+    """

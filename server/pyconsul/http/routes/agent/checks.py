@@ -140,25 +140,70 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     handlers = _Checks(agent)
     authorized = partial(with_authorizer, agent)
     routes.add("agent/checks", GET=authorized(handlers.listed), acl=_READ_CHECKS)
+    """
+    GET /v1/agent/checks
+    Returns the agent's checks, keyed by check ID.
+    Filter: HEALTH_CHECK
+    Example: /v1/agent/checks
+    """
     routes.add(
         "agent/check/register", PUT=authorized(handlers.register), acl=_WRITE_CHECK
     )
+    """
+    PUT /v1/agent/check/register
+    Adds or replaces a check on this agent. `Name` is required.
+    [Health checks](how-to/use/health-checks.md) describes the fields.
+    Body: CHECK
+    Example: /v1/agent/check/register {"Name": "backup-job", "TTL": "24h", "Status":
+        "passing"}
+    """
     routes.add(
         "agent/check/deregister/", PUT=authorized(handlers.deregister), acl=_WRITE_CHECK
     )
+    """
+    PUT /v1/agent/check/deregister/{check_id}
+    Removes a check from this agent.
+    Example: /v1/agent/check/deregister/$CHECK_ID
+    """
     routes.add(
         "agent/check/pass/",
         PUT=authorized(handlers.report("passing")),
         acl=_WRITE_CHECK,
     )
+    """
+    PUT /v1/agent/check/pass/{check_id}
+    Sets a TTL check to `passing` and restarts its TTL.
+    ?note: The check's new output.
+    Example: /v1/agent/check/pass/$CHECK_ID
+    """
     routes.add(
         "agent/check/warn/",
         PUT=authorized(handlers.report("warning")),
         acl=_WRITE_CHECK,
     )
+    """
+    PUT /v1/agent/check/warn/{check_id}
+    Sets a TTL check to `warning` and restarts its TTL.
+    ?note: The check's new output.
+    Example: /v1/agent/check/warn/$CHECK_ID?note=slow
+    """
     routes.add(
         "agent/check/fail/",
         PUT=authorized(handlers.report("critical")),
         acl=_WRITE_CHECK,
     )
+    """
+    PUT /v1/agent/check/fail/{check_id}
+    Sets a TTL check to `critical` and restarts its TTL.
+    ?note: The check's new output.
+    Example: /v1/agent/check/fail/$CHECK_ID?note=disk+full
+    """
     routes.add("agent/check/update/", PUT=authorized(handlers.update), acl=_WRITE_CHECK)
+    """
+    PUT /v1/agent/check/update/{check_id}
+    Sets the status (`passing`, `warning` or `critical`) and output of a TTL check, and
+    restarts its TTL.
+    Body: CHECK_UPDATE
+    Example: /v1/agent/check/update/$CHECK_ID {"Status": "passing", "Output": "12 jobs
+        done"}
+    """

@@ -104,8 +104,26 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         PUT=handlers.fire,
         acl=rpc_acl("Internal.EventFire"),
     )
+    """
+    PUT /v1/event/fire/{name}
+    Broadcasts a user event and returns it. The body is the event's payload.
+    ?node: A regular expression that selects the receiving nodes by name.
+    ?service: A regular expression that selects the nodes that run a matching service.
+    ?tag: With `service`, a regular expression that one of the service's tags must
+        match.
+    Shared: dc
+    Example: /v1/event/fire/deploy?service=orders v1.4.2
+    """
     routes.add(
         "event/list",
         GET=with_authorizer(agent, handlers.listed),
         acl=filtered_by("event:read"),
     )
+    """
+    GET /v1/event/list
+    Lists the most recent events that this agent received. The index is a hash, so
+    compare it only for equality.
+    ?name: Selects the events that have this name.
+    Shared: blocking
+    Example: /v1/event/list
+    """

@@ -169,21 +169,103 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     handlers = _Info(agent)
     authorized = partial(with_authorizer, agent)
     routes.add("agent/self", GET=authorized(handlers.self_), acl=AGENT_READ)
+    """
+    GET /v1/agent/self
+    Returns the agent's configuration, gossip membership, network coordinate and
+    statistics.
+    Example: /v1/agent/self
+    """
     routes.add("agent/members", GET=authorized(handlers.members), acl=BY_NODE)
+    """
+    GET /v1/agent/members
+    Lists the members of the LAN gossip pool, as this agent sees them.
+    ?wan: With any non-empty value, lists the WAN pool instead.
+    ?segment: Lists this network segment, or all segments with `_all`.
+    Filter: MEMBER
+    Example: /v1/agent/members
+    """
     routes.add("agent/metrics", GET=authorized(handlers.metrics), acl=AGENT_READ)
+    """
+    GET /v1/agent/metrics
+    Returns the agent's [metrics](reference/metrics.md) as JSON.
+    ?format: `prometheus` returns the Prometheus text format. It requires
+        `telemetry.prometheus_retention_time`.
+    Example: /v1/agent/metrics
+    """
     routes.add(
         "agent/metrics/stream", GET=authorized(handlers.metrics_stream), acl=AGENT_READ
     )
+    """
+    GET /v1/agent/metrics/stream
+    Streams the metrics, with one JSON object at the end of each aggregation interval.
+    Example: /v1/agent/metrics/stream
+    """
     routes.add("agent/host", GET=authorized(handlers.host), acl=OPERATOR_READ)
+    """
+    GET /v1/agent/host
+    Returns information about the host, such as its CPUs, memory and disk.
+    Example: /v1/agent/host
+    """
     routes.add("agent/version", GET=handlers.version, acl=public("as in Consul"))
+    """
+    GET /v1/agent/version
+    Returns the agent's version.
+    Example: /v1/agent/version
+    """
     routes.add("agent/monitor", GET=authorized(handlers.monitor), acl=AGENT_READ)
+    """
+    GET /v1/agent/monitor
+    Streams the agent's log until the client disconnects.
+    ?loglevel: `trace`, `debug`, `info` (the default), `warn` or `error`.
+    ?logjson: Writes each line as a JSON object.
+    Example: /v1/agent/monitor?loglevel=debug
+    """
     routes.add(
         "agent/maintenance", PUT=authorized(handlers.maintenance), acl=NODE_WRITE
     )
+    """
+    PUT /v1/agent/maintenance
+    Turns maintenance mode on or off for the node. Its services are then omitted from
+    DNS and from `?passing` results.
+    ?enable: Required. `true` or `false`.
+    ?reason: A text for operators, stored in the maintenance check.
+    Example: /v1/agent/maintenance?enable=false
+    """
     routes.add("agent/token/", PUT=authorized(handlers.token), acl=AGENT_WRITE)
+    """
+    PUT /v1/agent/token/{type}
+    Sets one of the agent's own ACL tokens. The type is `default`, `agent`,
+    `agent_recovery`, `replication`, `dns` or `config_file_service_registration`. The
+    token survives a restart only with `acl.enable_token_persistence`.
+    Body: TOKEN
+    Example: /v1/agent/token/replication {"Token": "$SECRET_ID"}
+    """
     routes.add("agent/join/", PUT=authorized(handlers.join), acl=AGENT_WRITE)
+    """
+    PUT /v1/agent/join/{address}
+    Joins the gossip pool of the agent at this address.
+    ?wan: With any non-empty value, joins the WAN pool.
+    Example: /v1/agent/join/$GOSSIP_ADDRESS
+    """
     routes.add("agent/leave", PUT=authorized(handlers.leave), acl=AGENT_WRITE)
+    """
+    PUT /v1/agent/leave
+    Leaves the cluster gracefully and stops the agent.
+    Example: /v1/agent/leave
+    """
     routes.add(
         "agent/force-leave/", PUT=authorized(handlers.force_leave), acl=OPERATOR_WRITE
     )
+    """
+    PUT /v1/agent/force-leave/{node}
+    Changes a failed member's status to `left`, so that agents stop trying to reach it.
+    ?prune: Also removes the member from the member list.
+    ?wan: Applies only to the WAN pool.
+    Example: /v1/agent/force-leave/$FAILED_NODE?prune
+    """
     routes.add("agent/reload", PUT=authorized(handlers.reload), acl=AGENT_WRITE)
+    """
+    PUT /v1/agent/reload
+    Reloads the agent's [configuration](reference/configuration.md).
+    Example: /v1/agent/reload
+    """

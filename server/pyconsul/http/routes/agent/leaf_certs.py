@@ -63,3 +63,10 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     routes.add(
         "agent/connect/ca/leaf/", GET=_LeafHandlers(agent).leaf, acl=SERVICE_WRITE
     )
+    """
+    GET /v1/agent/connect/ca/leaf/{service}
+    Returns a service's leaf certificate and private key. A blocking query returns when
+    the agent renews the certificate.
+    Shared: blocking, dc
+    Example: /v1/agent/connect/ca/leaf/orders
+    """

@@ -352,27 +352,79 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     handlers = _Services(agent)
     authorized = partial(with_authorizer, agent)
     routes.add("agent/services", GET=authorized(handlers.listed), acl=BY_SERVICE)
+    """
+    GET /v1/agent/services
+    Returns the agent's services, keyed by service ID.
+    Filter: NODE_SERVICE
+    Example: /v1/agent/services
+    """
     routes.add("agent/service/", GET=authorized(handlers.read), acl=SERVICE_READ)
+    """
+    GET /v1/agent/service/{service_id}
+    Returns a local service. A proxy's configuration includes the central defaults. This
+    endpoint blocks on a hash instead of an index.
+    ?hash: Waits until the `X-Consul-ContentHash` response header would differ from this
+        value.
+    ?wait: The longest time to wait, such as `30s`.
+    Example: /v1/agent/service/$SERVICE_ID
+    """
     routes.add(
         "agent/service/register", PUT=authorized(handlers.register), acl=SERVICE_WRITE
     )
+    """
+    PUT /v1/agent/service/register
+    Adds or replaces a service on this agent. `Name` is required.
+    [Services](how-to/use/services.md#service-definition-fields) describes the fields.
+    ?replace-existing-checks: Removes the service's checks that the body does not
+        contain.
+    Body: SERVICE
+    Example: /v1/agent/service/register {"Name": "web", "Port": 8080, "Tags": ["v1"],
+        "Check": {"TTL": "30s"}}
+    """
     routes.add(
         "agent/service/deregister/",
         PUT=authorized(handlers.deregister),
         acl=SERVICE_WRITE,
     )
+    """
+    PUT /v1/agent/service/deregister/{service_id}
+    Removes a service and its checks from this agent.
+    Example: /v1/agent/service/deregister/$SERVICE_ID
+    """
     routes.add(
         "agent/service/maintenance/",
         PUT=authorized(handlers.maintenance),
         acl=SERVICE_WRITE,
     )
+    """
+    PUT /v1/agent/service/maintenance/{service_id}
+    Turns maintenance mode on or off for a service instance.
+    ?enable: Required. `true` or `false`.
+    ?reason: A text for operators, stored in the maintenance check.
+    Example: /v1/agent/service/maintenance/$SERVICE_ID?enable=true&reason=upgrade
+    """
     routes.add(
         "agent/health/service/id/",
         GET=authorized(handlers.health_by_id),
         acl=SERVICE_READ,
     )
+    """
+    GET /v1/agent/health/service/id/{service_id}
+    Returns the aggregated health of a local service instance. The status is 200 for
+    passing, 429 for warning, 503 for critical or maintenance, and 404 for an unknown
+    service.
+    ?format: `text` returns only the health status.
+    Example: /v1/agent/health/service/id/$SERVICE_ID?format=text
+    """
     routes.add(
         "agent/health/service/name/",
         GET=authorized(handlers.health_by_name),
         acl=SERVICE_READ,
     )
+    """
+    GET /v1/agent/health/service/name/{service}
+    Returns the health of each local instance of a service. The least healthy instance
+    determines the status, as for a single instance.
+    ?format: `text` returns only the health status.
+    Example: /v1/agent/health/service/name/$SERVICE_NAME
+    """

@@ -39,10 +39,43 @@ _COUNTS = {
 def add_routes(routes: Routes) -> None:
     """Add the ``internal/ui`` routes."""
     routes.add("internal/ui/nodes", GET=nodes, acl=BY_INSTANCE)
+    """
+    GET /v1/internal/ui/nodes
+    Lists the nodes with their services and checks.
+    Shared: blocking, consistency, dc
+    Filter: NODE_INFO
+    Example: /v1/internal/ui/nodes
+    """
     routes.add("internal/ui/node/", GET=node, acl=BY_INSTANCE)
+    """
+    GET /v1/internal/ui/node/{node}
+    Returns a node with its services and checks, or status 404.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/node/db-node
+    """
     routes.add("internal/ui/services", GET=services, acl=BY_INSTANCE)
+    """
+    GET /v1/internal/ui/services
+    Summarizes the instances and health of each service.
+    Shared: blocking, consistency, dc
+    Filter: CHECK_SERVICE_NODE
+    Example: /v1/internal/ui/services
+    """
     routes.add("internal/ui/catalog-overview", GET=catalog_overview, acl=BY_INSTANCE)
+    """
+    GET /v1/internal/ui/catalog-overview
+    Counts the nodes, service instances and checks by health.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/catalog-overview
+    """
     routes.add("internal/ui/changes", GET=changes, acl=rpc_acl("Internal.Changes"))
+    """
+    GET /v1/internal/ui/changes
+    Returns the server's history of recent catalog, health and KV changes. This endpoint
+    is a pyconsul extension.
+    Shared: blocking, consistency, dc
+    Example: /v1/internal/ui/changes
+    """
 
 
 _Part = tuple[bytes, Any, bytes]

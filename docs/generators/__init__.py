@@ -1,0 +1,1 @@
+"""The generators of the reference pages that ``docs/generate.py`` writes."""
