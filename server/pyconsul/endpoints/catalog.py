@@ -14,7 +14,7 @@ from pyconsul.endpoints.central_config import CentralConfig, merge_instances
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
-from pyconsul.endpoints.newer_fields import check_newer, storable_check
+from pyconsul.endpoints.newer_fields import storable_check
 from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
@@ -235,11 +235,9 @@ def _reject_peer(args: RegisterRequest | DeregisterRequest) -> None:
 
 
 def _storable(older: OlderServers, args: RegisterRequest) -> RegisterRequest:
-    """Return a registration that all servers can store, or reject it."""
+    """Return a registration that all servers can store."""
     if older.find() is None:
         return args
-    check_newer(older, args)
-    check_newer(older, args.service)
     return replace(
         args,
         check=args.check and storable_check(older, args.check),

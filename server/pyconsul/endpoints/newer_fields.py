@@ -1,25 +1,41 @@
-"""Keep catalog fields of later Consul versions away from servers that would drop them.
+"""Keep the fields of later Consul versions away from servers that would drop them.
 
-A write that sets such a field is rejected while an older server is a member. Where
-earlier releases accepted and dropped the field, or where a rejection would stop an
+``check_call`` rejects a call with such a field while an older server is a member. The
+leader runs it before each write. Every agent also runs it before it forwards a call,
+because an older server drops the field without an error when it decodes the request.
+
+Where earlier releases accepted and dropped a field, or where a rejection would stop an
 agent from syncing health checks, the field is removed instead.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from pyconsul.acl.bindings import POLICY, TEMPLATED_POLICY
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.types import config_entries
+from pyconsul.types.acl import (
+    ACLBindingRuleSetRequest,
+    ACLRoleSetRequest,
+    ACLTokenSetRequest,
+)
+from pyconsul.types.config_entries import ConfigEntryRequest
+from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.field_table import newer_fields
+from pyconsul.types.messages import RegisterRequest, TxnRequest
+from pyconsul.types.prepared_queries import PreparedQueryRequest
 from pyconsul.types.proxy_fields import Proxy
 from pyconsul.types.records import HealthCheck, NodeService
 
 S = TypeVar("S", bound=msgspec.Struct)
 
+_SETS = ("set", "cas")
 _log = logging.getLogger("server")
 _NEWER_IN_PROXY = tuple(field.name for field in newer_fields(Proxy))
 
@@ -39,11 +55,15 @@ def newer_names(record: msgspec.Struct) -> list[str]:
     return names
 
 
-def check_newer(older: OlderServers, record: msgspec.Struct | None) -> None:
-    """Raise ``BadRequestError`` if an older server would drop a field of ``record``."""
-    if record is not None and older.find() is not None:
-        for name in newer_names(record):
-            older.check(name)
+def check_call(older: OlderServers, method: str, args: Any, remote: str = "") -> None:
+    """Raise ``BadRequestError`` if an older server would drop a field of an RPC call.
+
+    ``remote`` is the other datacenter to which a server is about to forward the call.
+    """
+    find_fields = _NEWER_FIELDS.get(method)
+    if find_fields is not None:
+        for field in find_fields(args):
+            older.check(field.name, replicated=field.replicated, remote=remote)
 
 
 def without_newer(record: S) -> S:
@@ -75,3 +95,81 @@ def storable_check(older: OlderServers, check: HealthCheck) -> HealthCheck:
         server.name,
     )
     return replace(check, definition=without_newer(check.definition))
+
+
+class _Field(NamedTuple):
+    """A newer field that a request sets."""
+
+    name: str
+    replicated: bool = False
+    """Whether the servers of other datacenters also store the record."""
+
+
+def _in_records(*records: msgspec.Struct | None) -> Iterator[_Field]:
+    for record in records:
+        if record is not None:
+            yield from map(_Field, newer_names(record))
+
+
+def _in_registration(args: RegisterRequest) -> Iterator[_Field]:
+    return _in_records(args, args.service)
+
+
+def _in_transaction(args: TxnRequest) -> Iterator[_Field]:
+    for op in args.ops:
+        if op.node is not None and op.node.verb in _SETS:
+            yield from _in_records(op.node.node)
+        if op.service is not None and op.service.verb in _SETS:
+            yield from _in_records(op.service.service)
+
+
+def _in_query(args: PreparedQueryRequest) -> Iterator[_Field]:
+    if args.op != "delete" and args.query.service.failover.targets:
+        yield _Field("Failover.Targets")
+
+
+def _in_token(args: ACLTokenSetRequest) -> Iterator[_Field]:
+    if args.acl_token.templated_policies:
+        yield _Field("TemplatedPolicies", replicated=not args.acl_token.local)
+
+
+def _in_role(args: ACLRoleSetRequest) -> Iterator[_Field]:
+    if args.role.templated_policies:
+        yield _Field("TemplatedPolicies", replicated=True)
+
+
+def _in_binding_rule(args: ACLBindingRuleSetRequest) -> Iterator[_Field]:
+    bind_type = args.binding_rule.bind_type
+    if bind_type in (POLICY, TEMPLATED_POLICY):
+        yield _Field(f'BindType "{bind_type}"')
+
+
+def _in_config_entry(args: ConfigEntryRequest) -> Iterator[_Field]:
+    fields = KINDS.get(args.entry.kind, ())
+    for one in config_entries.newer_fields(fields, args.entry.fields):
+        if one.definition is not None and one.name not in config_entries.TENANCY:
+            yield _Field(one.path, replicated=True)
+
+
+def _in_config_deletion(args: ConfigEntryRequest) -> Iterator[_Field]:
+    if args.op == "delete-cas":
+        yield _Field("The check-and-set index of a deletion")
+
+
+def _in_list(args: Any) -> Iterator[_Field]:
+    if args.filter:
+        yield _Field("The filter")
+
+
+_NEWER_FIELDS: Mapping[str, Callable[[Any], Iterator[_Field]]] = {
+    "ACL.BindingRuleSet": _in_binding_rule,
+    "ACL.RoleSet": _in_role,
+    "ACL.TokenSet": _in_token,
+    "Catalog.ListServices": _in_list,
+    "Catalog.Register": _in_registration,
+    "ConfigEntry.Apply": _in_config_entry,
+    "ConfigEntry.Delete": _in_config_deletion,
+    "ConfigEntry.List": _in_list,
+    "PreparedQuery.Apply": _in_query,
+    "Txn.Apply": _in_transaction,
+}

@@ -83,8 +83,6 @@ def apply(
     if args.op != "delete":
         _check(query)
         _check_template(query)
-        if query.service.failover.targets:
-            server.older_servers.check("Failover.Targets")
     claims = writes.claims if args.op == "update" else {}  # A new ID is still secret.
     command = commands.encode_prepared_query(replace(args, query=query))
     return then_shielded(

@@ -106,6 +106,7 @@ from pyconsul.endpoints.leader.cluster_tasks import ClusterTasks
 from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
+from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.futures import then, then_shielded
@@ -427,6 +428,7 @@ class Server:
         """
         if self.wan is None:
             raise NoPathToDatacenterError
+        check_call(self.older_servers, method, args, args.datacenter)
         return self.wan.call(method, args)
 
     def _forward_to_primary(self, method: str, args: Any) -> Reply | Future[Reply]:
@@ -460,6 +462,7 @@ class Server:
         address = self.log.leader_address
         if self.forwarder is None or not address or address == self.address:
             return None
+        check_call(self.older_servers, method, args)
         return self.forwarder.forward(method, args, address)
 
     def _applied_index(self) -> int:
@@ -472,6 +475,7 @@ class Server:
             writes_locally = acl_secondary.WRITES.get(method)
             if writes_locally is not None and not writes_locally(self, args):
                 return self._forward_to_primary(method, args)
+        check_call(self.older_servers, method, args)
         token = args.token
         if token and method not in _NEEDS_TOKEN:
             # The token authorizes the write but must not enter the Raft log.

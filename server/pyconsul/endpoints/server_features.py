@@ -1,9 +1,9 @@
-"""Reject a write that an older server would store incompletely.
+"""Track the older servers, which would store some writes incompletely.
 
 Consul 1.7 to 1.10 and pyconsul 0.1 drop the record fields that later versions added.
 Such a server would hold different data than the others, and would lose the fields for
-good if it became the leader and sent a snapshot. Endpoints therefore call
-``OlderServers.check`` before they propose a command with such a field.
+good if it became the leader and sent a snapshot. ``newer_fields.py`` lists the fields
+of each RPC method.
 """
 
 from __future__ import annotations
@@ -24,38 +24,43 @@ class OlderServers:
     def __init__(self, wan_members: Callable[[], Iterable[Member]]) -> None:
         self._wan_members = wan_members
         # The LAN pool can have thousands of members, so it is not scanned per write.
-        self._local: dict[str, ServerInfo] = {}
+        self.local: dict[str, ServerInfo] = {}
+        """The older servers of this datacenter, by name."""
 
     def on_members(self, event: MemberEvent) -> None:
         """Update the list of older servers from a LAN membership event."""
         for member in event.members:
             server = None if event.kind == "reap" else _as_older_server(member)
             if server is None:
-                self._local.pop(member.name, None)
+                self.local.pop(member.name, None)
             else:
-                self._local[member.name] = server
+                self.local[member.name] = server
 
-    def find(self, *, replicated: bool = False) -> ServerInfo | None:
+    def find(self, *, replicated: bool = False, remote: str = "") -> ServerInfo | None:
         """Return an older server of this datacenter, or ``None`` if there is none.
 
-        With ``replicated``, the servers of the other datacenters count too.
+        ``remote`` names another datacenter to search instead. With ``replicated``, the
+        servers of all datacenters count.
         """
-        found = next(iter(self._local.values()), None)
-        if found is None and replicated:
-            return next(filter(None, map(_as_older_server, self._wan_members())), None)
-        return found
+        if self.local and (replicated or not remote):
+            return next(iter(self.local.values()))
+        if replicated or remote:
+            for server in filter(None, map(_as_older_server, self._wan_members())):
+                if replicated or server.datacenter == remote:
+                    return server
+        return None
 
-    def check(self, field: str, *, replicated: bool = False) -> None:
+    def check(self, field: str, *, replicated: bool = False, remote: str = "") -> None:
         """Raise ``BadRequestError`` if an older server would drop ``field``.
 
         Pass ``replicated`` for a record that secondary datacenters replicate, such as
         an ACL token or a config entry.
         """
-        server = self.find(replicated=replicated)
+        server = self.find(replicated=replicated, remote=remote)
         if server is not None:
             version = ".".join(map(str, server.build))
             raise BadRequestError(
-                f'{field} cannot be stored, because server "{server.name}" (version '
+                f'{field} cannot be used, because server "{server.name}" (version '
                 f"{version}) would drop it; upgrade or remove that server first"
             )
 

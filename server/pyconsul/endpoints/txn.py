@@ -20,7 +20,7 @@ from pyconsul.endpoints.catalog import (
     with_defaults,
 )
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.newer_fields import check_newer, storable_check
+from pyconsul.endpoints.newer_fields import storable_check
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
@@ -120,12 +120,8 @@ def _normalise(server: Context, op: TxnOp) -> TxnOp:
     if op.kv is not None:
         return TxnOp(kv=op.kv)
     if op.node is not None:
-        if op.node.verb in _SETS:
-            check_newer(server.older_servers, op.node.node)
         return TxnOp(node=op.node)
     if op.service is not None:
-        if op.service.verb in _SETS:
-            check_newer(server.older_servers, op.service.service)
         service = with_defaults(op.service.service)
         return TxnOp(service=replace(op.service, service=service))
     if op.check is not None:

@@ -26,6 +26,7 @@ from pyconsul.mesh.entries import (
     Fields,
     Find,
     failover_targets,
+    is_local,
 )
 from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
@@ -58,6 +59,9 @@ _SPLITS = _ALL
 With more splits, some weights would round to zero.
 """
 _WILDCARD = "*"
+_NOT_LOCAL = "not_local"
+"""The subset for a redirect to a peer. Users' subset names cannot contain ``_``."""
+_NO_INSTANCES = {"Filter": 'Service.ID == "" and Service.ID != ""'}
 
 
 class ChainError(ConsulError):
@@ -362,8 +366,7 @@ class _Compiler:
         """
         if resolver:
             self._check_external(target.service, resolver)
-        subsets: Fields = (resolver or {}).get("Subsets") or {}
-        if target.subset and target.subset not in subsets:
+        if target.subset and target.subset not in _subsets(resolver):
             raise ChainError(
                 f'service "{target.service}" does not have a subset named'
                 f' "{target.subset}"'
@@ -417,7 +420,7 @@ class _Compiler:
             return wanted
         external = self._external_name(target.service)
         name = f"{target.id}.internal.{request.trust_domain}"
-        subsets: Fields = (resolver and resolver["Subsets"]) or {}
+        subsets = _subsets(resolver)
         mode = ""
         here = request.here or request.datacenter
         if target.datacenter != here and not external:
@@ -441,6 +444,14 @@ class _Compiler:
         return wanted
 
 
+def _subsets(resolver: Fields | None) -> Fields:
+    """Return the subsets that a service's targets can select, by name."""
+    subsets: Fields = (resolver and resolver["Subsets"]) or {}
+    if resolver and resolver["Redirect"] and not is_local(resolver["Redirect"]):
+        return {_NOT_LOCAL: _NO_INSTANCES}
+    return subsets
+
+
 def _redirected(target: _Target, onward: Fields) -> _Target:
     """Return the target to which a resolver's redirect or failover sends traffic.
 
@@ -448,6 +459,8 @@ def _redirected(target: _Target, onward: Fields) -> _Target:
     failover settings. Values that it leaves empty come from the original ``target``,
     except that the subset is not carried over to a different service.
     """
+    if not is_local(onward):
+        return target._replace(subset=_NOT_LOCAL)
     service = onward["Service"] or target.service
     subset = target.subset if service == target.service else ""
     return _Target(

@@ -57,8 +57,8 @@ class Entries:
 def failover_targets(failover: Fields) -> list[Fields]:
     """Return the destinations of one ``Failover`` item of a resolver, in order.
 
-    Each has the keys ``Service``, ``ServiceSubset`` and ``Datacenter``. Destinations in
-    peer clusters are omitted, so that a local service never takes their place.
+    Each has the keys ``Service``, ``ServiceSubset`` and ``Datacenter``. Destinations
+    outside this cluster are omitted, so that a local service never takes their place.
     """
     listed: list[Fields] = failover.get("Targets") or [
         {**failover, "Datacenter": name} for name in failover["Datacenters"] or ("",)
@@ -66,5 +66,16 @@ def failover_targets(failover: Fields) -> list[Fields]:
     return [
         {key: one.get(key, "") for key in ("Service", "ServiceSubset", "Datacenter")}
         for one in listed
-        if not one.get("Peer")
+        if is_local(one)
     ]
+
+
+def is_local(destination: Fields) -> bool:
+    """Return whether a redirect or failover stays within the federated datacenters.
+
+    Only a config entry from a restored snapshot can lead elsewhere.
+    """
+    return (
+        not (destination.get("Peer") or destination.get("SamenessGroup"))
+        and (destination.get("Partition") or NAMESPACE) == NAMESPACE
+    )

@@ -2,14 +2,11 @@
 
 import json
 
-import pytest
 from http_fakes import FakeCaller, ask, make_face
 
 from pyconsul.acl.templates import templated_policy
-from pyconsul.types.acl import ACLRole, ACLToken, ACLTokenListStub, TokenResponse
+from pyconsul.types.acl import ACLToken, ACLTokenListStub, TokenResponse
 from pyconsul.types.messages import Reply
-
-BODY = b'{"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}'
 
 
 def respond(line, body, method, value):
@@ -19,33 +16,11 @@ def respond(line, body, method, value):
     return ask(app, line, body)
 
 
-@pytest.mark.parametrize(
-    ("line", "method", "value", "text"),
-    [
-        (
-            "PUT /v1/acl/token",
-            "ACL.TokenSet",
-            ACLToken(accessor_id="a"),
-            "token a was saved without",
-        ),
-        (
-            "PUT /v1/acl/role/r",
-            "ACL.RoleSet",
-            ACLRole(id="r"),
-            "role r was saved without",
-        ),
-        (
-            "GET /v1/acl/token/a?expanded",
-            "ACL.TokenRead",
-            TokenResponse(token=ACLToken()),
-            "?expanded is not supported",
-        ),
-    ],
-)
-def test_an_ignored_field_is_an_error(line, method, value, text):
-    response = respond(line, BODY, method, value)
+def test_an_ignored_expanded_parameter_is_an_error():
+    value = TokenResponse(token=ACLToken())
+    response = respond("GET /v1/acl/token/a?expanded", b"", "ACL.TokenRead", value)
     assert response.status == 500
-    assert response.body.decode().startswith(text)
+    assert response.body.decode().startswith("?expanded is not supported")
 
 
 def test_the_agent_applies_the_service_filter():

@@ -227,7 +227,7 @@ def test_an_older_server_blocks_what_it_would_drop(fields, name):
         api.server.older_servers.on_members(old_server())
         status, text = await api.try_register(**fields)
         assert status == 400
-        assert text.startswith(f'{name} cannot be stored, because server "old"')
+        assert text.startswith(f'{name} cannot be used, because server "old"')
         api.server.older_servers.on_members(old_server(Status.LEFT))
         await api.register(**fields)
 

@@ -2,10 +2,13 @@
 
 import pytest
 
+from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.serf.consul import ServerTags, lan_tags
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.messages import RegisterRequest
+from pyconsul.types.records import Locality
 
 
 def server(name, version, status=Status.ALIVE, *, current=False):
@@ -38,3 +41,14 @@ def test_servers_of_other_datacenters_count_only_for_replicated_records():
     older = OlderServers(lambda: [server("west.dc2", "1.10.11")])
     assert older.find() is None
     assert older.find(replicated=True).name == "west.dc2"
+
+
+def test_a_call_to_another_datacenter_depends_on_the_servers_there():
+    west = server("west.dc2", "1.10.11")
+    west.tags["dc"] = "dc2"
+    older = OlderServers(lambda: [west])
+    older.on_members(MemberEvent(kind="join", members=[server("old", "1.7.3")]))
+    args = RegisterRequest(locality=Locality(zone="a"))
+    check_call(older, "Catalog.Register", args, "dc3")
+    with pytest.raises(BadRequestError, match=r"Locality .*west\.dc2"):
+        check_call(older, "Catalog.Register", args, "dc2")

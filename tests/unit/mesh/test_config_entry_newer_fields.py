@@ -19,6 +19,8 @@ from pyconsul.types.config_entries import ConfigEntryRequest, is_zero, newer_fie
 from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.mesh import ServiceConfigRequest
+from pyconsul.types.messages import RegisterRequest, ServiceSpecificRequest
+from pyconsul.types.records import NodeService
 
 
 def decoded(kind, name="web", **fields):
@@ -143,6 +145,27 @@ def test_restored_settings_for_peers_do_not_apply_to_local_services():
         request = ServiceConfigRequest(name="web", upstreams=["db"])
         reply = await cluster.ask("ConfigEntry.ResolveServiceConfig", request)
         assert reply.value.upstream_configs is None
+
+    run(main)
+
+
+@pytest.mark.parametrize("outside", [{"Peer": "b"}, {"SamenessGroup": "g"}])
+@pytest.mark.parametrize("service", ["", "db"])
+def test_a_restored_redirect_or_failover_to_a_peer_has_no_instances(outside, service):
+    async def main():
+        cluster = Cluster()
+        destination = {"Service": service, **outside}
+        restore(cluster, "service-resolver", Redirect=destination)
+        [target] = chain(cluster)["Targets"].values()
+        instance = NodeService(id="web", service="web")
+        registration = RegisterRequest(node="n", address="127.0.0.2", service=instance)
+        await cluster.ask("Catalog.Register", registration)
+        for expression, count in [("", 1), (target["Subset"]["Filter"], 0)]:
+            query = ServiceSpecificRequest(service_name="web", filter=expression)
+            reply = await cluster.ask("Health.ServiceNodes", query)
+            assert len(reply.value) == count
+        restore(cluster, "service-resolver", Failover={"*": destination})
+        assert [*chain(cluster)["Targets"]] == ["web.default.dc1"]
 
     run(main)
 

@@ -51,7 +51,7 @@ from pyconsul.config.definitions import (
     dns_name_error,
 )
 from pyconsul.config.model import AgentConfig
-from pyconsul.endpoints.newer_fields import check_newer
+from pyconsul.endpoints.newer_fields import newer_names
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND
@@ -292,7 +292,8 @@ class Registrations:
         plans = self._plan_services(definition, definition.token or token)
         for plan in plans:
             # Earlier releases accepted ``Locality``, so it is synced later instead.
-            check_newer(self.local.older_servers, replace(plan.service, locality=None))
+            for name in newer_names(replace(plan.service, locality=None)):
+                self.local.older_servers.check(name)
         validate_ids = partial(
             reject_services,
             self.local,

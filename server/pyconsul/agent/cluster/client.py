@@ -204,6 +204,7 @@ class ClientDelegate:
 
     def on_members(self, event: MemberEvent) -> None:
         """Update the server list from a LAN membership event."""
+        self.caller.older_servers.on_members(event)
         for member in event.members:
             server = server_of(member, self._datacenter)
             if server is None:

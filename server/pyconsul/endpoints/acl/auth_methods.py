@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.bindings import (
     BIND_TYPES,
-    POLICY,
     TEMPLATED_POLICY,
     bound_name,
     bound_template,
@@ -214,8 +213,6 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
         raise ConsulError("Invalid Binding Rule: no BindName is set")
     if rule.bind_type not in BIND_TYPES:
         raise ConsulError(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
-    if rule.bind_type in (POLICY, TEMPLATED_POLICY):
-        server.older_servers.check(f'BindType "{rule.bind_type}"')
     if rule.bind_type == TEMPLATED_POLICY:
         try:
             bound_template(rule, sample_identity(method))

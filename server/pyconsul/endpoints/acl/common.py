@@ -264,16 +264,11 @@ def validate_node_identities(
 
 
 def validate_templated_policies(
-    server: Context,
-    given: Iterable[ACLTemplatedPolicy] | None,
-    what: str,
-    *,
-    local: bool = False,
+    given: Iterable[ACLTemplatedPolicy] | None, what: str
 ) -> list[ACLTemplatedPolicy] | None:
     """Return the templated policies validated, with their IDs and without duplicates.
 
-    ``what`` is ``token`` or ``role``, for the error message. ``local`` is true for a
-    local token, which the servers of other datacenters never store.
+    ``what`` is ``token`` or ``role``, for the error message.
     """
     found: dict[tuple[str, str], ACLTemplatedPolicy] = {}
     for one in given or ():
@@ -289,8 +284,6 @@ def validate_templated_policies(
             datacenters = _merged_datacenters(known.datacenters, datacenters)
         policy = templated_policy(template.name, variable, datacenters)
         found[template.name, variable] = replace(policy, template_id=template.id)
-    if found:
-        server.older_servers.check("TemplatedPolicies", replicated=not local)
     return list(found.values()) or None
 
 

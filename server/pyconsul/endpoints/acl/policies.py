@@ -287,7 +287,7 @@ def write_role(
         ),
         node_identities=validate_node_identities(given.node_identities, "role"),
         templated_policies=validate_templated_policies(
-            server, given.templated_policies, "role"
+            given.templated_policies, "role"
         ),
     )
     hashed = hash_of(

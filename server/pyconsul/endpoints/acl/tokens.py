@@ -339,7 +339,7 @@ def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
         ),
         node_identities=validate_node_identities(token.node_identities, "token"),
         templated_policies=validate_templated_policies(
-            server, token.templated_policies, "token", local=token.local
+            token.templated_policies, "token"
         ),
     )
     token = replace(token, hash=hash_of(token, *_HASHED))

@@ -194,8 +194,6 @@ def delete(
     entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
     claims = authorize_write(server, authz, entry.kind, entry.name)
     op = args.op if args.op == "delete-cas" else "delete"
-    if op == "delete-cas":
-        server.older_servers.check("The check-and-set index of a deletion")
     if op == "delete" or not _is_stale(server, entry):
         server.state.check_change(entry, server.options.datacenter, gone=True)
     return _propose(server, replace(args, op=op, entry=entry), claims)

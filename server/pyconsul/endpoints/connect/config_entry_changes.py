@@ -11,7 +11,6 @@ from typing import cast
 
 from pyconsul.endpoints.context import Context
 from pyconsul.types.config_entries import (
-    TENANCY,
     ConfigEntry,
     NewerField,
     Plain,
@@ -30,9 +29,6 @@ def check_newer_fields(server: Context, entry: ConfigEntry) -> None:
     stored = _stored_fields(server, entry.kind, entry.name)
     newer = list(newer_fields(KINDS[entry.kind], entry.fields))
     _check_supported(newer, list(newer_fields(KINDS[entry.kind], stored)))
-    for one in newer:
-        if one.definition is not None and one.name not in TENANCY:
-            server.older_servers.check(one.path, replicated=True)
     if entry.fields.get("MutualTLSMode") == PERMISSIVE != stored.get("MutualTLSMode"):
         mesh = _stored_fields(server, "mesh", "mesh")
         if not mesh.get("AllowEnablingPermissiveMutualTLS"):

@@ -14,7 +14,7 @@ from pyconsul.acl.permissions import (
     authenticated,
 )
 from pyconsul.acl.rules import Level
-from pyconsul.acl.templates import TEMPLATES, Holder, PolicyTemplate, is_for_service
+from pyconsul.acl.templates import TEMPLATES, PolicyTemplate, is_for_service
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -484,21 +484,8 @@ def _token(request: Request) -> ACLToken:
     return build(body_fields(request, _TOKEN, "Token"), ACLToken)
 
 
-def _check_templates_stored(given: Holder, stored: Holder, what: str) -> None:
-    """Report that an older leader, which ignores unknown fields, served a write."""
-    if given.templated_policies and not stored.templated_policies:
-        raise ConsulError(
-            f"{what} was saved without its TemplatedPolicies, because the leader does "
-            "not support them; upgrade the servers and write it again"
-        )
-
-
 def _write_token(request: Request, args: ACLTokenSetRequest) -> HandlerResult:
-    def view(stored: ACLToken) -> dict[str, Any]:
-        _check_templates_stored(args.acl_token, stored, f"token {stored.accessor_id}")
-        return token_view(stored)
-
-    return write_one(request, "ACL.TokenSet", args, view)
+    return write_one(request, "ACL.TokenSet", args, token_view)
 
 
 def create_token(request: Request) -> HandlerResult:
@@ -770,12 +757,7 @@ def _write_role(request: Request, wanted: str) -> HandlerResult:
     if role.id not in ("", wanted):
         raise BadRequestError("Bad request: Role ID in URL and payload do not match")
     args = ACLRoleSetRequest(role=replace(role, id=wanted), **write_options(request))
-
-    def view(stored: ACLRole) -> dict[str, Any]:
-        _check_templates_stored(role, stored, f"role {stored.id}")
-        return role_view(stored)
-
-    return write_one(request, "ACL.RoleSet", args, view)
+    return write_one(request, "ACL.RoleSet", args, role_view)
 
 
 def create_role(request: Request) -> HandlerResult:

@@ -24,6 +24,8 @@ from pyconsul.calls.forwarding import (
 from pyconsul.calls.methods import (
     READ_METHODS,
 )
+from pyconsul.endpoints.newer_fields import check_call
+from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_list import ServerList
@@ -76,6 +78,8 @@ class ClientCaller:
         self._pinging: Task[None] | None = None
         self._stopped = False
         self.servers = ServerList(random)
+        self.older_servers = OlderServers(tuple)
+        """The older local servers. They also relay calls to other datacenters."""
         self.on_server: list[Callable[[], None]] = []
         """Callbacks that run when a server is added, so that failed calls can retry."""
         self.routed = ForwardedCalls(
@@ -186,6 +190,8 @@ class ClientCaller:
 
     def send(self, address: str, method: str, args: Any) -> Future[Reply]:
         """Send an RPC to the server at ``address``, without retries."""
+        if self.older_servers.local:
+            check_call(self.older_servers, method, args)
         timeout_s = self.times.timeout_s(args, self._hold_s)
         return self._pool.call(address, method, args, timeout_s=timeout_s)
 
