@@ -243,6 +243,12 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=1,
         ),
         Step(
+            "doctor -expiry-warning=1h -max-backup-age=1h "
+            "-skip=quorum,members,suspicion,tokens,acls,tls,gossip-encryption "
+            "-skip=anti-entropy,backup,limits",
+            out=("OK: 2 ok", "[ok] versions", "[ok] certificates"),
+        ),
+        Step(
             "troubleshoot ports -format=json -host=127.0.0.1 -ports=http",
             err=('-ports: "http" is not a port between 1 and 65535',),
             status=1,

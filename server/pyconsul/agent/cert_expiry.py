@@ -73,6 +73,11 @@ class CertExpiryMonitor:
             path: str(int(left // DAY_S)) for path, left in self._seconds_left().items()
         }
 
+    def earliest(self) -> int | None:
+        """Return the Unix time of the earliest expiry, or ``None`` without files."""
+        left = self._seconds_left()
+        return round(self._clock() + min(left.values())) if left else None
+
     def soon(self) -> str:
         """Return a short warning if a certificate expires soon, otherwise ``""``."""
         days = min(

@@ -23,6 +23,7 @@ from pyconsul.agent.cluster.coordinates import CoordinateSender
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools, log_members
 from pyconsul.agent.cluster.rejoin_age import RejoinAge
+from pyconsul.agent.diagnostics import Diagnostics
 from pyconsul.agent.listeners import Listeners
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.collectors import Collectors
@@ -134,6 +135,10 @@ class Components:
         )
         self._collectors.collectors.append(self._cert_expiry)
         agent.more_stats["certificate_days"] = self._cert_expiry.stats
+        diagnostics = Diagnostics(
+            lambda: self._config, agent, pools, tls, self._cert_expiry
+        )
+        agent.collect_reports, pools.on_query = diagnostics.collect, diagnostics.respond
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
         caller = side.register_metrics(self._collectors)
         self._advice: AdviceTasks | None = None

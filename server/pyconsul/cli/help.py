@@ -74,6 +74,7 @@ _SYNOPSES = {
     "connect proxy": "Runs the built-in proxy for a service",
     "connect redirect-traffic": "Redirects traffic through a transparent proxy",
     "debug": "Captures an agent's metrics, logs and profiles",
+    "doctor": "Checks a cluster and explains how to fix its problems",
     "event": "Fires a user event",
     "exec": "Runs a command on nodes",
     "force-leave": "Marks a failed member as left",

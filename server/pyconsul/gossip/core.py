@@ -381,6 +381,10 @@ class Memberlist:
         nodes = self.nodes.values()
         return [node for node in nodes if node.state <= NodeState.SUSPECT]
 
+    def suspected_since(self, since: float) -> list[str]:
+        """Return the nodes that failed this node's probes, most recent first."""
+        return [name for at, name in self._prober.failures if at >= since]
+
     @property
     def health_score(self) -> int:
         """The Lifeguard score, from 0 (healthy) to ``awareness_max_multiplier - 1``."""

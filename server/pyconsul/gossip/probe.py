@@ -8,6 +8,7 @@ suspect.
 from __future__ import annotations
 
 import random
+from collections import deque
 from dataclasses import dataclass, field
 
 from pyconsul.gossip.awareness import Awareness
@@ -42,6 +43,7 @@ RELAYS_MAX = Limit(4096, "gossip_relays")
 """Concurrent indirect probes on behalf of other members; additional requests are
 ignored.
 """
+FAILURES_KEPT = 16
 SEQ_MAX = 0xFFFFFFFF
 NACK_TIMEOUT_FRACTION = 0.8
 """The fraction of the probe timeout after which an indirect prober sends a nack.
@@ -112,6 +114,8 @@ class Prober:
         self._seq = 0
         self._pending = _Pending()
         self._tcp_pings: dict[int, Probe] = {}  # by stream id
+        self.failures: deque[tuple[float, str]] = deque(maxlen=FAILURES_KEPT)
+        """The time and the target of the latest failed probes, most recent first."""
 
     def start(self, now: float) -> None:
         """Schedule the first probe after a random delay, to desynchronize the nodes."""
@@ -189,6 +193,7 @@ class Prober:
         else:
             self._awareness.apply(1)
         name = probe.node.name
+        self.failures.appendleft((now, name))
         suspect = Suspect(probe.incarnation, name, self._local.name)
         self._rules.suspect(suspect, now)
 

@@ -273,6 +273,7 @@ _OPERATOR = [
     Case("PUT operator/autopilot/configuration", {"MaxTrailingLogs": 250}),
     Case("GET operator/autopilot/health"),
     Case("GET operator/autopilot/state"),
+    Case("GET operator/diagnostics", shows="TLSMissing"),
     Case("GET operator/keyring"),
     Case("POST operator/keyring", _SECOND_KEY),
     Case("PUT operator/keyring", {"Key": GOSSIP_KEY}),

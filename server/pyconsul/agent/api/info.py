@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +35,7 @@ from pyconsul.agent.metrics.telemetry import Telemetry, limit
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.config.model import AgentConfig
 from pyconsul.mesh.intentions import Decision
+from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Member
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import IssuedCert
@@ -77,6 +78,8 @@ class FullAgent(Agent):
 
         Empty sections are omitted.
         """
+        self.collect_reports: Callable[[], Awaitable[dict[str, AgentReport]]]
+        """Queries the agents' reports; it is set before the HTTP API starts."""
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller, self._authorizer_in)
@@ -300,6 +303,10 @@ class FullAgent(Agent):
         disabled.
         """
         return self.telemetry.prometheus()
+
+    async def diagnostics(self) -> dict[str, AgentReport]:
+        """Return the diagnostic report of each agent that responds, by node name."""
+        return await self.collect_reports()
 
     def host_view(self) -> dict[str, Any]:
         """Return current information about the host, for ``/v1/agent/host``."""

@@ -30,6 +30,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.serf.outputs import QueryEvent
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.backoff import backoff_delay
@@ -61,6 +62,8 @@ class Pools:
     def __init__(self, config: AgentConfig, on_lan: OnEvent, on_wan: OnEvent) -> None:
         self._config = config
         self._on_lan = on_lan
+        self.on_query: Callable[[GossipPool, QueryEvent], None] | None = None
+        """The handler of Serf queries in the LAN and segment pools."""
         self.servers_changed = asyncio.Event()
         """An event that is set when servers join the LAN pool.
 
@@ -106,7 +109,10 @@ class Pools:
         """Create a LAN or segment pool whose events go to the ``on_lan`` callback."""
 
         def on_event(event: PoolEvent) -> None:
-            if not isinstance(event, MemberEvent):
+            if isinstance(event, QueryEvent):
+                if self.on_query is not None:
+                    self.on_query(pool, event)
+            elif not isinstance(event, MemberEvent):
                 # User events go to every segment, so handle only the main pool's copy.
                 if pool is self.lan:
                     self._on_lan(event)

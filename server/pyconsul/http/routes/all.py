@@ -79,6 +79,7 @@ def add_agent_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes that the local agent serves."""
     from pyconsul.http.routes.agent import authorize as agent_authorize
     from pyconsul.http.routes.agent import checks as agent_checks
+    from pyconsul.http.routes.agent import diagnostics as agent_diagnostics
     from pyconsul.http.routes.agent import events as agent_events
     from pyconsul.http.routes.agent import info as agent_info
     from pyconsul.http.routes.agent import leaf_certs as agent_leaves
@@ -87,6 +88,7 @@ def add_agent_routes(routes: Routes, agent: AgentApi) -> None:
     agent_services.add_routes(routes, agent)
     agent_checks.add_routes(routes, agent)
     agent_info.add_routes(routes, agent)
+    agent_diagnostics.add_routes(routes, agent)
     agent_events.add_routes(routes, agent)
     agent_leaves.add_routes(routes, agent)
     agent_authorize.add_routes(routes, agent)

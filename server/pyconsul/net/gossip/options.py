@@ -92,3 +92,5 @@ class QueryResult:
 
     acks: list[str] = field(default_factory=list[str])
     responses: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    awaited: set[str] = field(default_factory=set[str])
+    """The expected members that have not responded."""

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import math
 import random
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
@@ -263,13 +263,20 @@ class GossipPool:
         self._serf.force_leave(name, prune, monotonic())
         self._process_outputs()
 
-    async def query(self, params: QueryParams) -> QueryResult:
+    def suspected(self, window_s: float) -> list[str]:
+        """Return the members that failed this node's probes in the last seconds."""
+        return self._serf.memberlist.suspected_since(monotonic() - window_s)
+
+    async def query(
+        self, params: QueryParams, expected: Iterable[str] = ()
+    ) -> QueryResult:
         """Send a Serf query and collect responses until it times out.
 
+        If ``expected`` names members, return as soon as all of them have responded.
         Raises ``TooLargeError`` and ``BadRequestError``.
         """
         query_id = self._serf.query(params, monotonic())
-        result, done = QueryResult(), self._loop.create_future()
+        result, done = QueryResult(awaited=set(expected)), self._loop.create_future()
         self._queries[query_id] = result, done
         self._process_outputs()
         try:
@@ -394,7 +401,12 @@ class GossipPool:
                     self._queries[output.id][0].acks.append(output.node)
             case QueryReply():
                 if output.id in self._queries:
-                    self._queries[output.id][0].responses[output.node] = output.payload
+                    result, done = self._queries[output.id]
+                    result.responses[output.node] = output.payload
+                    if output.node in result.awaited:
+                        result.awaited.remove(output.node)
+                        if not result.awaited:
+                            succeed(done, None)
             case QueryDone():
                 if output.id in self._queries:
                     succeed(self._queries[output.id][1], None)

@@ -30,6 +30,7 @@ from pyconsul.http.routing import (
 )
 from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
+from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
@@ -220,6 +221,10 @@ class AgentApi(Protocol):
         """Return the metrics in Prometheus text format, or ``None`` if that is
         disabled.
         """
+        ...
+
+    async def diagnostics(self) -> Mapping[str, AgentReport]:
+        """Return the diagnostic report of each agent that responds, by node name."""
         ...
 
     def host_view(self) -> Mapping[str, Any]:

@@ -1,0 +1,162 @@
+"""Creation of this agent's diagnostic report, and collection of the other agents'.
+
+The reports travel in a Serf query, because the HTTP API of most agents listens only on
+loopback and client agents have no RPC port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import time
+from collections.abc import Callable
+
+from pyconsul.agent.api.info import FullAgent
+from pyconsul.agent.cert_expiry import CertExpiryMonitor
+from pyconsul.agent.cluster.pools import Pools
+from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.model import AgentConfig
+from pyconsul.net.gossip.pool import GossipPool
+from pyconsul.serf.consul import PYCONSUL_TAG
+from pyconsul.serf.diagnostics import (
+    QUERY_NAME,
+    AgentReport,
+    decode_report,
+    encode_report,
+    join_fingerprints,
+)
+from pyconsul.serf.member import Status
+from pyconsul.serf.outputs import QueryEvent
+from pyconsul.serf.queries import QueryParams
+from pyconsul.types.errors import ConsulError, TooManyRequestsError
+from pyconsul_client.limits import Limit
+
+QUERIES_MAX = Limit(4, "diagnostics_queries")
+"""Concurrent `pyconsul doctor` runs through one agent; more get status 429."""
+SUSPICION_WINDOW_S = 600.0
+_LIMITS_REPORTED = 3
+_CACHES = frozenset({"http_kept_answer_bytes"})
+"""The limits that are reached in normal operation."""
+_USAGE_MAX_AGE_S = 1.0
+"""Seconds for which the usage of limits is reused, because collecting it is costly."""
+_RETRIED_MAX = 10
+"""The most members that are queried again by name; the names must fit the query."""
+
+
+class Diagnostics:
+    """Responds to diagnostics queries, and sends them for the HTTP API."""
+
+    def __init__(
+        self,
+        config: Callable[[], AgentConfig],
+        agent: FullAgent,
+        pools: Pools,
+        tls: AgentTls,
+        certificates: CertExpiryMonitor,
+    ) -> None:
+        self._config = config
+        self._agent = agent
+        self._pools = pools
+        self._tls = tls
+        self._certificates = certificates
+        self._running = 0
+        self._usage: dict[str, tuple[int, int]] = {}
+        self._usage_expires = 0.0
+
+    async def collect(self) -> dict[str, AgentReport]:
+        """Return the reports of the LAN members that respond, by node name."""
+        if QUERIES_MAX.is_full(self._running):
+            raise TooManyRequestsError("too many diagnostics queries are in progress")
+        self._running += 1
+        try:
+            pools = self._pools.segments.pools.values()
+            results = await asyncio.gather(*map(self._query, pools))
+        finally:
+            self._running -= 1
+        reports = {
+            node: report
+            for responses in results
+            for node, data in responses.items()
+            if (report := decode_report(data)) is not None
+        }
+        return reports | {self._agent.node_name: self._report()}
+
+    async def _query(self, pool: GossipPool) -> dict[str, bytes]:
+        expected = {
+            one.name
+            for one in pool.members()
+            if one.status is Status.ALIVE and PYCONSUL_TAG in one.tags
+        } - {self._agent.node_name}
+        if not expected:
+            return {}
+        result = await pool.query(QueryParams(name=QUERY_NAME), expected)
+        found, missing = result.responses, result.awaited
+        if 0 < len(missing) <= _RETRIED_MAX:  # UDP can lose a query or a response.
+            again = QueryParams(name=QUERY_NAME, filter_nodes=sorted(missing))
+            with contextlib.suppress(ConsulError):
+                found |= (await pool.query(again, missing)).responses
+        return found
+
+    def respond(self, pool: GossipPool, query: QueryEvent) -> None:
+        """Respond to a Serf query if it asks for this agent's report."""
+        if query.name != QUERY_NAME:
+            return
+        # Without a gossip key, anyone could send the query and bypass the ACLs.
+        is_withheld = self._config().acl_enabled and self._gossip() != "encrypted"
+        with contextlib.suppress(ConsulError):  # The query has expired.
+            pool.respond(query, b"" if is_withheld else encode_report(self._report()))
+
+    def _report(self) -> AgentReport:
+        config, local = self._config(), self._agent.local
+        suspected = (
+            name
+            for pool in self._pools.segments.pools.values()
+            for name in pool.suspected(SUSPICION_WINDOW_S)
+        )
+        return AgentReport(
+            acl=config.acl_default_policy if config.acl_enabled else "disabled",
+            gossip=self._gossip(),
+            tls_missing=self._tls_missing(),
+            cert_expiry=self._certificates.earliest(),
+            limits=self._fullest_limits(),
+            suspected=list(dict.fromkeys(suspected)),
+            entries=join_fingerprints(local.services(), local.checks()),
+        )
+
+    def _gossip(self) -> str:
+        config = self._config()
+        if not self._pools.lan.encrypted:
+            return "plaintext"
+        is_strict = config.encrypt_verify_incoming and config.encrypt_verify_outgoing
+        return "encrypted" if is_strict else "optional"
+
+    def _tls_missing(self) -> list[str]:
+        config, names = self._config(), self._tls.names()
+        missing = {
+            "verify_outgoing": names is None,
+            "verify_server_hostname": not names,
+            "verify_incoming": config.server and not self._tls.verify_incoming,
+            "https": config.ports.http > 0
+            and not all(map(_is_local, config.http_addrs)),
+        }
+        return [name for name, is_missing in missing.items() if is_missing]
+
+    def _fullest_limits(self) -> dict[str, tuple[int, int]]:
+        if (now := time.monotonic()) >= self._usage_expires:
+            self._usage_expires = now + _USAGE_MAX_AGE_S
+            rows = [
+                (name, (int(used), int(most)))
+                for name, (used, most) in self._agent.telemetry.limit_usage().items()
+                if most > 0 and name not in _CACHES
+            ]
+            rows.sort(key=lambda row: row[1][0] / row[1][1], reverse=True)
+            self._usage = dict(rows[:_LIMITS_REPORTED])
+        return self._usage
+
+
+def _is_local(address: str) -> bool:
+    try:
+        return ipaddress.ip_address(address.strip("[]")).is_loopback
+    except ValueError:
+        return address.startswith("unix://")

@@ -1,0 +1,1 @@
+"""``pyconsul doctor``: read the state of a cluster, and report its problems."""

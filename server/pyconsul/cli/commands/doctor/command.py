@@ -1,0 +1,161 @@
+"""The flags, output and exit statuses of ``pyconsul doctor``."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import NoReturn
+
+import click
+
+from pyconsul.cli.base import Command, require_arguments, wants_json
+from pyconsul.cli.commands.doctor.checks import (
+    CHECKS,
+    Finding,
+    Severity,
+    Thresholds,
+    run_check,
+)
+from pyconsul.cli.commands.doctor.cluster import Cluster, UnavailableError
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import DURATION, Flag, Flags
+from pyconsul_client.options import from_flags
+from pyconsul_client.system.terminal import printable
+
+_EXIT_STATUS: dict[Severity, int] = {"critical": 2, "warning": 1, "unknown": 3, "ok": 0}
+"""The Nagios exit statuses, from the most to the least severe."""
+_FLAGS = (
+    Flag(
+        "expiry-warning",
+        "Warn of certificates and ACL tokens that expire within this time.",
+        DURATION,
+        default=30 * 86400.0,
+    ),
+    Flag(
+        "max-backup-age",
+        "Warn if the last backup is older than this. The default is twice the snapshot "
+        "agent's interval plus one minute.",
+        DURATION,
+    ),
+    Flag(
+        "skip",
+        f"Comma-separated checks to omit: {', '.join(CHECKS)}.",
+        multiple=True,
+    ),
+)
+
+
+def _doctor(flags: Flags) -> int:
+    require_arguments(flags, 0)
+    as_json = wants_json(flags)
+    skipped = {name.strip() for text in flags.many("skip") for name in text.split(",")}
+    if unknown := sorted(skipped - CHECKS.keys()):
+        raise CommandError(
+            f'-skip: unknown check "{unknown[0]}"; use one of: {", ".join(CHECKS)}'
+        )
+    for name in ("expiry-warning", "max-backup-age"):
+        if flags.seconds(name) < 0:
+            raise CommandError(f"-{name}: the duration must not be negative")
+    thresholds = Thresholds(
+        now=time.time(),
+        expiry_s=flags.seconds("expiry-warning"),
+        backup_age_s=flags.seconds("max-backup-age"),
+    )
+    cluster = Cluster(from_flags(flags, os.environ))
+    try:
+        _ = cluster.leader
+    except UnavailableError as error:
+        fix = "Start the agent, or set -http-addr and the TLS flags."
+        results = {
+            "agent": [Finding("unknown", f"Cannot query the agent: {error}", fix)]
+        }
+    else:
+        results = {
+            name: run_check(check, cluster, thresholds)
+            for name, check in CHECKS.items()
+            if name not in skipped
+        }
+    status = _worst([one for findings in results.values() for one in findings])
+    if as_json:
+        _print_json(status, results)
+    else:
+        _print_text(status, results)
+    return _EXIT_STATUS[status]
+
+
+def _worst(findings: list[Finding]) -> Severity:
+    present = {one.severity for one in findings}
+    for severity in _EXIT_STATUS:
+        if severity in present:
+            return severity
+    return "ok"
+
+
+def _print_json(status: Severity, results: dict[str, list[Finding]]) -> None:
+    checks = {
+        name: {
+            "Status": _worst(findings),
+            "Findings": [
+                {
+                    "Severity": one.severity,
+                    "Message": one.message,
+                    "Fix": one.fix,
+                    "Nodes": list(one.nodes),
+                }
+                for one in findings
+            ],
+        }
+        for name, findings in results.items()
+    }
+    print_json({"Status": status, "Checks": checks})
+
+
+def _print_text(status: Severity, results: dict[str, list[Finding]]) -> None:
+    # Nagios shows only the first line.
+    counts = Counter(map(_worst, results.values()))
+    summary = ", ".join(f"{counts[one]} {one}" for one in _EXIT_STATUS if counts[one])
+    line(f"{status.upper()}: {summary or 'no checks selected'}")
+    for name, findings in results.items():
+        line(f"[{_worst(findings)}] {name}")
+        for one in findings:
+            line(printable(f"    {one.message}"))
+            if one.fix:
+                line(printable(f"    Fix: {one.fix}"))
+
+
+@contextmanager
+def _errors_are_unknown() -> Generator[None]:
+    try:
+        yield
+    except click.ClickException as error:
+        error.show()
+        raise click.exceptions.Exit(_EXIT_STATUS["unknown"]) from None
+
+
+class _NagiosCommand(Command):
+    """A command whose own errors exit with status 3, because 1 means a warning."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _errors_are_unknown():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> NoReturn:
+        with _errors_are_unknown():
+            super().invoke(ctx)
+
+
+DOCTOR = _NagiosCommand(
+    "Usage: pyconsul doctor [options]\n\n"
+    "  Checks the agent's datacenter, and prints each problem with its fix.\n"
+    "  The exit status is 0 if all checks pass, 1 for a warning, 2 for a\n"
+    "  critical problem, and otherwise 3 if a check could not run.\n\n"
+    "      $ pyconsul doctor\n"
+    "      $ pyconsul doctor -format=json -skip=backup",
+    _doctor,
+    _FLAGS,
+    listing=True,
+)

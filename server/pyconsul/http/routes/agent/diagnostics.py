@@ -1,0 +1,52 @@
+"""Handler for ``/v1/operator/diagnostics``, which ``pyconsul doctor`` reads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import msgspec
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import requires
+from pyconsul.acl.rules import Level
+from pyconsul.http.bodies.encoding import json_response
+from pyconsul.http.routes.agent.api import AgentApi, require, with_authorizer
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.lib.futures import then
+from pyconsul.serf.diagnostics import AgentReport
+from pyconsul.types.errors import BadRequestError
+
+_PERMISSION = requires(
+    "operator:read",
+    filters="agent:read",
+    note="`Entries` is null unless the token can read the node and all services",
+)
+
+
+def add_routes(routes: Routes, agent: AgentApi) -> None:
+    """Add the diagnostics route."""
+
+    def diagnostics(request: Request, authz: Authorizer) -> HandlerResult:
+        """Return a diagnostic report from each agent in the datacenter."""
+        require(authz.operator_read())
+        if request.query.get("dc") not in ("", agent.datacenter):
+            raise BadRequestError("dc: send the request to an agent in that datacenter")
+        # Fingerprints would let a caller confirm guesses of IDs that it cannot read.
+        sees_ids = authz.decide_prefix("service", "").level >= Level.READ
+
+        def respond(reports: Mapping[str, AgentReport]) -> Response:
+            visible = {
+                node: report
+                if sees_ids and authz.node_read(node)
+                else msgspec.structs.replace(report, entries=None)
+                for node, report in reports.items()
+                if authz.agent_read(node)
+            }
+            return json_response(request, msgspec.to_builtins(visible))
+
+        return then(asyncio.ensure_future(agent.diagnostics()), respond)
+
+    routes.add(
+        "operator/diagnostics", GET=with_authorizer(agent, diagnostics), acl=_PERMISSION
+    )
