@@ -188,7 +188,7 @@ class Telemetry:
 
     def limit_usage(self) -> dict[str, tuple[float, float]]:
         """Return the current usage and the maximum of each limit, by name."""
-        self._collect()
+        run_to_end(self._collect())
         return self.metrics.usage
 
     def prometheus(self) -> str | None:

@@ -50,3 +50,11 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     routes.add(
         "operator/diagnostics", GET=with_authorizer(agent, diagnostics), acl=_PERMISSION
     )
+    """
+    GET /v1/operator/diagnostics
+    Returns a report from each agent in the datacenter, by node name: its security
+    settings, certificate expiry, fullest limits and failed gossip probes.
+    [`pyconsul doctor`](how-to/operate/doctor.md) reads it. Consul lacks this endpoint.
+    ?dc: Must be this agent's datacenter.
+    Example: /v1/operator/diagnostics
+    """
