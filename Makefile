@@ -29,7 +29,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 .DEFAULT_GOAL := test
 .PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs docs-site \
-	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-tls bench-wan bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -135,6 +135,9 @@ bench-acl: $(VENV)/.dev
 
 bench-advice: $(VENV)/.dev
 	$(BIN)/python tests/bench/advice.py $(ARGS)
+
+bench-audit: $(VENV)/.dev
+	$(BIN)/python tests/bench/audit.py $(ARGS)
 
 bench-tls: $(VENV)/.dev
 	$(BIN)/python tests/bench/tls.py $(ARGS)

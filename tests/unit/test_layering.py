@@ -131,7 +131,8 @@ INNER = {
         ".": "",  # requests, answers and the face, without sockets
         "bodies": ".",
         "reads": ". bodies",
-        "wire": ".",
+        "audit": ".",
+        "wire": ". audit",
         "routes": ". bodies reads",
     },
     "pyconsul.http.routes": {"agent": "", "ui": "", ".": "agent ui"},

@@ -85,6 +85,7 @@ class RotatingFile(logging.Handler):
       a file's last line can exceed the limit.
     - ``period_s``: the age limit in seconds, or 0 for none.
     - ``max_files``: the number of old files to keep; 0 keeps all, and -1 keeps none.
+    - ``mode``: the permissions of new files; by default, 0640 less the umask.
     - ``clock``: a function that returns the Unix time in seconds.
     """
 
@@ -98,6 +99,7 @@ class RotatingFile(logging.Handler):
         max_files: int = 0,
         naming: Naming = NANOSECONDS,
         name: str = "",
+        mode: int | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         super().__init__()
@@ -111,6 +113,7 @@ class RotatingFile(logging.Handler):
         self._exact = exact
         self._period_s = period_s
         self._max_files = max_files
+        self._mode = mode
         self._clock = clock
         self.lost = 0
         """The number of lines that could not be written."""
@@ -183,7 +186,10 @@ class RotatingFile(logging.Handler):
         if self._directory:
             os.makedirs(self._directory, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-        fd = os.open(path, flags, 0o640)
+        fd = os.open(path, flags, 0o640 if self._mode is None else self._mode)
+        if self._mode is not None:
+            with suppress(OSError):  # Some file systems have no permissions.
+                os.fchmod(fd, self._mode)
         if self._fd >= 0:
             os.close(self._fd)
         self._fd, self._path = fd, path

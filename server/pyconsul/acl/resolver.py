@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.types.acl import ACLToken
 from pyconsul.types.messages import Cell
 
 
@@ -47,6 +48,10 @@ class Resolver(Protocol):
         """Return the accessor ID of a resolved token, or ``""`` if it has none."""
         ...
 
+    def token_record(self, token: str) -> ACLToken | None:
+        """Return the stored or cached token with this secret ID, without an RPC."""
+        ...
+
 
 class AllowAllResolver:
     """The token resolver that is used while ACLs are disabled.
@@ -72,3 +77,6 @@ class AllowAllResolver:
     def accessor_id(self, token: str) -> str:
         """Return ``""``, because no token is stored."""
         return ""
+
+    def token_record(self, token: str) -> None:
+        """Return ``None``, because no token is stored."""

@@ -188,6 +188,8 @@ class Components:
         ``StartError`` if a component cannot start.
         """
         agent = self._agent
+        # An unusable sink stops the agent before it joins the cluster.
+        await self._listeners.open_audit_log(closing)
         closing.push_async_callback(self._entries.stop)
         closing.callback(agent.stop_checks)
         closing.callback(agent.leaves.stop)

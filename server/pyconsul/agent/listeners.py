@@ -66,6 +66,12 @@ class Listeners:
         self.http.app.has_lease = delegate.can_serve_cached
         self.http.app.contact_ms = delegate.cached_contact_ms
         self.http.app.agent_cache.views = delegate.views
+        if config.audit.enabled:
+            from pyconsul.http.audit.log import AuditLog
+
+            self.http.audit = AuditLog(
+                config.audit, self.http.app, lambda token: token in tokens.known
+            )
         collectors.add_http(self.http)
         self._tokens = tokens
         self._dns: list[DnsServer] = []
@@ -101,6 +107,12 @@ class Listeners:
         self.http.app.invalidate_cache()
         for server in self._dns:
             server.cache.clear()
+
+    async def open_audit_log(self, closing: contextlib.AsyncExitStack) -> None:
+        """Open the audit log if it is enabled; raises ``StartError``."""
+        if self.http.audit is not None:
+            closing.push_async_callback(self.http.audit.close)
+            await self.http.audit.open()
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
         """Open the DNS, HTTP and HTTPS listeners; raises ``StartError``.

@@ -150,7 +150,7 @@ class _Lookup:
     The comparison includes their Raft indexes, so a change is detected even if it was
     undone before the next lookup.
     """
-    accessor_id: str = ""
+    token: ACLToken | None = None
 
 
 @dataclass(slots=True)
@@ -277,8 +277,13 @@ class CachingAclResolver:
 
     def accessor_id(self, token: str) -> str:
         """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        record = self.token_record(token)
+        return record.accessor_id if record else ""
+
+    def token_record(self, token: str) -> ACLToken | None:
+        """Return the cached token with this secret ID."""
         entry = self._cache.get(token or ANONYMOUS)
-        return entry.lookup.accessor_id if entry else ""
+        return entry.lookup.token if entry else None
 
     def _authorizer(self, lookup: _Lookup) -> Authorizer:
         if lookup.expires_at <= self._unix_time():
@@ -417,7 +422,7 @@ class CachingAclResolver:
             min([at, *times]),
             expiration_s(token),
             records,
-            token.accessor_id,
+            token,
         )
 
     async def _fetch_linked(

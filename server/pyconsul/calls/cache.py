@@ -201,7 +201,7 @@ class Cache(Generic[E]):
 
         Performance-critical code reads this dict directly.
         """
-        self.size_bytes = 0
+        self.size_bytes: int = 0
         self.max_bytes = max_bytes
         self._max_entries = max_entries
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from pyconsul import CONSUL_VERSION
 from pyconsul.config.addresses import AddressResolver, HostFacts
+from pyconsul.config.audit import audit_config
 from pyconsul.config.definitions import (
     check_from_config,
     raise_config_errors,
@@ -148,6 +149,11 @@ class _Builder:
                 f"{', '.join(_DOWN_POLICIES)}; using deny"
             )
             result_fields["acl_down_policy"] = "deny"
+        if result_fields["audit"].enabled and not result_fields["acl_enabled"]:
+            self._warnings.append(
+                "audit.enabled: the audit log cannot identify callers, because "
+                "acl.enabled is false"
+            )
         if self._dev:
             result_fields["data_dir"] = ""
         expect = int(raw.get("bootstrap_expect", 0))
@@ -263,6 +269,7 @@ class _Builder:
             "http": HttpConfig(**self._section(HttpConfig, "http_config")),
             "cache": CacheConfig(**self._section(CacheConfig, "cache")),
             "performance": Performance(**self._section(Performance, "performance")),
+            "audit": audit_config(self._raw.get("audit", {})),
             "autopilot": self._autopilot(),
             "gossip_lan": Gossip(**self._section(Gossip, "gossip_lan")),
             "gossip_wan": Gossip(**self._section(Gossip, "gossip_wan")),

@@ -67,9 +67,11 @@ class _Decoder:
                     if one is not None
                 ]
             case MapOf(item):
+                # Labelled blocks, such as `sink "name" { ... }`, can be repeated.
+                read = self._block if isinstance(item, Obj) else self._mapping
                 return {
                     key: self.value(one, item, f"{path}[{key}]")
-                    for key, one in self._mapping(raw, path).items()
+                    for key, one in read(raw, path).items()
                     if one is not None
                 }
             case Obj():

@@ -73,6 +73,7 @@ _TOPICS = {
     "Gossip encryption": "disable_keyring_file encrypt*",
     "WAN federation": "primary_* retry_*_wan start_join_wan translate_wan_addrs",
     "ACLs": "acl* enable_acl_replication",
+    "Audit log": "audit",
     "TLS and mTLS": "ca_* cert_file key_file tls* verify_*",
     "Auto-encrypt and auto-config": "auto_config auto_encrypt",
     "Services and health checks": (

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from pyconsul import CONSUL_VERSION
+from pyconsul.config.audit import AuditConfig
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
@@ -185,6 +186,7 @@ class AgentConfig:
     http: HttpConfig = HttpConfig()
     cache: CacheConfig = CacheConfig()
     performance: Performance = Performance()
+    audit: AuditConfig = field(default_factory=AuditConfig)
     autopilot: AutopilotConfig = DEFAULT_AUTOPILOT
     recursors: tuple[str, ...] = ()
     log_level: str = "INFO"

@@ -8,6 +8,7 @@ reference.
 
 from __future__ import annotations
 
+from pyconsul.config.audit import AUDIT
 from pyconsul.config.key_types import (
     ANY,
     BYTES,
@@ -468,7 +469,7 @@ SCHEMA = obj(
     ),
     ae_interval=DURATION("", _INTERNAL),
     alt_domain=S("Additional domain that the DNS interface serves."),
-    audit=ANY("", ENTERPRISE),
+    audit=AUDIT,
     auto_config=_AUTO_CONFIG,
     auto_encrypt=obj(
         allow_tls=B(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
@@ -175,30 +176,30 @@ class HttpApp:
             path = decode_path(raw_path)
         except MalformedPath:
             malformed = Response(400, b"400 Bad Request", TEXT)
-            return self._early(method, "", headers, malformed)
+            return self._early(method, "", raw_query, headers, malformed)
         if (
             self.options.unprintable_char_filter
             and not replace_invalid_utf8(path).isprintable()
         ):
-            return self._early(method, path, headers, Response(400))
+            return self._early(method, path, raw_query, headers, Response(400))
         if "//" in path or "/." in path:
             cleaned = clean_path(path)
             if cleaned != path:
                 if self.routes.find(cleaned) is None:
                     cleaned += "/" * self.routes.wants_slash(cleaned)
                 moved = redirect(cleaned, raw_query, method)
-                return self._early(method, path, headers, moved)
+                return self._early(method, path, raw_query, headers, moved)
         found = self.routes.find(path)
         if found is None:
             missing = _unknown_path(path)
             if self.routes.wants_slash(path):
                 missing = redirect(path + "/", raw_query, method)
-            return self._early(method, path, headers, missing)
+            return self._early(method, path, raw_query, headers, missing)
         try:
             query = parse_query(raw_query) if raw_query else NO_QUERY
         except MalformedQuery:
             refused = Response(500, headers=b"Vary: Accept-Encoding\r\n")
-            return self._early(method, path, headers, refused)
+            return self._early(method, path, raw_query, headers, refused)
         request = Request(self, method, path, query, headers, remote)
         request.route, request.argument = found
         if len(target) <= _MAX_TARGET:
@@ -208,9 +209,16 @@ class HttpApp:
         return request
 
     def _early(
-        self, method: str, path: str, headers: Mapping[bytes, bytes], answer: Response
+        self,
+        method: str,
+        path: str,
+        raw_query: bytes,
+        headers: Mapping[bytes, bytes],
+        answer: Response,
     ) -> Request:
         request = Request(self, method, path, NO_QUERY, headers)
+        with suppress(MalformedQuery):
+            request.query = parse_query(raw_query)  # The audit log needs ``?token``.
         request.early_response = answer
         return request
 

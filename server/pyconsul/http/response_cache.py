@@ -21,6 +21,10 @@ from pyconsul.types.messages import Cell
 RequestCounter = HitCounter
 """A metric that counts one kind of request and its duration."""
 
+AuditFields = tuple[bytes, bytes]
+"""The text of a request's two audit events; empty for an event that is filtered out."""
+NO_AUDIT: AuditFields = (b"", b"")
+
 MAX_REQUEST = 2048
 """Size in bytes above which a request bypasses the cache."""
 
@@ -56,9 +60,11 @@ class CachedResponse(CacheEntry):
     that it is served. In such a response, ``head`` ends just before that value, and the
     ``tail`` attribute holds the bytes after it. For a read in the default consistency
     mode, ``tail`` is ``None``, and HTTP/2 keeps the encoded headers in ``hpack``.
+
+    ``audit`` is set if the audit log is enabled.
     """
 
-    __slots__ = ("body", "head", "hpack", "max_contact_ms", "status", "tail")
+    __slots__ = ("audit", "body", "head", "hpack", "max_contact_ms", "status", "tail")
 
     def __init__(
         self,
@@ -68,8 +74,11 @@ class CachedResponse(CacheEntry):
         body: bytes,
         max_contact_ms: int = -1,
         tally: RequestCounter | None = None,
+        audit: AuditFields = NO_AUDIT,
     ) -> None:
-        super().__init__(key, len(key) + len(head) + len(body) + _OVERHEAD, tally)
+        size = len(key) + len(head) + len(body) + max(map(len, audit)) + _OVERHEAD
+        super().__init__(key, size, tally)
+        self.audit = audit
         self.status = status
         self.max_contact_ms = max_contact_ms
         self.body: bytes | None = body
@@ -111,6 +120,7 @@ class ResponseCache(Cache[CachedResponse]):
         cells: Sequence[Cell],
         max_contact_ms: int = -1,
         tally: RequestCounter | None = None,
+        audit: AuditFields = NO_AUDIT,
     ) -> None:
         """Cache a response if the same request has been seen before.
 
@@ -118,7 +128,7 @@ class ResponseCache(Cache[CachedResponse]):
         are the state store's change notifiers for the data in the response; a change to
         any of them invalidates the entry. For a stale read, ``max_contact_ms`` is the
         longest time since leader contact at which the response can be served. ``tally``
-        is the metrics counter for cache hits.
+        is the metrics counter for cache hits, and ``audit`` is logged for each hit.
         """
         if len(body) > MAX_RESPONSE or key in self.entries:
             return
@@ -126,5 +136,7 @@ class ResponseCache(Cache[CachedResponse]):
             # A stale response without a last-contact header cannot report its age.
             return
         if self._repeats.is_repeat(key):
-            entry = CachedResponse(key, status, head, body, max_contact_ms, tally)
+            entry = CachedResponse(
+                key, status, head, body, max_contact_ms, tally, audit
+            )
             self.add(entry, cells)

@@ -48,6 +48,8 @@ TLS_LISTENERS = ("tls.internal_rpc.", "tls.https.", "tls.grpc.")
 SAMPLES: dict[str, Any] = {
     "acl.advice.max_names": 7000,
     "acl.token_ttl": "7s",
+    "audit.filter": {"a": {"operations": ["GET"]}},
+    "audit.sink": {"b": {"path": "/nowhere/b"}},
     "acl.policy_ttl": "7s",
     "acl.role_ttl": "7s",
     "default_intention_policy": "deny",
@@ -117,6 +119,11 @@ SAMPLES: dict[str, Any] = {
 ALONG: dict[str, dict[str, Any]] = {
     "acl.advice.shadow": {"acl": {"advice": {"enabled": True}}},
     "advertise_reconnect_timeout": {"server": False},
+    "audit.enabled": {"audit": {"sink": {"a": {"path": "/nowhere/a"}}}},
+    **{
+        path: {"audit": {"enabled": True, "sink": {"a": {"path": "/nowhere/a"}}}}
+        for path in ("audit.filter", "audit.sink")
+    },
     "bootstrap": {"data_dir": "/nowhere"},
     "bootstrap_expect": {"data_dir": "/nowhere"},
     "ca_file": {"enable_agent_tls_for_checks": True},

@@ -89,13 +89,17 @@ def test_longest_pattern_wins() -> None:
     assert not routes.wants_slash("/v1/acl")
 
 
+NO_V1 = b"Invalid URL path: HTTP API paths start with '/v1/'"
+UNKNOWN_PATH = b"Invalid URL path: not a recognized HTTP API endpoint"
+
+
 @pytest.mark.parametrize(
     ("line", "status", "header", "body"),
     [
-        ("GET /v2/kv/a", 404, b"", b""),
-        ("GET /v1/", 404, b"", b""),
-        ("GET /v1/kvx/a", 404, b"", b""),
-        ("GET /v1/catalog", 404, b"", b""),
+        ("GET /v2/kv/a", 404, b"", NO_V1),
+        ("GET /v1/", 404, b"", UNKNOWN_PATH),
+        ("GET /v1/kvx/a", 404, b"", UNKNOWN_PATH),
+        ("GET /v1/catalog", 404, b"", UNKNOWN_PATH),
         ("PUT /v1/kv//lead?x=1", 301, b"Location: /v1/kv/lead?x=1\r\n", b""),
         ("PUT /v1/kv%2F%2Flead", 301, b"Location: /v1/kv/lead\r\n", b""),
         ("PUT /v1/kv?x=1", 301, b"Location: /v1/kv/?x=1\r\n", b""),

@@ -46,6 +46,16 @@ _REQUESTS = {
     ),
     "http.connections": _gauge("Open HTTP connections."),
     "http.kept_answers": _gauge("Responses in the HTTP response cache."),
+    "acl.advice.discarded": _gauge(
+        "Uses that were not recorded because `acl.advice.max_names` was reached."
+    ),
+    "audit.dropped": _gauge(
+        "Events that a sink of the [audit log](audit-log.md) has dropped since the "
+        "agent started.",
+        "sink",
+    ),
+    "audit.failing": _gauge("1 while an audit sink cannot write, otherwise 0.", "sink"),
+    "audit.queued_bytes": _gauge("Size of an audit sink's unwritten events.", "sink"),
     "dns.domain_query": _timer(
         "Duration of a DNS query. A burst of cached responses is timed as a whole.",
         "node",

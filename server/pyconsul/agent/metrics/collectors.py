@@ -101,6 +101,11 @@ class Collectors:
             limit(metrics, "http_conns_per_client", http.most_connections, most)
             limit(metrics, "http_kept_answer_bytes", hot.size_bytes, hot.max_bytes)
             limit(metrics, "http_unread_bytes", http.write_backlog.size, UNREAD)
+            for sink in http.audit.sinks if http.audit else ():
+                labels = (("sink", sink.settings.name),)
+                metrics.gauge("audit.queued_bytes", sink.queued_bytes, labels)
+                metrics.gauge("audit.dropped", sink.dropped, labels)
+                metrics.gauge("audit.failing", int(sink.is_failing), labels)
 
         self.collectors.append(collect)
 

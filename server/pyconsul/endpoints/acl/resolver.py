@@ -148,8 +148,13 @@ class TokenResolver:
 
     def accessor_id(self, token: str) -> str:
         """Return the accessor ID of a resolved token, or ``""`` if it has none."""
+        record = self.token_record(token)
+        return record.accessor_id if record else ""
+
+    def token_record(self, token: str) -> ACLToken | None:
+        """Return the stored token with this secret ID."""
         found = self._state.table(TOKENS).where("SecretID", token or ANONYMOUS)
-        return found[0].accessor_id if found else ""
+        return found[0] if found else None
 
     def _entry(self, token: str) -> _ResolvedToken:
         secret = token or ANONYMOUS

@@ -21,7 +21,7 @@ from pyconsul.endpoints.acl.resolver import ANONYMOUS, TokenResolver
 from pyconsul.endpoints.context import Context
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, TOKENS
-from pyconsul.types.acl import ACLTokenGetRequest, ACLTokenSetRequest
+from pyconsul.types.acl import ACLToken, ACLTokenGetRequest, ACLTokenSetRequest
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Cell
 
@@ -92,6 +92,10 @@ class SecondaryAclResolver:
     def accessor_id(self, token: str) -> str:
         """Return the accessor ID of a resolved token, or ``""`` if it has none."""
         return self._local.accessor_id(token) or self._primary.accessor_id(token)
+
+    def token_record(self, token: str) -> ACLToken | None:
+        """Return the stored or cached token with this secret ID."""
+        return self._local.token_record(token) or self._primary.token_record(token)
 
 
 # -- routing of requests that do not specify another datacenter

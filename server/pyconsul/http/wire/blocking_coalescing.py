@@ -78,11 +78,11 @@ class CoalescedBlockingRead:
     __slots__ = (
         "_deadline",
         "_loop",
-        "_request",
         "_timer",
         "_wait_s",
         "_waits",
         "key",
+        "request",
         "subscribers",
     )
 
@@ -91,7 +91,7 @@ class CoalescedBlockingRead:
     ) -> None:
         self._waits = waits
         self._loop = loop
-        self._request: Request | None = None
+        self.request: Request | None = None
         self._timer: TimerHandle | None = None
         self._deadline = self._wait_s = 0.0
         self.key = key
@@ -105,13 +105,13 @@ class CoalescedBlockingRead:
         """Whether no request is currently running to produce the subscribers' shared
         response.
         """
-        return self._request is None
+        return self.request is None
 
     def take(self, request: Request) -> None:
         """Make ``request`` the running blocking query whose response the subscribers
         will share.
         """
-        self._request = request
+        self.request = request
         self._wait_s = self._wait_s or request.coalesce_s
         self._deadline = self._loop.time() + (
             request.remaining_wait_s or request.coalesce_s
@@ -125,7 +125,7 @@ class CoalescedBlockingRead:
         return ``False`` if the running query has already read the state store, because
         its response could miss a recent write.
         """
-        request = self._request
+        request = self.request
         if request is None or not request.coalesce_s:
             return False
         subscriber.subscribed_to = self
@@ -164,7 +164,7 @@ class CoalescedBlockingRead:
         requests that wait for its response, the oldest then runs on behalf of the
         others.
         """
-        self._request = None
+        self.request = None
         if self.subscribers:
             subscriber = next(iter(self.subscribers))
             subscriber.run_request(self.key, self.leave(subscriber))

@@ -32,11 +32,14 @@ class CoalescedRead:
     following execution.
     """
 
-    __slots__ = ("_flights", "began", "key", "next", "now")
+    __slots__ = ("_flights", "began", "key", "next", "now", "request")
 
-    def __init__(self, flights: RequestCoalescer, key: bytes, began: float) -> None:
+    def __init__(
+        self, flights: RequestCoalescer, key: bytes, request: Request, began: float
+    ) -> None:
         self._flights = flights
         self.key = key
+        self.request = request
         self.began = began
         self.now: list[Subscriber] = []
         self.next: list[Subscriber] = []
@@ -184,7 +187,7 @@ class RequestCoalescer:
         if query and any(map(query.__contains__, _NOT_SHARED)):
             return None
         flight = self._by_key[key] = self._non_blocking[key] = CoalescedRead(
-            self, key, now
+            self, key, request, now
         )
         return flight
 

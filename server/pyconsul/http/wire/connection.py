@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import httptools
 
@@ -19,6 +19,7 @@ from pyconsul.http.errors import error_response
 from pyconsul.http.options import DEFAULT_HEAD_BYTES
 from pyconsul.http.response_cache import (
     MAX_REQUEST,
+    NO_AUDIT,
     TIMED_HITS,
     CachedResponse,
     RequestCounter,
@@ -31,11 +32,14 @@ from pyconsul.http.wire.http2_format import HeadEncoder
 from pyconsul.http.wire.request_line import normalize_request_line
 from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.stream import Stream
-from pyconsul.http.wire.uploads import close_upload, spool
+from pyconsul.http.wire.uploads import close_upload, close_upload_after, spool
 from pyconsul.lib.futures import when_done
 from pyconsul.lib.request_queue import request_queue
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
+
+if TYPE_CHECKING:
+    from pyconsul.http.audit.log import AuditedRequest, AuditLog
 
 MAX_BACKLOG = Limit(64, "http_pipelined")
 """Pipelined requests queued on one connection; reading pauses until a response is
@@ -101,6 +105,7 @@ class ServerContext(Protocol):
     """The parts of ``HttpServer`` that its connections use."""
 
     app: HttpApp
+    audit: AuditLog | None
     coalescer: RequestCoalescer
     head_encoder: HeadEncoder
     header_cache: HeaderCache
@@ -160,6 +165,8 @@ class Connection(asyncio.Protocol):
         "_admissions",
         "_admitted",
         "_app",
+        "_audit",
+        "_audited",
         "_backlog",
         "_began",
         "_body",
@@ -177,6 +184,7 @@ class Connection(asyncio.Protocol):
         "_left_s",
         "_method",
         "_paused",
+        "_peer",
         "_pending",
         "_pending_response",
         "_raw_bytes",
@@ -199,6 +207,9 @@ class Connection(asyncio.Protocol):
     def __init__(self, server: ServerContext) -> None:
         self._server = server
         self._app = server.app
+        self._audit = server.audit
+        self._audited: AuditedRequest | None = None  # the request without a response
+        self._peer = b""  # the client's address in the audit log
         self._cached_responses = server.app.response_cache.entries
         self._flights = server.coalescer
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
@@ -248,6 +259,8 @@ class Connection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._remote = peer_address(cast("tuple[Any, ...]", peer))
+        if self._audit is not None:
+            self._peer = self._audit.peer(transport)
         if not self._server.admit(self, self._remote):
             self._transport.write(_TOO_MANY)
             self._transport.close()
@@ -261,6 +274,8 @@ class Connection(asyncio.Protocol):
             self._server.leave(self, self._remote)
         self._server.write_backlog.remove(self)
         self._close_after = True
+        if self._audited is not None:
+            self._audited.complete()
         for waiting, *_ in self._backlog:
             close_upload(waiting)
         self._backlog.clear()
@@ -312,6 +327,8 @@ class Connection(asyncio.Protocol):
                     hits = answer.hits
                     answer.hits = hits + 1
                     began = 0.0 if hits % TIMED_HITS else time.perf_counter()
+                    if self._audit is not None:
+                        self._audit.record_hit(answer.audit, self._peer, answer.status)
                     if answer.body is None:
                         self._transport.write(head)
                     else:
@@ -321,6 +338,9 @@ class Connection(asyncio.Protocol):
                     return
             flight = self._flights.get(data)
             if flight is not None and not self._paused and flight.enroll(self):
+                if self._audit is not None:
+                    assert flight.request is not None
+                    self._audited = self._audit.start(flight.request, self._peer)
                 self._began = time.perf_counter()
                 return
             if not self._paused and self._handle_without_parser(data):
@@ -366,6 +386,9 @@ class Connection(asyncio.Protocol):
         if isinstance(answer, Response):
             self._send(request, answer, True, False, None)
             return
+        if self._audited is not None:
+            audited, self._audited = self._audited, None
+            audited.complete(encoded_status(answer))
         if self._server.measure is not None:
             self._server.measure(request, self._began)
         if len(answer) <= _MAX_JOINED_BODY:
@@ -770,9 +793,15 @@ class Connection(asyncio.Protocol):
         """
         if self._left_s:
             request.remaining_wait_s, self._left_s = self._left_s, 0.0
-        answer = self._app.handle(request)
+        if self._audit is None:
+            answer = self._app.handle(request)
+        else:
+            # A request that waited for a shared response has already been recorded.
+            self._audited = self._audited or self._audit.start(request, self._peer)
+            key = None if self._audited.is_enforced else key
+            answer = self._audited.handle(request)
         if request.upload is not None:
-            close_upload(request)
+            close_upload_after(request, answer)
         if isinstance(answer, Response):
             self._send(request, answer, keep_alive, is_http10, key)
         elif answer.done():
@@ -818,13 +847,18 @@ class Connection(asyncio.Protocol):
         ``flight``, if given, holds the identical requests that wait for this response,
         and the response is also sent to them.
         """
+        if (audited := self._audited) is not None:
+            self._audited = None
+            audited.complete(response.status)
         transport = self._transport
         if transport.is_closing():
             if flight is not None:
                 flight.lost()
             return
         server = self._server
-        head, body = render_response(server, request, response, key, self._began)
+        head, body = render_response(
+            server, request, response, key, self._began, audited
+        )
         lead = server.status_prefix(response.status)
         if self._final and not self._backlog:
             keep_alive = False
@@ -901,18 +935,23 @@ def render_response(
     response: Response,
     key: bytes | None,
     began: float,
+    audited: AuditedRequest | None,
 ) -> tuple[bytes, bytes]:
     """Serialize a response and return ``(header lines, body)``.
 
     This function also records the request's duration in the metrics, measured from the
     ``perf_counter`` time ``began``. A cacheable response is offered to the response
-    cache under ``key``, the raw request, unless ``key`` is ``None``.
+    cache under ``key``, the raw request, unless ``key`` is ``None``. The cache
+    entry keeps the text of the request's audit events, ``audited``.
     """
     if server.measure is not None:
         server.measure(request, began)
     head, body = server.app.render(request, response)
     is_whole = response.stream is None and response.status in (200, 404)
     if key is not None and response.cells and is_whole:
+        audit = NO_AUDIT if audited is None else audited.fields
+        if audit is None:
+            return head, body  # The audit log has not identified the token yet.
         server.app.response_cache.offer(
             key,
             response.status,
@@ -921,8 +960,14 @@ def render_response(
             response.cells,
             response.max_contact_ms,
             server.tally(request),
+            audit,
         )
     return head, body
+
+
+def encoded_status(response: bytes) -> int:
+    """Return the status code of an encoded HTTP/1.1 response."""
+    return int(response[9:12])
 
 
 def outcome(done: asyncio.Future[Response]) -> Response:

@@ -12,7 +12,7 @@ import asyncio
 import time
 from collections.abc import Iterable
 from functools import partial
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from pyconsul.http.admission import UNCHECKED_BODY_BYTES, admit_body
 from pyconsul.http.response_cache import MAX_REQUEST, TIMED_HITS
@@ -23,12 +23,13 @@ from pyconsul.http.wire.connection import (
     HEAD_SECONDS,
     Connection,
     ServerContext,
+    encoded_status,
     outcome,
     render_response,
 )
 from pyconsul.http.wire.http2_format import request_key
 from pyconsul.http.wire.stream import Stream
-from pyconsul.http.wire.uploads import close_upload, spool
+from pyconsul.http.wire.uploads import close_upload, close_upload_after, spool
 from pyconsul.lib.futures import when_done
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
@@ -37,6 +38,9 @@ from pyconsul_client.http2.errors import ErrorCode, RemoteProtocolError
 from pyconsul_client.http2.messages import Headers
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
+
+if TYPE_CHECKING:
+    from pyconsul.http.audit.log import AuditedRequest
 
 BODIES_BYTES_MAX = Limit(8 << 20, "http2_body_bytes")
 """Request bodies buffered on one HTTP/2 connection, unless there is only one; the
@@ -64,6 +68,8 @@ class Http2Connection(asyncio.Protocol):
         self._app = server.app
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._remote = ""
+        self._audit = server.audit
+        self._peer = b""  # the client's address in the audit log
         self._is_admitted = False
         self._is_paused = False
         self._is_reading = True
@@ -89,6 +95,8 @@ class Http2Connection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._remote = peer_address(cast("tuple[object, ...]", peer))
+        if self._audit is not None:
+            self._peer = self._audit.peer(transport)
         self._is_admitted = self._server.admit(self, self._remote)
         if self._is_admitted:
             self._flush()
@@ -231,6 +239,9 @@ class Http2Connection(asyncio.Protocol):
             return
         request = self._app.open(method.decode(), target, headers, self._remote)
         exchange = self._exchanges[stream_id] = Exchange(self, stream_id, request)
+        if self._audit is not None:
+            exchange.audited = self._audit.start(request, self._peer)
+            key = None if exchange.audited.is_enforced else key
         flight = None if key is None else self._server.coalescer.get(key)
         if flight is not None and flight.enroll(exchange):
             return
@@ -331,6 +342,8 @@ class Http2Connection(asyncio.Protocol):
             return False
         began = 0.0 if cached.hits % TIMED_HITS else time.perf_counter()
         cached.hits += 1
+        if self._audit is not None:
+            self._audit.record_hit(cached.audit, self._peer, cached.status)
         head, _, body = head.partition(b"\r\n\r\n")
         encode = self._server.head_encoder.encode
         if cached.tail is None:
@@ -353,9 +366,9 @@ class Http2Connection(asyncio.Protocol):
         ``key`` is ``None``, the response is neither cached nor shared.
         """
         request = exchange.request
-        result = self._app.handle(request)
+        result = (exchange.audited or self._app).handle(request)
         if request.upload is not None:
-            close_upload(request)
+            close_upload_after(request, result)
         if isinstance(result, Response):
             self.respond(exchange, result, key)
         elif result.done():
@@ -385,7 +398,11 @@ class Http2Connection(asyncio.Protocol):
         ``None``.
         """
         server, request = self._server, exchange.request
-        head, body = render_response(server, request, response, key, exchange.began)
+        if (audited := exchange.audited) is not None:
+            audited.complete(response.status)
+        head, body = render_response(
+            server, request, response, key, exchange.began, audited
+        )
         head = server.status_prefix(response.status) + head
         flight, exchange.flight = exchange.flight, None
         if response.stream is None:
@@ -410,6 +427,8 @@ class Http2Connection(asyncio.Protocol):
         ``data`` is that response as HTTP/1.1 bytes, which are converted to HTTP/2
         frames.
         """
+        if exchange.audited is not None:
+            exchange.audited.complete(encoded_status(data))
         if self._server.measure is not None:
             self._server.measure(exchange.request, exchange.began)
         del self._exchanges[exchange.stream_id]
@@ -450,6 +469,8 @@ class Http2Connection(asyncio.Protocol):
     def _release(self, exchange: Exchange) -> None:
         if self._exchanges.pop(exchange.stream_id, None) is None:
             return
+        if exchange.audited is not None:
+            exchange.audited.complete()
         self._take_body(exchange)
         close_upload(exchange.request)
         pending, exchange.pending = exchange.pending, None
@@ -472,6 +493,7 @@ class Exchange:
 
     __slots__ = (
         "_connection",
+        "audited",
         "began",
         "body",
         "flight",
@@ -488,6 +510,7 @@ class Exchange:
         self._connection = connection
         self.stream_id = stream_id
         self.request = request
+        self.audited: AuditedRequest | None = None
         self.began = time.perf_counter()
         self.body: bytearray | None = None
         """The request body received so far, or ``None`` if further body data is

@@ -12,7 +12,7 @@ import ssl
 import time
 from collections.abc import Callable
 from email.utils import formatdate
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from pyconsul.acl.resolver import Resolver
 from pyconsul.http.app import STATUS_LINES, HttpApp
@@ -34,6 +34,9 @@ from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import listen_arguments
+
+if TYPE_CHECKING:
+    from pyconsul.http.audit.log import AuditLog
 
 ROLE_SECONDS = 0.001
 """Seconds for which cache hits reuse the last check of the leader lease and of the time
@@ -81,6 +84,8 @@ class HttpServer:
         self._has_lease = False
         self._contact_ms = -1
         self._sweeper: asyncio.TimerHandle | None = None
+        self.audit: AuditLog | None = None
+        """The audit log, which must be set before the first listener starts."""
         self.measure: RequestMetrics | None = None
         """Records each request when its response is sent. Cache hits are reported in
         batches by ``ResponseCache.report_hits``.

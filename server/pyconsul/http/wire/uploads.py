@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.http.routing import Request
+from pyconsul.http.routing import HandlerResult, Request, Response
 from pyconsul.lib.tempfiles import dispose, temporary
 
 
@@ -22,3 +22,11 @@ def close_upload(request: Request) -> None:
     if request.upload is not None:
         dispose(request.upload)
         request.upload = None
+
+
+def close_upload_after(request: Request, result: HandlerResult) -> None:
+    """Call ``close_upload`` when ``result`` is ready; the handler might start late."""
+    if isinstance(result, Response):
+        close_upload(request)
+    else:
+        result.add_done_callback(lambda _: close_upload(request))
