@@ -55,6 +55,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     Returns a report from each agent in the datacenter, by node name: its security
     settings, certificate expiry, fullest limits and failed gossip probes.
     [`pyconsul doctor`](how-to/operate/doctor.md) reads it. Consul lacks this endpoint.
-    ?dc: Must be this agent's datacenter.
+    It is not forwarded, so `dc` must be this agent's datacenter.
+    Shared: dc
     Example: /v1/operator/diagnostics
     """
