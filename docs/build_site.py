@@ -95,6 +95,7 @@ def build(root: Path, output: Path) -> int:
         if broken := copy_sources(root, project / "pages"):
             print("broken links:", *sorted(broken), sep="\n  ", file=sys.stderr)
             return 1
+        shutil.copy(ROOT / "docs/site.css", project / "pages")
         settings = (ROOT / "docs/site.yml").read_text("utf-8")
         config = project / "mkdocs.yml"
         config.write_text(f"{settings}nav: {json.dumps(navigation(root))}\n", "utf-8")

@@ -75,7 +75,8 @@ def declared(*folders: str) -> Iterator[tuple[str, str, str]]:
     """Yield the file, constant name and docstring of each ``Limit``."""
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
-            body = ast.parse(path.read_text("utf-8")).body
+            source = path.read_text("utf-8")
+            body = ast.parse(source).body if "Limit(" in source else []
             for node, after in pairwise(body):
                 match node, after:
                     case (

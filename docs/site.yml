@@ -1,6 +1,7 @@
 # Zensical's settings for `make docs-site`. build_site.py appends the navigation.
 site_name: pyconsul
 docs_dir: pages
+extra_css: [site.css]
 theme:
   # Web fonts would make each reader's browser contact another site.
   font: false

@@ -12,9 +12,10 @@ from pyconsul.http.bodies.decoding import Kind, ListOf, MapOf, Named, Shape
 
 OVERVIEW = """
 The agent serves the HTTP API on port 8500. Bodies are JSON unless an endpoint says
-otherwise, and field names are case-insensitive. A duration is a string such as `10s`
-or `1h30m`. [Compatibility with Consul](../../getting-started/compatibility.md) lists
-the differences from Consul.
+otherwise, and field names are case-insensitive. A field that is listed without a type
+is a string, and each nested object has its own row. A duration is a string such as
+`10s` or `1h30m`. [Compatibility with Consul](../../getting-started/compatibility.md)
+lists the differences from Consul.
 
 ## Endpoints
 

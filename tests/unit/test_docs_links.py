@@ -41,7 +41,7 @@ def test_relative_links_resolve(page: Path) -> None:
     broken = [
         f"{target}#{anchor}"
         for target, anchor in links(page)
-        if not target.exists() or (anchor and anchor not in anchors(target))
+        if not target.is_file() or (anchor and anchor not in anchors(target))
     ]
     assert broken == []
 

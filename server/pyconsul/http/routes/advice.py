@@ -44,8 +44,8 @@ def _call(request: Request, method: str, **fields: Any) -> HandlerResult:
 
 """
 Shared parameters: advice
-?window: How far back the advice looks, as a duration that is rounded up to whole days.
-    The default is `672h`.
+?window: How far back the advice looks, as a duration that is rounded up to whole UTC
+    days. The default is `672h`.
 ?min-days: Omits from a proposed policy the rules that were used on fewer days.
 ?deny-rest: Adds rules that deny everything else to a proposed policy.
 """
@@ -90,7 +90,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("acl/advice/", GET=read_advice, acl=rpc_acl("ACL.AdviceRead"))
     """
     GET /v1/acl/advice/{accessor_id}
-    Returns the proposed policy of a token, with the evidence for each rule.
+    Returns the proposed policy of a token, as `Rules`, with `Evidence` for each rule,
+    `Refused` and `Warnings`. The status is 404 if the token has no recorded uses.
     Shared: dc, advice
     Example: /v1/acl/advice/$ACCESSOR_ID?window=168h
     """
