@@ -105,7 +105,7 @@ _IGNORED_FIELDS = (
     *("CreateIndex", "CreateTime", "CreatedAt", "UpdatedAt", "Hash"),
     *("Precedence", "DefaultAddr", "DefaultPort"),
 )
-"""Bodies can contain these fields so that clients can send back what they read."""
+"""Bodies can contain these fields so that a client can send a response back."""
 _TO_DOCS = "../../"
 
 

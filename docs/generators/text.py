@@ -45,7 +45,7 @@ def syntax_tree(path: Path) -> ast.Module:
 
 
 def logical_lines(text: str) -> list[str]:
-    """Split a text into lines, and join each indented line to the one before it."""
+    """Split a description into lines, and join the indented continuation lines."""
     return re.sub(r"\n +", " ", text).splitlines()
 
 

@@ -751,7 +751,7 @@ Permissions.HTTP: Conditions on the request, all of which must match.
 Precedence: Read-only. The servers compute it from the wildcards in the names.
 LegacyID: Read-only. The ID of an intention that was created through the legacy API.
 Type: The only type is `consul`, which is the default.
-Description: A text for operators.
+Description: A note for operators.
 LegacyMeta: Read-only. The metadata of a legacy intention.
 LegacyCreateTime: Read-only. When a legacy intention was created.
 LegacyUpdateTime: Read-only. When a legacy intention was last changed.

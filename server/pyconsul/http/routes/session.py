@@ -77,7 +77,7 @@ def add_routes(routes: Routes) -> None:
     Creates a session and returns its `ID`. The body is optional. By default, the
     session belongs to this agent's node, depends on the `serfHealth` check, has no TTL
     and has a `LockDelay` of 15 seconds. `Behavior` is `release` (the default) or
-    `delete`, and says what happens to the session's locked keys when it ends.
+    `delete`, and says what happens to the session's locked keys on invalidation.
     Shared: dc
     Body: _CREATE
     Example: /v1/session/create {"Name": "leader-election", "TTL": "30s"}

@@ -228,7 +228,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     Turns maintenance mode on or off for the node. Its services are then omitted from
     DNS and from `?passing` results.
     ?enable: Required. `true` or `false`.
-    ?reason: A text for operators, stored in the maintenance check.
+    ?reason: The reason, which is stored in the maintenance check.
     Example: /v1/agent/maintenance?enable=false
     """
     routes.add("agent/token/", PUT=authorized(handlers.token), acl=AGENT_WRITE)

@@ -400,7 +400,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     PUT /v1/agent/service/maintenance/{service_id}
     Turns maintenance mode on or off for a service instance.
     ?enable: Required. `true` or `false`.
-    ?reason: A text for operators, stored in the maintenance check.
+    ?reason: The reason, which is stored in the maintenance check.
     Example: /v1/agent/service/maintenance/$SERVICE_ID?enable=true&reason=upgrade
     """
     routes.add(
