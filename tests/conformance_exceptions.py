@@ -35,6 +35,13 @@ class AllowingAddedFields(Comparison):
             for key, value in actual.items()
             if key in expected or key not in self.added
         }
+        for key, value in actual.items():
+            # A map that has only added fields was nil or omitted in the recording.
+            is_added = isinstance(value, dict) and value and value.keys() <= self.added
+            if is_added and key not in expected:
+                known.pop(key, None)
+            elif is_added and expected[key] is None:
+                known[key] = None
         return super()._objects(expected, known, path)
 
 

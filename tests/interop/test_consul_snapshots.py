@@ -112,3 +112,16 @@ def test_the_root_of_certificates_goes_on_signing_in_the_other(
     root = x509.load_pem_x509_certificate(before["Roots"][0]["RootCert"].encode())
     leaf = x509.load_pem_x509_certificate(issued["CertPEM"].encode())
     leaf.verify_directly_issued_by(root)
+
+
+def test_consul_restores_a_snapshot_with_virtual_ips(agents, tmp_path):
+    file = str(tmp_path / "state.snap")
+    first = agents("-dev", node="first")
+    native = {"Service": "web", "Connect": {"Native": True}}
+    first.put("/v1/catalog/register", NODE | {"Service": native})
+    first.eventually("/v1/catalog/connect/web", lambda found: "240.0.0.1" in str(found))
+    assert first.run("snapshot", "save", file).returncode == 0
+    second = agents("-dev", node="second", kind=RealConsul)
+    done = second.run("snapshot", "restore", file)
+    assert done.returncode == 0, done
+    assert len(second.get("/v1/catalog/connect/web")) == 1

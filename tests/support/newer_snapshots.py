@@ -1,7 +1,18 @@
 """Build snapshots with the records of Consul 1.11 to 1.22."""
 
+from pyconsul.serf.consul import ServerTags, lan_tags
+from pyconsul.serf.member import Member, Status
 from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive
 from pyconsul.types.gomsgpack import pack
+
+
+def older_server():
+    """Return the gossip member of a server that cannot read the newer records."""
+    tags = lan_tags(
+        ServerTags(datacenter="dc1", node_id="old", version="1.7.3", port=1)
+    )
+    del tags["ft_nf"]
+    return Member(name="old", host="127.0.0.9", port=1, tags=tags, status=Status.ALIVE)
 
 
 def record(number, body):

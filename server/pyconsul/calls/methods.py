@@ -426,6 +426,9 @@ _TABLE = (
         BY_INSTANCE,
     ),
     Method(
+        "Catalog.VirtualIPForService", ServiceSpecificRequest, "str", READ, SERVICE_READ
+    ),
+    Method(
         "ConfigEntry.Apply", ConfigEntryRequest, "bool", WRITE, _ENTRY_WRITE, PRIMARY
     ),
     Method(

@@ -62,18 +62,36 @@ def _parse_labels(labels: list[str], is_srv: bool) -> Lookup:
         if label not in _KEYWORDS and not rfc2782_short:
             continue
         parts = labels[: at + 1] if rfc2782_short else labels[:at]
-        locality = labels[at + 1 :]
-        if len(locality) > 1 or not parts:
-            return NOTHING
-        datacenter = locality[0] if locality else ""
         kind = "service" if rfc2782_short else label
-        return _lookup(kind, parts, datacenter)
+        datacenter = _datacenter(labels[at + 1 :], kind)
+        if datacenter is not None and parts:
+            return _lookup(kind, parts, datacenter)
+        break
+    # This comes last, so that a datacenter can be named "virtual".
+    if "virtual" in labels[1:]:
+        at = len(labels) - 1 - labels[::-1].index("virtual")
+        datacenter = _datacenter(labels[at + 1 :], "virtual")
+        if datacenter is not None:
+            return Lookup("virtual", labels[at - 1], "", datacenter)
     return NOTHING
 
 
+def _datacenter(locality: list[str], kind: str) -> str | None:
+    """Return the datacenter in the labels ``[DC[.dc]]``, or ``None`` for other labels.
+
+    Names with ``PEER.peer`` do not exist, because a cluster has no peers.
+    """
+    if len(locality) < 2:
+        return "".join(locality)
+    is_labelled = len(locality) == 2 and locality[1] == "dc" and kind != "query"
+    return locality[0] if is_labelled else None
+
+
 def _lookup(kind: str, parts: list[str], datacenter: str) -> Lookup:
+    rfc2782 = len(parts) == 2 and all(p.startswith("_") for p in parts)
+    if kind == "query" and rfc2782:
+        return Lookup(kind, parts[0][1:], "", datacenter)
     if kind == "service":
-        rfc2782 = len(parts) == 2 and all(p.startswith("_") for p in parts)
         if rfc2782:
             tag = parts[1][1:]
             tag = "" if tag == "tcp" else tag

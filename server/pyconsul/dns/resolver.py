@@ -42,7 +42,11 @@ from pyconsul.dns.service_records import (
     usable,
 )
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
-from pyconsul.types.errors import ConsulError, NoPathToDatacenterError
+from pyconsul.types.errors import (
+    ConsulError,
+    NoPathToDatacenterError,
+    PermissionDeniedError,
+)
 from pyconsul.types.messages import (
     Caller,
     DCSpecificRequest,
@@ -209,6 +213,8 @@ class Resolver:
         if lookup.kind in ("service", "connect", "ingress"):
             resolved = Resolved(Answer(), chain_max=chain_max)
             return await self._service(lookup, name, qtype, depth, resolved)
+        if lookup.kind == "virtual":
+            return await self._virtual_ip(lookup, qtype)
         if lookup.kind == "addr":
             return self._address(lookup.subject, qtype)
         if lookup.kind == "query":
@@ -360,6 +366,29 @@ class Resolver:
         if not is_wanted(record, qtype):
             return self._negative_response(codec.NOERROR)
         return Resolved(Answer(answers=[record]))
+
+    async def _virtual_ip(self, lookup: Lookup, qtype: int) -> Resolved:
+        """Resolve a ``.virtual`` name. A service without a virtual IP has no record."""
+        o = self._options
+        resolved = Resolved(Answer())
+        args = ServiceSpecificRequest(
+            service_name=lookup.subject,
+            datacenter=lookup.datacenter,
+            token=o.token,
+            allow_stale=o.allow_stale,
+        )
+        try:
+            found = await self._call("Catalog.VirtualIPForService", args, resolved)
+        except PermissionDeniedError:
+            # As in other lookups, a service that the token cannot read does not exist.
+            found = ""
+            resolved.cells = None
+        address = parse_address(found)
+        record = None if address is None else address_record(None, address, o.node_ttl)
+        if record is None or not is_wanted(record, qtype):
+            return self._negative_response(codec.NOERROR, resolved)
+        resolved.answer.answers = [record]
+        return resolved
 
     # -- services
 

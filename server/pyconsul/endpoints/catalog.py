@@ -20,7 +20,7 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.memdb.watch import Read
-from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -220,6 +220,17 @@ def list_datacenters(
     return Reply(known_datacenters(server))
 
 
+def virtual_ip(
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
+) -> Read:
+    """``Catalog.VirtualIPForService``: return a service's virtual IP, or ``""``."""
+    if not (authz.allows_all or authz.service_read(args.service_name)):
+        raise PermissionDeniedError
+    if args.peer_name:
+        return unknown_peer("")
+    return server.state.virtual_ips.read(args.service_name)
+
+
 def register(
     server: Context, args: RegisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
@@ -396,4 +407,5 @@ HANDLERS = {
     "Catalog.Register": register,
     "Catalog.ServiceList": service_list,
     "Catalog.ServiceNodes": service_nodes,
+    "Catalog.VirtualIPForService": virtual_ip,
 }

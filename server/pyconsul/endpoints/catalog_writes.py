@@ -25,7 +25,7 @@ def propose_register(
     Returns the future of the proposal. Raises ``PermissionDeniedError``.
     """
     if not server.options.acl.enabled and authz.allows_all:
-        return server.log.propose(commands.encode_register(request))
+        return _propose(server, request)
     writes, node = RecordWrites(authz, server.pending), request.node
     exists = writes.node_exists(node)
     if not ((exists and request.skip_node_update) or writes.set_node(node, request.id)):
@@ -40,8 +40,14 @@ def propose_register(
         and all(writes.set_check(node, one) for one in checks + (request.checks or []))
     ):
         raise PermissionDeniedError
-    proposal = server.log.propose(commands.encode_register(request))
+    proposal = _propose(server, request)
     return server.pending.track(proposal, writes.claims)
+
+
+def _propose(server: Context, request: RegisterRequest) -> Future[object]:
+    if request.service is not None:
+        request = replace(request, service=server.virtual_ips.tag(request.service))
+    return server.log.propose(commands.encode_register(request))
 
 
 def _repeats_node(server: Context, request: RegisterRequest) -> bool:

@@ -24,6 +24,7 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.records import NodeService
 from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
@@ -231,6 +232,14 @@ class ServerOptions:
     request_limits: RequestLimits = NO_LIMITS
 
 
+class VirtualIPSource(Protocol):
+    """What the catalog's write endpoints need from the virtual IP allocator."""
+
+    def tag(self, service: NodeService, /) -> NodeService:
+        """Return an authorized registration with its virtual IP, if it needs one."""
+        ...
+
+
 class Context(Protocol):
     """The server as endpoints see it: its Raft log, state, options and clock."""
 
@@ -243,6 +252,11 @@ class Context(Protocol):
     jwks_cache: JwksCache
     history: ChangeHistory
     older_servers: OlderServers
+
+    @property
+    def virtual_ips(self) -> VirtualIPSource:
+        """The leader routine that assigns virtual IPs."""
+        ...
 
     def now(self) -> float:
         """Return the current time in seconds on a monotonic clock."""

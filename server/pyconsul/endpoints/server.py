@@ -109,6 +109,7 @@ from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.endpoints.virtual_ip_allocator import VirtualIPAllocator
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
@@ -277,6 +278,7 @@ class Server:
         self.older_servers = OlderServers(
             lambda: self.cluster.wan.members() if self.cluster.wan else ()
         )
+        self.virtual_ips = VirtualIPAllocator(log, state, self.older_servers, self.now)
         self.coordinates = CoordinateBatches(self)
         self.ca = CAManager(self)
         self.leaf_signer = LeafSigner(self, self.ca)
@@ -293,6 +295,7 @@ class Server:
             self.ca,
             self.intentions,
             self.gateways,
+            *([self.virtual_ips] if options.connect.enabled else ()),
         ]
         """The background tasks that run while this server is the leader.
 

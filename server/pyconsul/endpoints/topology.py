@@ -121,20 +121,24 @@ class _TopologyBuilder:
         """
         found = [
             name
-            for name in self._allowed()
+            for name in self._allowed(self._track_names(self._state.virtual_services()))
             if self._authz.allows_all or self._authz.service_read(name)
         ]
         return Read(found, self._index, tuple(self._cells))
 
-    def _allowed(self) -> dict[str, str]:
+    def _allowed(self, virtual: Iterable[str] = ()) -> dict[str, str]:
         """Return the services that intentions allow this service to connect to.
 
         Each name maps to the reason: an exact intention, a wildcard intention or the
-        default policy.
+        default policy. ``virtual`` adds candidates that have no proxy of their own.
         """
+        names = {name.lower(): name for name in virtual}
+        names |= {
+            one.lower(): one for one in self._track_names(self._state.mesh_services())
+        }
         reasons = {
             name: self._reaches(self._service, name)
-            for name in self._track_names(self._state.mesh_services())
+            for name in sorted(names.values())
             if name != self._service
         }
         return {name: reason for name, reason in reasons.items() if reason}

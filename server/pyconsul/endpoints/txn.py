@@ -32,6 +32,7 @@ from pyconsul.types.messages import (
     TxnReadRequest,
     TxnRequest,
     TxnResponse,
+    TxnServiceOp,
 )
 from pyconsul.types.records import TxnError, TxnResult
 
@@ -61,6 +62,9 @@ def apply(
     preserved = [
         one for tree in trees for one in preserve_hidden_keys(server, tree.dir_ent.key)
     ]
+    ops = [
+        op if op.service is None else _with_virtual_ip(server, op.service) for op in ops
+    ]
     command = commands.encode_txn(replace(args, ops=ops + preserved))
 
     def applied(result: Any) -> Reply:
@@ -72,6 +76,12 @@ def apply(
 
     proposal = server.pending.track(server.log.propose(command), writes.claims)
     return then_shielded(proposal, applied)
+
+
+def _with_virtual_ip(server: Context, op: TxnServiceOp) -> TxnOp:
+    if op.verb in _SETS:
+        op = replace(op, service=server.virtual_ips.tag(op.service))
+    return TxnOp(service=op)
 
 
 def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:

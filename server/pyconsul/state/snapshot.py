@@ -55,7 +55,7 @@ _NodeParts = tuple[Node, list[NodeService], list[Row]]
 
 
 # The errors that untyped nested fields cause when they have an unexpected shape.
-_MALFORMED_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
+MALFORMED_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 
 
 class Snapshot:
@@ -218,7 +218,7 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     for number, packed in records:
         try:
             loader.load(number, packed)
-        except _MALFORMED_ERRORS as error:
+        except MALFORMED_ERRORS as error:
             raise MsgpackError(f"snapshot record of type {number}: {error}") from error
     loader.finish()
 

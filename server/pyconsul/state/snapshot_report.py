@@ -1,4 +1,4 @@
-"""Report what a snapshot of another Consul version or edition loses in pyconsul.
+"""Report the data in a snapshot that pyconsul rejects or does not use.
 
 ``report_archive`` is the entry point for tools. A server calls ``report_state`` before
 a restore, so both reach the same verdict.
@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, cast
 from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import tenancy_blocks
 from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER, TOMBSTONE
+from pyconsul.state.snapshot import MALFORMED_ERRORS
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_inspect import check_state
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
@@ -35,7 +36,7 @@ from pyconsul.state.unused_records import (
 )
 from pyconsul.types.config_entries import ConfigEntry, newer_fields
 from pyconsul.types.config_entry_kinds import KINDS
-from pyconsul.types.gomsgpack import Plain, raw_bytes, replace_invalid_utf8
+from pyconsul.types.gomsgpack import MsgpackError, Plain, raw_bytes, replace_invalid_utf8
 
 _CHUNK_BYTES = 1 << 20
 _NAMES_SHOWN = 5
@@ -76,9 +77,12 @@ def report_state(chunks: Iterable[bytes]) -> SnapshotReport:
     """Report on a ``state.bin``; raises ``MsgpackError`` if it is corrupt."""
     survey = _Survey()
     for number, packed in split_state(chunks)[2]:
-        # Most records are keys, and those of the community edition need no decoding.
+        # Most records are keys, which need decoding only in Enterprise snapshots.
         if number not in (KVS, TOMBSTONE) or b"\xa9Namespace" in packed:
-            survey.add(number, unpack_for_display(packed))
+            try:
+                survey.add(number, unpack_for_display(packed))
+            except (MsgpackError, *MALFORMED_ERRORS) as error:
+                survey.malformed[number] = f"snapshot record of type {number}: {error}"
     return survey.report()
 
 
@@ -91,6 +95,7 @@ class _Survey:
     """Collects the findings about the records of one snapshot."""
 
     def __init__(self) -> None:
+        self.malformed: dict[int, str] = {}
         self._counts = Counter[str]()
         self._tenants: dict[str, set[str]] = {field: set() for field in _TENANCIES}
         self._denying_policies: set[str] = set()
@@ -160,6 +165,7 @@ class _Survey:
             for field, names in self._tenants.items()
             if names
         ]
+        rejections += self.malformed.values()
         if self._is_enterprise and self._denying_policies:
             rejections.append(
                 f"ACL policies ({_listed(self._denying_policies)}) have deny rules in "

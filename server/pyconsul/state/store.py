@@ -6,7 +6,15 @@ I/O. See ``docs/design/state.md``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,6 +29,7 @@ from pyconsul.state.tables import autopilot
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.case_conflicts import CaseConflict, DroppedRecord
 from pyconsul.state.tables.declared import SCHEMAS
+from pyconsul.state.tables.virtual_ips import VirtualIPTable
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -41,6 +50,12 @@ Meta = Mapping[str, str] | None
 DeferredWork = Generator[None, None, None]
 Handler = Callable[[int, memoryview], object]
 R = TypeVar("R")
+_VIRTUAL_KINDS = (
+    "service-resolver",
+    "service-router",
+    "service-splitter",
+    "terminating-gateway",
+)
 _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 
 
@@ -84,6 +99,7 @@ class StateStore:
             commands.TOMBSTONE: self._tombstone,
             commands.TXN: self._transaction,
             commands.LOG_RULES: self._log_rules,
+            commands.VIRTUAL_IPS: self._virtual_ips,
             **{
                 n: partial(self._apply_acl_mesh, apply)
                 for n, apply in apply_acl_mesh.COMMANDS.items()
@@ -223,6 +239,9 @@ class StateStore:
         except MsgpackError as error:
             raise UnknownCommandError(str(error)) from error
 
+    def _virtual_ips(self, index: int, body: memoryview) -> object:
+        return self._tables.virtual_ips.apply(index, unpack(body))
+
     def _tombstone(self, index: int, body: memoryview) -> object:
         request = decode(body, TombstoneRequest)
         if request.op != "reap":
@@ -316,6 +335,11 @@ class StateStore:
             return old.free
 
         return install
+
+    @property
+    def has_newer_records(self) -> bool:
+        """Whether snapshots have records that Consul 1.10 and older cannot read."""
+        return bool(self._tables.unused) or self._tables.virtual_ips.as_records
 
     def free(self) -> None:
         """Free the state; the store must not be used afterwards."""
@@ -508,6 +532,44 @@ class StateStore:
     def mesh_services(self) -> Read:
         """Read the sorted names of all proxied and Connect-native services."""
         return self._reads.mesh_services()
+
+    def mesh_instances(self) -> Iterator[tuple[str, NodeService]]:
+        """Yield the node name and record of each proxy and Connect-native instance.
+
+        The state can change during the iteration.
+        """
+        for group in [*self._catalog.connect.values()]:
+            for instance in [*group.members.values()]:
+                yield instance.node_entry.node.node, instance.svc
+
+    @property
+    def virtual_ips(self) -> VirtualIPTable:
+        """The table of virtual IPs, which the caller must not modify."""
+        return self._tables.virtual_ips
+
+    def virtual_ip_users(self) -> Read:
+        """Read the names of the services that need a virtual IP for a config entry.
+
+        The result also watches the catalog's services, which are the other users.
+        """
+        read = self._config.service_names((*_VIRTUAL_KINDS, "service-defaults"))
+        read.cells += self._journal.table_cells("services")
+        return read
+
+    def virtual_services(self) -> Read:
+        """Read the names of the services that can be reached without their own proxy.
+
+        They have a virtual IP, and routing config entries or a terminating gateway.
+        """
+        read, names = self._config.service_names(_VIRTUAL_KINDS), list[str]()
+        for name in read.value:
+            address = self.virtual_ips.read(name)
+            read.cells += address.cells if not address.value else ()
+            read.index = max(read.index, address.index)
+            if address.value:
+                names.append(name)
+        read.value = names
+        return read
 
     def ingress_gateways(self, service: str) -> Read:
         """Read the names of the ingress gateways that expose a service."""

@@ -255,6 +255,9 @@ class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
     start_node: str = ""
     nodes: dict[str, DiscoveryGraphNode] | None = None
     targets: dict[str, DiscoveryTarget] | None = None
+    auto_virtual_ips: Annotated[list[str] | None, Trait.NEWER] = msgspec.field(
+        name="AutoVirtualIPs", default=None
+    )
 
 
 class DiscoveryChain(Record, frozen=True, kw_only=True):

@@ -20,6 +20,10 @@ from pyconsul.types.records import (
     ServiceInstance,
 )
 
+VIRTUAL = "virtual"
+"""The tag of a virtual IP that a user chose for a service."""
+ASSIGNED_VIRTUAL = "consul-virtual"
+"""The tag of the virtual IP that the servers assigned to a service."""
 VERSIONS = (6, 4)
 _LAN, _WAN = "lan", "wan"
 

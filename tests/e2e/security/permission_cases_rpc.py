@@ -129,6 +129,7 @@ RPC_CASES = [
     Case("Catalog.Register", NEW_SERVICE, needs="service:write"),
     Case("Catalog.ServiceList", shows="orders"),
     Case("Catalog.ServiceNodes", _ORDERS, shows="orders"),
+    Case("Catalog.VirtualIPForService", _ORDERS),
     *(
         Case(method, {"Op": op, "Entry": entry}, needs=needs)
         for method, op in (

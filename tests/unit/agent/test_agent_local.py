@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from pyconsul.agent.local.entries import Step
 from pyconsul.agent.local.state import LocalState
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
-from pyconsul.types.records import HealthCheck, Node, NodeService
+from pyconsul.types.records import HealthCheck, Node, NodeService, ServiceAddress
 
 WEB = NodeService(id="web", service="web", port=80, tags=["a"])
 NODE = Node(id="id1", node="n1", address="10.0.0.1")
@@ -140,6 +140,14 @@ def test_a_catalog_that_agrees_needs_no_call() -> None:
         [replace(WEB, create_index=3, modify_index=4, meta={})],
         [replace(BEAT, modify_index=8)],
     )
+    assert state.next_step() is None
+
+
+def test_an_assigned_virtual_ip_does_not_cause_a_registration() -> None:
+    state = local()
+    state.add_service(WEB)
+    tagged = {"consul-virtual": ServiceAddress(address="240.0.0.1")}
+    state.compare(NODE, [replace(WEB, tagged_addresses=tagged)], [])
     assert state.next_step() is None
 
 

@@ -737,6 +737,7 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
     assert set(METHODS) - called - of_acls - of_logins - of_old == {
         # Asked by agents and other leaders, and of the gossip pool.
         "AutoConfig.InitialConfiguration",
+        "Catalog.VirtualIPForService",  # tests/e2e/mesh/test_mesh_virtual_ips.py
         "FederationState.Apply",
         "Internal.EventFire",
         "Internal.KeyringOperation",

@@ -11,8 +11,9 @@ import msgspec
 import pytest
 from endpoints_fakes import run, settle
 from endpoints_pool import FakePool, Fleet, client, node_id, peers, server
+from newer_snapshots import older_server, state_of, virtual_ip
 
-from pyconsul.serf.member import Member, Status
+from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types import gomsgpack
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import EmptyRequest, RegisterRequest
@@ -376,3 +377,21 @@ def test_a_leaving_client_does_not_scan_the_pool() -> None:
         assert fleet.state.get_node("c1") is None
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "records", [[], [virtual_ip("web", 1)]], ids=["plain", "newer"]
+)
+def test_an_older_server_becomes_a_peer_only_if_it_can_read_the_state(records):
+    async def main():
+        fleet = Fleet(older_server())
+        fleet.state.restore([state_of(*records)])
+        fleet.server.cluster.on_members(
+            MemberEvent(kind="join", members=[older_server()])
+        )
+        fleet.log.lead(True)
+        await settle()
+        assert (fleet.log.configuration.get("old") is None) == bool(records)
+        fleet.server.stop()
+
+    run(main)

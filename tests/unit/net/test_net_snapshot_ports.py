@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from newer_snapshots import archive_of, older_server, virtual_ip
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import AllowAllResolver
@@ -18,6 +19,7 @@ from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.snapshots import SnapshotClient
 from pyconsul.net.snapshot_routing import ServerSnapshots
+from pyconsul.serf.member import MemberEvent
 from pyconsul.state.snapshot_archive import SnapshotMeta, read_archive, write_archive
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
@@ -202,3 +204,14 @@ def test_without_a_leader_nothing_is_saved() -> None:
             await one.restore(b"x")
 
     go(body, bootstrap=False)
+
+
+def test_newer_records_are_not_restored_while_an_older_server_is_a_member():
+    async def body(one):
+        joined = MemberEvent(kind="join", members=[older_server()])
+        one.server.older_servers.on_members(joined)
+        with pytest.raises(ConsulError, match='server "old" cannot read'):
+            await one.restore(archive_of(virtual_ip("web", 1)))
+        await one.restore(archive_of())
+
+    go(body)

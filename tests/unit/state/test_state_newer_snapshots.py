@@ -114,6 +114,11 @@ def test_an_enterprise_snapshot_that_would_change_meaning_is_rejected(found, rea
     assert reason in rejection
 
 
+def test_a_malformed_config_entry_is_a_rejection_and_not_an_error():
+    [rejection] = report(record(22, pack("service-defaults") + pack(1))).rejections
+    assert rejection.startswith("snapshot record of type 22: ")
+
+
 def test_an_intention_for_all_namespaces_applies_to_the_default_one():
     sources = [{"Name": "*", "Namespace": "*", "Action": "deny"}]
     deny_all = entry("service-intentions", "*", Namespace="*", Sources=sources)

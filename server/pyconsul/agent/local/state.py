@@ -33,6 +33,7 @@ from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
 from pyconsul.types.records import HealthCheck, Locality, Node, NodeService
+from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
 
 CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
@@ -622,15 +623,18 @@ def _bare_service(service: NodeService) -> NodeService:
     """Normalize a service for comparison with the catalog's copy.
 
     The Raft indexes and the proxy and Connect settings are cleared, and empty
-    collections become ``None``.
+    collections become ``None``. The virtual IP is removed, because the servers set it.
     """
+    tagged = service.tagged_addresses
+    if tagged and ASSIGNED_VIRTUAL in tagged:
+        tagged = {tag: one for tag, one in tagged.items() if tag != ASSIGNED_VIRTUAL}
     return replace(
         service,
         create_index=0,
         modify_index=0,
         tags=service.tags or None,
         meta=service.meta or None,
-        tagged_addresses=service.tagged_addresses or None,
+        tagged_addresses=tagged or None,
         ports=service.ports or None,
         locality=service.locality or None,
         proxy=None,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.ca import CAContext
 from pyconsul.mesh.chain import CompileRequest
@@ -36,7 +38,14 @@ def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Re
     # Target names depend on the trust domain, which is not known yet.
     if config is None:
         read.cells += server.state.table(CA_CONFIG).as_read(None).cells
-    read.value = DiscoveryChain(chain=read.value.compiled, entries=read.value.entries)
+    chain = read.value.compiled
+    if request.datacenter == request.here:
+        virtual = server.state.virtual_ips.read(args.name)
+        read.cells += virtual.cells
+        read.index = max(read.index, virtual.index)
+        if virtual.value:
+            chain = replace(chain, auto_virtual_ips=[virtual.value])
+    read.value = DiscoveryChain(chain=chain, entries=read.value.entries)
     return read
 
 

@@ -86,6 +86,7 @@ _CHAIN = (
     *_always("Protocol", "StartNode"),
     Field("Nodes", _NODE, "map"),
     Field("Targets", _TARGET, "map"),
+    Field("AutoVirtualIPs", "str", "list"),
 )
 
 

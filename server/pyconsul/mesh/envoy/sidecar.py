@@ -46,6 +46,7 @@ from pyconsul.mesh.envoy.settings import (
 from pyconsul.types.durations import MILLISECOND
 from pyconsul.types.mesh import PERMISSIVE
 from pyconsul.types.records import CheckServiceNode
+from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL, VIRTUAL
 
 _LOCAL = "local_app"
 _PUBLIC = "public_listener"
@@ -396,9 +397,16 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
     chains: list[Plain] = []
     found: list[Plain] = []
     owners: dict[str, str] = {}
-    for to in implied:
+    # An address that a user chose overrides one that the servers assigned.
+    chosen = [
+        _claim(inputs, owners, to, _tagged(inputs, to, VIRTUAL)) for to in implied
+    ]
+    for to, virtual in zip(implied, chosen, strict=True):
         instances = inputs.instances(to.name)
-        virtual = _claim(inputs, owners, to, filter(None, map(_virtual, instances)))
+        # The chain has the address even if the service has no instances of its own.
+        assigned = upstream_chain(inputs, to).auto_virtual_ips
+        assigned = assigned or _tagged(inputs, to, ASSIGNED_VIRTUAL)
+        virtual += _claim(inputs, owners, to, assigned)
         if virtual:
             chains.append(_matching(virtual, upstream_filter(inputs, to)))
         direct = _claim(inputs, owners, to, map(_host, filter(_is_direct, instances)))
@@ -471,9 +479,10 @@ def _host(one: CheckServiceNode) -> str:
     return one.service.address or one.node.address
 
 
-def _virtual(one: CheckServiceNode) -> str:
-    tagged = (one.service.tagged_addresses or {}).get("virtual")
-    return tagged.address if tagged else ""
+def _tagged(inputs: Inputs, to: Upstream, tag: str) -> list[str]:
+    """Return the addresses that the instances of an upstream have under ``tag``."""
+    found = (one.service.tagged_addresses or {} for one in inputs.instances(to.name))
+    return [tags[tag].address for tags in found if tag in tags and tags[tag].address]
 
 
 def _is_direct(one: CheckServiceNode) -> bool:

@@ -10,7 +10,7 @@ request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -253,6 +253,20 @@ class ConfigEntryTable(Table[ConfigEntry]):
         cells = tuple(Cell(space, _ROUTING_OF + name.lower()) for name in names)
         index = journal.index(self.schema.name)
         return Read(value, index, cells, cacheable=False)
+
+    def service_names(self, kinds: Collection[str]) -> Read:
+        """Read the names of the services that have config entries of these kinds.
+
+        For a terminating gateway, these are the services that it links by name.
+        """
+        names: dict[str, None] = {}
+        for (kind, _), row in self.rows.items():
+            if kind == "terminating-gateway" and kind in kinds:
+                names |= {one.service: None for one in _declared_links(row.record)}
+            elif kind in kinds:
+                names[row.record.name] = None
+        names.pop(WILDCARD, None)
+        return self.as_read([*names])
 
     def gateway_services(self, gateway: str) -> Read:
         """Read the services that a gateway serves, as ``GatewayService`` records.

@@ -1,7 +1,7 @@
 """The virtual IPs of the services in the mesh, which transparent proxies dial.
 
 An address is stored as its offset from 240.0.0.0. The leader chooses the offsets
-(``endpoints/leader/virtual_ips.py``), and this table only records them.
+(``endpoints/virtual_ip_allocator.py``), and this table only records them.
 
 Consul 1.11 and later store the table as snapshot records of the types 32 and 33, which
 older servers cannot read. The table is therefore written as such records only if it was
@@ -20,7 +20,7 @@ import msgspec
 from pyconsul.state.commands import IGNORE_UNKNOWN, VIRTUAL_IPS, encode_plain
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
-from pyconsul.state.memdb.watch import Read
+from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.gomsgpack import MsgpackError, Plain, pack, raw_bytes
 
 SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
@@ -104,15 +104,19 @@ class VirtualIPTable:
         """Read the address of a service, which is ``""`` if the service has none."""
         found, journal = self.find(service), self._journal
         address = "" if found is None else found.address
-        return Read(address, journal.index(_TABLE), journal.table_cells(_TABLE))
+        cell = Cell(journal.watch.tables, f"{_TABLE} {service.lower()}")
+        return Read(address, journal.index(_TABLE), (cell,))
 
     def apply(self, index: int, body: Any) -> bool:
         """Apply the command of ``encode_change``; raises ``MsgpackError``."""
-        self._change(index, body)
-        self._journal.bump(_TABLE, index)
+        watch = self._journal.watch
+        for name in self._change(index, body):
+            watch.touch(watch.tables, f"{_TABLE} {name.lower()}")
+        self._journal.set_index(_TABLE, index)
         return True
 
-    def _change(self, index: int, body: Any) -> None:
+    def _change(self, index: int, body: Any) -> list[str]:
+        """Apply a change and return the names of the services that it affects."""
         try:
             change = msgspec.convert(body, _Change)
         except msgspec.ValidationError as error:
@@ -122,9 +126,12 @@ class VirtualIPTable:
         self.last = max(self.last, change.last)
         for name in change.release:
             self._remove(name.lower())
+        changed = change.release
         for name, offset in change.assign.items():
-            if self._names.get(offset) != name.lower():
+            if (holder := self._names.get(offset, "")) != name.lower():
                 self._put(VirtualIP(name, offset, index))
+                changed += (name, holder)
+        return changed
 
     def _put(self, new: VirtualIP) -> None:
         key = new.name.lower()

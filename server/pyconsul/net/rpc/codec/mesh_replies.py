@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from pyconsul.net.rpc.codec.reply_formats import (
+    TEXT,
     ReplyFormat,
     bare,
     identity,
@@ -268,6 +269,7 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     "ConnectCA.Roots": meta_record(CARoots),
     "ConnectCA.Sign": record(IssuedCert),
     "ConnectCA.SignIntermediate": bare(identity, identity),
+    "Catalog.VirtualIPForService": TEXT,
     "DiscoveryChain.Get": ReplyFormat(
         _chain_to_plain, meta_record(DiscoveryChain).read
     ),

@@ -1,0 +1,310 @@
+"""Assign a virtual IP to each service in the mesh, on the leader.
+
+The leader chooses an address before it proposes a registration, and puts it into the
+registration as the tagged address ``consul-virtual``. Applying a registration therefore
+has the same effect on every server of every version. A background task covers the rest:
+services that only have config entries, instances that an older leader registered, and
+addresses that are no longer needed.
+
+Addresses are counted upwards and are not reused, so a cached DNS response never leads
+to another service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
+from pyconsul.state import commands
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.virtual_ips import (
+    NETWORK,
+    OFFSET_MAX,
+    encode_change,
+    offset_of,
+)
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import TxnOp, TxnRequest, TxnServiceOp
+from pyconsul.types.records import NodeService, ServiceAddress
+from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL, VIRTUAL
+from pyconsul_client.limits import Limit
+
+T = TypeVar("T")
+
+ADDRESSES_MAX = Limit(100_000, "virtual_ips")
+"""Services that have a virtual IP; additional services get none."""
+RELEASE_AFTER_S = 24 * 3600.0
+"""How long an unused address is kept, so that it survives outages and migrations."""
+
+_log = logging.getLogger("server.virtual_ips")
+_BATCH = 100
+_PAUSE_S = 1.0
+_PAUSE_PER_INSTANCE_S = 0.001  # This keeps the scans below 1% of a core.
+_RETRY_S = 10.0
+_IDLE_S = 3600.0
+
+
+class _Log(Protocol):
+    def propose(self, command: bytes) -> asyncio.Future[object]: ...
+
+
+@dataclass(slots=True)
+class _Survey:
+    """The result of one scan of the mesh, keyed by lowercase service names."""
+
+    wanted: dict[str, str] = field(default_factory=dict[str, str])
+    """The services that need an address, with their names as registered."""
+    tagged: dict[str, int] = field(default_factory=dict[str, int])
+    """The offset that the instances of a service are tagged with."""
+    manual: dict[int, str] = field(default_factory=dict[int, str])
+    """The offsets that users chose as the tagged address ``virtual`` of a service."""
+    instances: int = 0
+
+
+class VirtualIPAllocator:
+    """The leader routine that assigns and releases virtual IPs.
+
+    Nothing is assigned while an older server is a member, because that server could not
+    resolve the addresses.
+    """
+
+    def __init__(
+        self,
+        log: _Log,
+        state: StateStore,
+        older_servers: OlderServers,
+        now: Callable[[], float],
+    ) -> None:
+        self._log = log
+        self._state = state
+        self._older_servers = older_servers
+        self._now = now
+        self._task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+        self._proposed: dict[str, int] = {}
+        self._last = 0
+        self._manual: dict[int, str] | None = None  # None until the first scan
+        self._unused_since: dict[str, float] = {}
+
+    def tag(self, service: NodeService) -> NodeService:
+        """Return an authorized registration with its virtual IP, if it is in the mesh.
+
+        A new address is proposed immediately, so it is applied before the registration.
+        """
+        name = mesh_name(service)
+        if not name:
+            return service
+        offset = self._offset(name)
+        if not offset and self._manual is not None and not self._older_servers.find():
+            self._manual.update(_manual_offsets(service, name))
+            if offset := self._next_offset(name):
+                self._propose({name: offset})
+        return _tagged(service, offset) if offset else service
+
+    def start(self) -> None:
+        """Start or restart the background task."""
+        self.stop()
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def stop(self) -> None:
+        """Cancel the background task and stop assigning addresses."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task = self._manual = None
+        self._proposed, self._unused_since, self._last = {}, {}, 0
+
+    def fire(self) -> None:
+        """Schedule a scan, because a service or a config entry changed."""
+        self._changed.set()
+
+    # -- offsets
+
+    def _offset(self, name: str) -> int:
+        found = self._state.virtual_ips.find(name)
+        return self._proposed.get(name.lower()) or (found.offset if found else 0)
+
+    def _next_offset(self, name: str) -> int:
+        """Reserve a new offset for a service, or return 0 if there is none left."""
+        table = self._state.virtual_ips
+        offset = max(self._last, table.last) + 1
+        while offset in (self._manual or ()):
+            offset += 1
+        count = len(table.by_name) + len(self._proposed)
+        if ADDRESSES_MAX.is_full(count) or offset > OFFSET_MAX:
+            return 0
+        self._last = self._proposed[name.lower()] = offset
+        return offset
+
+    def _propose(
+        self, assign: dict[str, int], release: Iterable[str] = ()
+    ) -> asyncio.Future[object]:
+        proposed = self._proposed
+
+        def done(future: asyncio.Future[object]) -> None:
+            if not future.cancelled():
+                future.exception()  # The next scan repeats a failed assignment.
+            for name, offset in assign.items():
+                if proposed.get(name.lower()) == offset:
+                    del proposed[name.lower()]
+
+        future = self._log.propose(encode_change(assign, [*release]))
+        future.add_done_callback(done)
+        return future
+
+    # -- the background task
+
+    async def _run(self) -> None:
+        had_older_server = False
+        while True:
+            if self._older_servers.find():
+                had_older_server = True
+                await asyncio.sleep(_RETRY_S)
+                continue
+            self._changed.clear()
+            cells = self._state.virtual_ip_users().cells
+            for cell in cells:
+                cell.subscribe(self)
+            try:
+                if had_older_server:
+                    await self._repeat_assignments()
+                    had_older_server = False
+                count = await self._reconcile()
+                await asyncio.sleep(_PAUSE_S + count * _PAUSE_PER_INSTANCE_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_IDLE_S):
+                        await self._changed.wait()
+            except ConsulError as error:
+                _log.warning('failed to assign virtual IPs: error="%s"', error)
+                await asyncio.sleep(_RETRY_S)
+            finally:
+                for cell in cells:
+                    cell.unsubscribe(self)
+
+    async def _repeat_assignments(self) -> None:
+        """Send the table to the servers that got a snapshot from an older leader."""
+        for batch in _batches([*self._state.virtual_ips.by_name.values()]):
+            await self._propose({row.name: row.offset for row in batch})
+
+    async def _reconcile(self) -> int:
+        """Update the addresses and tags, and return the number of mesh instances."""
+        survey = await await_sliced(self._survey())
+        self._last = max(self._last, *survey.tagged.values(), 0)
+        self._manual = survey.manual
+        for batch in _batches(await await_sliced(self._lacking(survey))):
+            chosen = {name: self._choose(name, survey) for name in batch}
+            if assign := {name: offset for name, offset in chosen.items() if offset}:
+                await self._propose(assign)
+        for stale in _batches(await await_sliced(self._stale_instances())):
+            await asyncio.gather(*(self._retag(*one) for one in stale))
+        for batch in _batches(await await_sliced(self._expired(survey))):
+            await self._propose({}, batch)
+        return survey.instances
+
+    def _survey(self) -> SlicedWork[_Survey]:
+        survey = _Survey()
+        for name in self._state.virtual_ip_users().value:
+            survey.wanted[name.lower()] = name
+        for _, service in self._state.mesh_instances():
+            name = mesh_name(service)
+            survey.instances += 1
+            survey.wanted[name.lower()] = name
+            survey.manual.update(_manual_offsets(service, name))
+            tag = (service.tagged_addresses or {}).get(ASSIGNED_VIRTUAL)
+            if tag is not None and self._state.virtual_ips.find(name) is None:
+                # A user could have set the tag, and must not exhaust the range.
+                offset = offset_of(tag.address)
+                survey.tagged[name.lower()] = offset if offset < OFFSET_MAX // 2 else 0
+            yield
+        return survey
+
+    def _lacking(self, survey: _Survey) -> SlicedWork[list[str]]:
+        found: list[str] = []
+        for name in survey.wanted.values():
+            if not _is_usable(self._offset(name), name, survey):
+                found.append(name)
+            yield
+        return found
+
+    def _choose(self, name: str, survey: _Survey) -> int:
+        """Return the offset to assign to a service, or 0 to leave the service as it is.
+
+        An address that only the catalog still has is kept. This happens after an older
+        server was the leader, because its snapshots lack the table.
+        """
+        if _is_usable(self._offset(name), name, survey):
+            return 0  # A registration assigned it after the scan.
+        offset = survey.tagged.get(name.lower(), 0)
+        if (
+            _is_usable(offset, name, survey)
+            and not self._state.virtual_ips.is_taken(offset)
+            and offset not in self._proposed.values()
+        ):
+            self._proposed[name.lower()] = offset
+            return offset
+        return self._next_offset(name)
+
+    def _stale_instances(self) -> SlicedWork[list[tuple[str, NodeService]]]:
+        found: list[tuple[str, NodeService]] = []
+        for node, service in self._state.mesh_instances():
+            offset = self._offset(mesh_name(service))
+            if offset and (tagged := _tagged(service, offset)) is not service:
+                found.append((node, tagged))
+            yield
+        return found
+
+    def _retag(self, node: str, service: NodeService) -> asyncio.Future[object]:
+        # The check-and-set fails if the instance was changed or removed after the scan.
+        op = TxnOp(service=TxnServiceOp(verb="cas", node=node, service=service))
+        return self._log.propose(commands.encode_txn(TxnRequest(ops=[op])))
+
+    def _expired(self, survey: _Survey) -> SlicedWork[list[str]]:
+        now, before = self._now(), self._unused_since
+        self._unused_since = unused = dict[str, float]()
+        for name in [*self._state.virtual_ips.by_name]:
+            if name not in survey.wanted:
+                unused[name] = before.get(name, now)
+            yield
+        return [name for name, at in unused.items() if now - at >= RELEASE_AFTER_S]
+
+
+def mesh_name(service: NodeService) -> str:
+    """Return the service whose virtual IP an instance serves, or ``""``."""
+    if service.kind == "connect-proxy" and service.proxy:
+        name = service.proxy.get("DestinationServiceName")
+        if isinstance(name, str) and name:
+            return name
+    return service.service if service.connect and service.connect.get("Native") else ""
+
+
+def _is_usable(offset: int, name: str, survey: _Survey) -> bool:
+    """Return whether ``offset`` is set and no user chose it for another service."""
+    return bool(offset) and survey.manual.get(offset, name.lower()) == name.lower()
+
+
+def _manual_offsets(service: NodeService, name: str) -> dict[int, str]:
+    tag = (service.tagged_addresses or {}).get(VIRTUAL)
+    offset = offset_of(tag.address) if tag is not None else 0
+    return {offset: name.lower()} if offset else {}
+
+
+def _tagged(service: NodeService, offset: int) -> NodeService:
+    """Return ``service`` with its virtual IP, or the same object if it has that."""
+    tags = service.tagged_addresses or {}
+    tag = ServiceAddress(address=str(NETWORK[offset]), port=service.port)
+    if tags.get(ASSIGNED_VIRTUAL) == tag:
+        return service
+    return replace(service, tagged_addresses={**tags, ASSIGNED_VIRTUAL: tag})
+
+
+def _batches(items: list[T]) -> Iterable[list[T]]:
+    rest = iter(items)
+    return iter(lambda: [*islice(rest, _BATCH)], [])

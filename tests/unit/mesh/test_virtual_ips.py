@@ -1,0 +1,245 @@
+"""The leader assigns virtual IPs, and snapshots keep them."""
+
+import asyncio
+
+import pytest
+from endpoints_fakes import Cluster, run
+from newer_snapshots import (
+    instance,
+    older_server,
+    packed_ip,
+    record,
+    state_of,
+    virtual_ip,
+)
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.dns.names import NOTHING, Lookup, parse_name
+from pyconsul.endpoints import catalog
+from pyconsul.endpoints import virtual_ip_allocator as allocator
+from pyconsul.serf.member import MemberEvent
+from pyconsul.state.snapshot_inspect import plain, records
+from pyconsul.state.tables.config_entries import encode_config_entry, entry_from_wire
+from pyconsul.types.config_entries import ConfigEntryRequest
+from pyconsul.types.errors import PermissionDeniedError
+from pyconsul.types.messages import (
+    DeregisterRequest,
+    RegisterRequest,
+    ServiceSpecificRequest,
+    TxnOp,
+    TxnRequest,
+    TxnServiceOp,
+)
+from pyconsul.types.records import NodeService, ServiceAddress
+
+DENY_ALL = Authorizer([], default_allow=False)
+
+
+def proxy(name, virtual=None):
+    return NodeService(
+        id=f"{name}-proxy",
+        service=f"{name}-proxy",
+        kind="connect-proxy",
+        port=21000,
+        proxy={"DestinationServiceName": name},
+        tagged_addresses=virtual and {"virtual": ServiceAddress(address=virtual)},
+    )
+
+
+def registration(service):
+    return RegisterRequest(node="n", address="127.0.0.2", service=service)
+
+
+class Mesh(Cluster):
+    async def start(self, *restored):
+        if restored:
+            self.state.restore([state_of(*restored)])
+        self.server.virtual_ips.start()
+        await self.settle()
+        return self
+
+    async def settle(self):
+        await asyncio.sleep(30)
+
+    async def register(self, *services):
+        calls = [self.ask("Catalog.Register", registration(one)) for one in services]
+        await asyncio.gather(*calls)
+
+    def address(self, name):
+        return self.state.virtual_ips.read(name).value
+
+    def tag(self, service_id):
+        tags = self.state.get_service("n", service_id).tagged_addresses or {}
+        return tags["consul-virtual"].address if "consul-virtual" in tags else None
+
+    def snapshot(self):
+        return list(self.state.snapshot().chunks())
+
+    def older_server(self, event):
+        self.server.older_servers.on_members(
+            MemberEvent(kind=event, members=[older_server()])
+        )
+
+
+def test_proxies_and_native_services_get_one_address_per_service():
+    async def main():
+        mesh = await Mesh().start()
+        native = NodeService(service="db", connect={"Native": True})
+        await mesh.register(proxy("web"), native, proxy("DB"), NodeService(service="x"))
+        op = TxnServiceOp(verb="set", node="n", service=proxy("api"))
+        await mesh.ask("Txn.Apply", TxnRequest(ops=[TxnOp(service=op)]))
+        tags = [
+            mesh.tag(one) for one in ("web-proxy", "db", "DB-proxy", "api-proxy", "x")
+        ]
+        assert tags == ["240.0.0.1", "240.0.0.2", "240.0.0.2", "240.0.0.3", None]
+        count = len(mesh.log.commands)
+        await mesh.settle()
+        assert len(mesh.log.commands) == count
+
+    run(main)
+
+
+def test_a_denied_caller_neither_allocates_nor_reads_an_address():
+    async def main():
+        mesh = await Mesh().start()
+        with pytest.raises(PermissionDeniedError):
+            catalog.register(mesh.server, registration(proxy("web")), DENY_ALL)
+        assert mesh.log.commands == []
+        request = ServiceSpecificRequest(service_name="web")
+        with pytest.raises(PermissionDeniedError):
+            catalog.virtual_ip(mesh.server, request, DENY_ALL)
+
+    run(main)
+
+
+def test_a_service_with_only_a_resolver_can_be_dialed():
+    async def main():
+        mesh = await Mesh().start()
+        entry = entry_from_wire("service-resolver", {"Name": "alias"})
+        await mesh.log.propose(encode_config_entry(ConfigEntryRequest(entry=entry)))
+        await mesh.settle()
+        assert mesh.address("alias") == "240.0.0.1"
+        request = ServiceSpecificRequest(service_name="web")
+        assert (await mesh.ask("Internal.IntentionUpstreams", request)).value == [
+            "alias"
+        ]
+
+    run(main)
+
+
+def test_addresses_are_assigned_when_the_last_older_server_is_gone():
+    async def main():
+        mesh = Mesh()
+        mesh.older_server("join")
+        await mesh.start()
+        await mesh.register(*(proxy(f"s{n}") for n in range(101)))
+        await mesh.settle()
+        assert (mesh.tag("s0-proxy"), mesh.address("s0")) == (None, "")
+        mesh.older_server("reap")
+        await mesh.settle()
+        assert len({mesh.tag(f"s{n}-proxy") for n in range(101)} - {None}) == 101
+
+    run(main)
+
+
+def test_an_address_that_a_user_chose_never_belongs_to_another_service():
+    async def main():
+        mesh = await Mesh().start()
+        await mesh.register(proxy("api", "240.0.0.1"), proxy("web"))
+        assert (mesh.address("api"), mesh.address("web")) == ("240.0.0.2", "240.0.0.3")
+        await mesh.register(proxy("db", "240.0.0.3"))
+        await mesh.settle()
+        assert mesh.tag("web-proxy") == mesh.address("web") == "240.0.0.5"
+
+    run(main)
+
+
+def test_an_unused_address_is_released_after_a_day_and_is_not_reused():
+    async def main():
+        mesh = await Mesh().start()
+        await mesh.register(proxy("db"), proxy("web"))
+        gone = DeregisterRequest(node="n", service_id="web-proxy")
+        await mesh.ask("Catalog.Deregister", gone)
+        await asyncio.sleep(allocator.RELEASE_AFTER_S - 60)
+        assert mesh.address("web") == "240.0.0.2"
+        await asyncio.sleep(7200)
+        assert (mesh.address("db"), mesh.address("web")) == ("240.0.0.1", "")
+        mesh.state.restore(mesh.snapshot())
+        await (await mesh.start()).register(proxy("api"))
+        assert mesh.address("api") == "240.0.0.3"
+
+    run(main)
+
+
+def test_snapshots_keep_assigned_addresses_without_records_of_newer_types():
+    async def main():
+        mesh, other = await Mesh().start(), Mesh()
+        await mesh.register(proxy("web"))
+        assert max(one.number for one in records(mesh.snapshot())) < 30
+        other.state.restore(mesh.snapshot())
+        assert other.address("web") == "240.0.0.1"
+        assert not other.state.has_newer_records
+
+    run(main)
+
+
+def test_restored_addresses_stay_and_are_written_as_records():
+    async def main():
+        old_format = record(32, {"IP": packed_ip(3), "Service": {"Name": "db"}})
+        counter = record(33, {"IP": packed_ip(9), "IsCounter": True})
+        freed = record(33, {"IP": packed_ip(2), "IsCounter": False})
+        web = virtual_ip("web", 7, ManualIPs=["127.0.0.9"])
+        mesh = await Mesh().start(web, old_format, counter, freed)
+        await mesh.register(proxy("web"), proxy("db"), proxy("api"))
+        tags = [mesh.tag(f"{name}-proxy") for name in ("web", "db", "api")]
+        assert tags == ["240.0.0.7", "240.0.0.3", "240.0.0.10"]
+        written = b"".join(mesh.snapshot())
+        assert all(one in written for one in (web, old_format, freed))
+        last = [one for one in records([written]) if one.number == 33][-1]
+        assert plain(last) == {"IP": "0.0.0.10", "IsCounter": True}
+        mesh.state.restore([written])
+        assert mesh.address("api") == "240.0.0.10"
+
+    run(main)
+
+
+def test_addresses_are_recovered_from_the_catalog_after_an_older_leader():
+    def native(name, address):
+        tags = {"consul-virtual": {"Address": address}}
+        return instance("n", name, Connect={"Native": True}, TaggedAddresses=tags)
+
+    async def main():
+        mesh = await Mesh().start(
+            native("a", "255.255.255.254"),
+            native("b", "240.0.0.4"),
+            native("c", "240.0.0.4"),
+        )
+        assert [*map(mesh.tag, "abc")] == ["240.0.0.5", "240.0.0.4", "240.0.0.6"]
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("name", "lookup"),
+    [
+        ("v1.web.service.dc2.dc", Lookup("service", "web", "v1", "dc2")),
+        ("_web._tcp.service.dc2.dc", Lookup("service", "web", "", "dc2")),
+        ("_web._tcp.dc2.dc", Lookup("service", "web", "", "dc2")),
+        ("web.service.http.port.dc2.dc", Lookup("service", "web", "", "dc2", "http")),
+        ("n1.node.dc2.dc", Lookup("node", "n1", "", "dc2")),
+        ("web.connect.dc2.dc", Lookup("connect", "web", "", "dc2")),
+        ("web.ingress.dc2.dc", Lookup("ingress", "web", "", "dc2")),
+        ("web.virtual.dc2.dc", Lookup("virtual", "web", "", "dc2")),
+        ("service.virtual", Lookup("virtual", "service")),
+        ("web.service.virtual", Lookup("service", "web", "", "virtual")),
+        ("web.service.dc", Lookup("service", "web", "", "dc")),
+        ("_near._udp.query.dc2", Lookup("query", "near", "", "dc2")),
+        ("near.query.dc2.dc", NOTHING),
+        ("web.service.east.peer", NOTHING),
+        ("web.virtual.east.peer", NOTHING),
+        ("web.service.east.peer.dc2.dc", NOTHING),
+        ("virtual", NOTHING),
+    ],
+)
+def test_newer_dns_names(name, lookup):
+    assert parse_name(name, is_srv=True) == lookup
