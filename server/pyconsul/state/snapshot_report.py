@@ -36,7 +36,12 @@ from pyconsul.state.unused_records import (
 )
 from pyconsul.types.config_entries import ConfigEntry, newer_fields
 from pyconsul.types.config_entry_kinds import KINDS
-from pyconsul.types.gomsgpack import MsgpackError, Plain, raw_bytes, replace_invalid_utf8
+from pyconsul.types.gomsgpack import (
+    MsgpackError,
+    Plain,
+    raw_bytes,
+    replace_invalid_utf8,
+)
 
 _CHUNK_BYTES = 1 << 20
 _NAMES_SHOWN = 5
