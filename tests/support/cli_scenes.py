@@ -125,7 +125,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
     ),
     "words before and between": (
         Step("kv -stale get x", err=("<help>",), status=1),
-        Step("snapshot agent", err=("<help>",), status=1),
+        Step("snapshot nothing", err=("<help>",), status=1),
         Step("kv get ---x a", err=("bad flag syntax: ---x", "<help>"), status=1),
         Step(
             "kv get -http-addr",

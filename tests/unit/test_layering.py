@@ -35,6 +35,7 @@ FLOORS = {
     "ui": 4.5,  # on top of http
     "agent": 5,
     "proxy": 5.5,  # logs as the agent does
+    "backup": 5.5,
     "cli": 6,
     "testing": 6,
 }

@@ -130,6 +130,7 @@ _SYNOPSES = {
     "services deregister": "Deregisters services from the agent",
     "services register": "Registers services with the agent",
     "snapshot": "Saves, restores and inspects snapshots of the server state",
+    "snapshot agent": "Takes backups on a schedule and deletes old ones",
     "snapshot decode": "Prints every record of a snapshot",
     "snapshot inspect": "Summarizes the contents of a snapshot",
     "snapshot restore": "Restores the server state from a snapshot",

@@ -138,6 +138,7 @@ COMMANDS = {
     "secure-init": "pyconsul.cli.commands.tls.secure_init:SECURE_INIT",
     "services deregister": "pyconsul.cli.commands.services:DEREGISTER",
     "services register": "pyconsul.cli.commands.services:REGISTER",
+    "snapshot agent": "pyconsul.cli.commands.snapshot_agent:AGENT",
     "snapshot decode": "pyconsul.cli.commands.snapshot:DECODE",
     "snapshot inspect": "pyconsul.cli.commands.snapshot:INSPECT",
     "snapshot restore": "pyconsul.cli.commands.snapshot:RESTORE",

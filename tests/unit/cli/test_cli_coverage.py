@@ -64,6 +64,7 @@ UNRECORDED = {
     "connect proxy",
     "connect redirect-traffic",
     "secure-init",
+    "snapshot agent",
     "troubleshoot ports",
 }
 """What no case shows succeed; ``test_cli_acl.py`` and its like have it."""
@@ -193,6 +194,8 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
     if tool in {"acl", "connect", "intention", "rtt", "secure-init", "watch"}:
         # What Consul does not have, or no case shows, is tested by tests of their own.
         missing -= flags_in_tests_of(tool)
+    if tool == "snapshot":
+        missing -= flags_in_tests_of("backup")
     assert not missing, f"nothing compares what these do: {sorted(missing)}"
 
 

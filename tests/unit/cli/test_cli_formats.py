@@ -59,6 +59,7 @@ ONE_ANSWER = {
     "secure-init",
     "services deregister",
     "services register",
+    "snapshot agent",
     "snapshot decode",
     "snapshot restore",
     "snapshot save",

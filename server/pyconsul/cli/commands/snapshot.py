@@ -9,6 +9,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, require_arguments, wants_json
+from pyconsul.cli.commands.snapshot_source import SOURCE_FLAGS, SOURCE_HELP, opened
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul.types.errors import format_os_error
@@ -135,7 +136,7 @@ def _verified(file: BinaryIO) -> SnapshotMeta:
 def _restore(flags: Flags) -> int:
     (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
-    with _opened(path) as file:
+    with opened(flags, path) as file:
         tokens = _current_tokens(client)
         client.upload(_PATH, file, failing="Error restoring snapshot")
         line("Restored snapshot")
@@ -225,15 +226,6 @@ def _warn_of_deleted(tokens: list[Record]) -> None:
     sys.stderr.write("".join(f"{one}\n" for one in lines))
 
 
-def _opened(path: str) -> BinaryIO:
-    try:
-        return open(path, "rb")
-    except OSError as error:
-        raise CommandError(
-            f"Error opening snapshot file: {_reason(error, path)}"
-        ) from None
-
-
 # -- inspect
 
 
@@ -255,7 +247,7 @@ def _inspect(flags: Flags) -> int:
         depth=flags.number("kvdepth"),
         prefix=flags.text("kvfilter"),
     )
-    with _opened(path) as file:
+    with opened(flags, path) as file:
         if os.path.basename(path) == "state.bin":
             meta = _read_sibling_meta(path)
             report = _add(summary, file)
@@ -323,7 +315,7 @@ def _decode(flags: Flags) -> int:
 
     from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
 
-    with _opened(path) as file:
+    with opened(flags, path) as file:
         if os.path.basename(path) == "state.bin":
             _print_records(file)
             return 0
@@ -441,17 +433,18 @@ SAVE = Command(
 RESTORE = Command(
     "Usage: pyconsul snapshot restore [options] FILE\n\n"
     "  Replaces the entire server state with a snapshot. If the file is corrupt, the\n"
-    "  state is not changed.",
+    "  state is not changed." + SOURCE_HELP,
     _restore,
+    SOURCE_FLAGS,
     server=True,
     operand=FILE,
 )
 INSPECT = Command(
     "Usage: pyconsul snapshot inspect [options] FILE\n\n"
     "  Prints a snapshot's metadata and the count and size of its records. FILE can\n"
-    "  also be a state.bin from a server's snapshot directory.",
+    "  also be a state.bin from a server's snapshot directory." + SOURCE_HELP,
     _inspect,
-    _INSPECT_FLAGS,
+    (*_INSPECT_FLAGS, *SOURCE_FLAGS),
     client=False,
     listing=True,
     operand=FILE,
@@ -459,8 +452,9 @@ INSPECT = Command(
 DECODE = Command(
     "Usage: pyconsul snapshot decode [options] FILE\n\n"
     "  Prints each record of a snapshot as one line of JSON, including secrets. FILE\n"
-    "  can also be a state.bin from a server's snapshot directory.",
+    "  can also be a state.bin from a server's snapshot directory." + SOURCE_HELP,
     _decode,
+    SOURCE_FLAGS,
     client=False,
     operand=FILE,
 )

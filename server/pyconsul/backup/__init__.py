@@ -1,0 +1,1 @@
+"""Automated backups: the snapshot agent, its storage and archive encryption."""

@@ -1,0 +1,208 @@
+"""Take one snapshot, verify it, and store it in a destination.
+
+The records are decoded once, from the exact bytes that are uploaded. Each destination's
+copy is then read back and must equal those bytes. Old archives are deleted only after
+that. All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import os
+import tempfile
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, BinaryIO, cast
+from urllib.parse import urlencode
+
+from pyconsul.backup import encryption
+from pyconsul.backup.errors import BackupError
+from pyconsul.backup.storage import Storage, archive_name, archives, read_chunks
+from pyconsul.state.snapshot_archive import STATE_LIMIT, ArchiveError, read_archive_file
+from pyconsul.state.snapshot_inspect import records
+from pyconsul.types.gomsgpack import MsgpackError
+from pyconsul_client import oneshot
+from pyconsul_client.errors import ApiError, ClientError, reason_of
+from pyconsul_client.options import Options
+
+READ_TIMEOUT_S = 300.0
+"""Seconds to wait for more of a snapshot; a server compresses it before it responds."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Archive:
+    """A verified snapshot in a temporary file that has no name."""
+
+    id: int
+    name: str
+    index: int
+    size: int
+    sha256: bytes
+    file: BinaryIO
+
+    def open(self) -> BinaryIO:
+        """Return a reader with its own position, which outlives ``file``."""
+        return io.BufferedReader(_Reader(os.dup(self.file.fileno())))
+
+
+class _Reader(io.RawIOBase):
+    """Reads a descriptor without using the position that its duplicates share."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._at = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = os.pread(self._descriptor, len(buffer), self._at)
+        buffer[: len(data)] = data
+        self._at += len(data)
+        return len(data)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        size = os.fstat(self._descriptor).st_size
+        self._at = (0, self._at, size)[whence] + offset
+        return self._at
+
+    def close(self) -> None:
+        if not self.closed:
+            os.close(self._descriptor)
+        super().close()
+
+
+def scratch_file(directory: str = "") -> BinaryIO:
+    """Return a temporary file without a name, so that a crash leaves no secrets."""
+    return cast("BinaryIO", tempfile.TemporaryFile(dir=directory or None))
+
+
+def spool(chunks: Iterable[bytes], file: BinaryIO) -> None:
+    """Write a download to ``file``, and rewind the file."""
+    for chunk in chunks:
+        file.write(chunk)
+        if file.tell() > STATE_LIMIT:
+            raise BackupError(f"the archive is larger than {STATE_LIMIT >> 30} GiB")
+    file.seek(0)
+
+
+def take(options: Options, key: bytes | None, scratch: str) -> Archive:
+    """Download, encrypt and verify a snapshot. The caller must close its ``file``.
+
+    ``scratch`` is the directory for temporary files. Raises BackupError.
+    """
+    snapshot_id = time.time_ns()
+    try:
+        with contextlib.ExitStack() as stack:
+            file = stack.enter_context(scratch_file(scratch))
+            if key is None:
+                _download(options, file)
+                index = _verify(file, scratch)
+            else:
+                with scratch_file(scratch) as plain:
+                    _download(options, plain)
+                    encryption.encrypt(key, plain, file)
+                with scratch_file(scratch) as plain:
+                    file.seek(0)
+                    encryption.decrypt(key, file, plain)
+                    index = _verify(plain, scratch)
+            file.seek(0)
+            digest = _sha256(read_chunks(file))
+            stack.pop_all()
+    except OSError as error:
+        raise BackupError(
+            f"cannot write to snapshot.local_scratch_path "
+            f"({scratch or 'the temporary directory'}): {reason_of(error)}"
+        ) from error
+    name = archive_name(snapshot_id, encrypted=key is not None)
+    return Archive(
+        id=snapshot_id,
+        name=name,
+        index=index,
+        size=file.tell(),
+        sha256=digest,
+        file=file,
+    )
+
+
+def _download(options: Options, file: BinaryIO) -> None:
+    query = {"stale": ""} if options.stale else {}
+    if options.datacenter:
+        query["dc"] = options.datacenter
+    target = f"/v1/snapshot?{urlencode(query)}".rstrip("?")
+    advice = ""
+    try:
+        status, _, chunks = oneshot.stream(
+            "GET", target, options=options, timeout=READ_TIMEOUT_S
+        )
+        with contextlib.closing(chunks):
+            if status != 200:
+                if status == 403:
+                    advice = '; token must have the rule acl = "write"'
+                text = next(chunks, b"")[:1000].decode("utf-8", "replace")
+                raise ApiError(status, text.strip())
+            spool(chunks, file)
+    except ClientError as error:
+        raise BackupError(f"cannot take a snapshot: {error}{advice}") from error
+
+
+def _verify(file: BinaryIO, scratch: str) -> int:
+    """Check an archive's checksums, decode every record, and return its Raft index."""
+    file.seek(0)
+    with scratch_file(scratch) as state:
+        try:
+            meta = read_archive_file(file, state)
+            state.seek(0)
+            for _ in records(read_chunks(state)):
+                pass
+        except (ArchiveError, MsgpackError) as error:
+            raise BackupError(f"the snapshot failed verification: {error}") from error
+    return meta.index
+
+
+def store(
+    storage: Storage, archive: Archive, file: BinaryIO, static_name: str = ""
+) -> None:
+    """Upload ``file``, a reader of ``archive``, and read it back.
+
+    Raises BackupError. A copy that cannot be verified is deleted, so that retention and
+    ``-latest`` do not count it. An object with a ``static_name`` is never deleted.
+    """
+    name = static_name or archive.name
+    storage.put(name, file)
+    try:
+        if _sha256(storage.get(name)) != archive.sha256:
+            raise BackupError(f"{name} differs from the snapshot when it is read back")
+    except BackupError:
+        if not static_name:
+            with contextlib.suppress(BackupError):
+                storage.delete(name)
+        raise
+
+
+def apply_retention(storage: Storage, retain: int, saved: str) -> list[str]:
+    """Delete the oldest archives beyond ``retain``, and return their names.
+
+    The archive ``saved`` is always kept, even if a clock that was ahead gave later
+    names to the others.
+    """
+    if retain == 0:
+        return []
+    others = [name for name in archives(storage.names()) if name != saved]
+    expired = others[: max(0, len(others) - (retain - 1))]
+    for name in expired:
+        storage.delete(name)
+    return expired
+
+
+def _sha256(chunks: Iterable[bytes]) -> bytes:
+    digest = hashlib.sha256()
+    for chunk in chunks:
+        digest.update(chunk)
+    return digest.digest()

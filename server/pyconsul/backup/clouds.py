@@ -1,0 +1,280 @@
+"""Select the endpoint and the credentials for each cloud's object store.
+
+obstore falls back to the instance metadata service if it has no credentials. Every
+store is therefore given explicit credentials, or is not created, unless the user has
+set ``instance_metadata``.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from obstore.store import AzureStore, GCSStore, S3Store
+
+from pyconsul.backup.config import (
+    AZURE_CLOUDS,
+    AzureSettings,
+    CloudSettings,
+    GoogleSettings,
+    S3Settings,
+)
+from pyconsul.backup.errors import BackupError
+from pyconsul_client.errors import SettingsError
+from pyconsul_client.system.text_file import read_text
+
+if TYPE_CHECKING:
+    from obstore.store import (
+        AzureConfig,
+        ClientConfig,
+        GCSConfig,
+        RetryConfig,
+        S3Config,
+        S3Credential,
+    )
+
+# The snapshot agent retries a failed backup, so a request gives up early.
+_RETRIES: RetryConfig = {"max_retries": 2, "retry_timeout": timedelta(minutes=2)}
+_AWS_REFRESH = timedelta(minutes=10)
+_AWS_CONTAINER_VARIABLES = (
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+)
+_GCLOUD_FILE = "~/.config/gcloud/application_default_credentials.json"
+_OPT_IN = "or allow the machine's identity with instance_metadata"
+
+
+def open_store(
+    settings: CloudSettings, *, instance_metadata: bool
+) -> S3Store | AzureStore | GCSStore:
+    """Return the store for ``settings``; raise BackupError if it has no credentials."""
+    match settings:
+        case S3Settings():
+            return _s3(settings, instance_metadata)
+        case AzureSettings():
+            return _azure(settings, instance_metadata)
+        case GoogleSettings():
+            return _google(settings, instance_metadata)
+
+
+def _s3(settings: S3Settings, instance_metadata: bool) -> S3Store:
+    credentials = _AwsCredentials(settings, instance_metadata)
+    endpoint = _with_scheme(
+        settings.s3_endpoint or _env("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+    )
+    # Host names cannot address a bucket at an IP address or, over TLS, with a dot.
+    host = urlsplit(endpoint).hostname or ""
+    is_virtual = not (
+        settings.s3_force_path_style
+        or "." in settings.s3_bucket
+        or (host and ("." not in host or host[-1].isdigit()))
+    )
+    config: S3Config = {
+        "region": credentials.region,
+        "virtual_hosted_style_request": is_virtual,
+        "disable_bulk_delete": True,  # Some compatible stores do not have it.
+    }
+    if endpoint:
+        prefix = f"://{settings.s3_bucket}." if is_virtual else "://"
+        # This key overrides both of the environment variables.
+        config["aws_endpoint_url_s3"] = endpoint.replace("://", prefix, 1)
+    if settings.s3_enable_kms:
+        config["server_side_encryption"] = "aws:kms"
+        if settings.s3_kms_key:
+            config["sse_kms_key_id"] = settings.s3_kms_key
+    elif settings.s3_server_side_encryption:
+        config["server_side_encryption"] = "AES256"
+    return S3Store(
+        settings.s3_bucket,
+        prefix=settings.s3_key_prefix.strip("/") or None,
+        config=config,
+        client_options=_client_options(endpoint),
+        retry_config=_RETRIES,
+        credential_provider=credentials,
+    )
+
+
+class _AwsCredentials:
+    """An obstore credential provider that uses boto3, for profiles and roles."""
+
+    def __init__(self, settings: S3Settings, instance_metadata: bool) -> None:
+        if not instance_metadata:
+            # Only the environment also covers profiles that name a credential_source.
+            os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+            for name in _AWS_CONTAINER_VARIABLES:
+                os.environ.pop(name, None)
+        boto3: Any = importlib.import_module("boto3")
+        errors: Any = importlib.import_module("botocore.exceptions")
+        self._settings = settings
+        self._errors: tuple[type[Exception], ...] = (
+            errors.BotoCoreError,
+            errors.ClientError,
+        )
+        try:
+            self._session = boto3.session.Session(
+                aws_access_key_id=settings.access_key_id or None,
+                aws_secret_access_key=settings.secret_access_key or None,
+                aws_session_token=settings.session_token or None,
+                region_name=settings.s3_region or _env("AWS_REGION") or None,
+            )
+            self.region: str = self._session.region_name or ""
+        except self._errors as error:
+            raise BackupError(f"cannot load the AWS profile: {error}") from None
+        if not self.region:
+            raise BackupError("no region: set s3_region or AWS_REGION")
+        # An exception inside obstore's callback would lose its message.
+        self._current = self._fetch()
+        self._fetched = datetime.now(UTC)
+
+    def __call__(self) -> S3Credential:
+        if datetime.now(UTC) - self._fetched > _AWS_REFRESH / 4:
+            self._current, self._fetched = self._fetch(), datetime.now(UTC)
+        return self._current
+
+    def _fetch(self) -> S3Credential:
+        try:
+            if self._settings.role_arn:
+                key, secret, token = self._assume_role()
+            elif found := self._session.get_credentials():
+                key, secret, token = found.get_frozen_credentials()[:3]
+            else:
+                raise BackupError(
+                    "no AWS credentials: set access_key_id and secret_access_key, the "
+                    f"AWS environment variables or a profile, {_OPT_IN}"
+                )
+        except self._errors as error:
+            source = "role_arn" if self._settings.role_arn else "the AWS profile"
+            raise BackupError(f"no credentials from {source}: {error}") from None
+        return {
+            "access_key_id": key,
+            "secret_access_key": secret,
+            "token": token,
+            "expires_at": datetime.now(UTC) + _AWS_REFRESH,
+        }
+
+    def _assume_role(self) -> tuple[str, str, str]:
+        settings = self._settings
+        role = {
+            "RoleArn": settings.role_arn,
+            "RoleSessionName": settings.role_session_name or "consul-snapshot",
+        }
+        endpoint = _with_scheme(settings.sts_endpoint) or None
+        sts = self._session.client("sts", endpoint_url=endpoint)
+        try:
+            if path := settings.web_identity_token_file:
+                token = read_text(path).strip()
+                got = sts.assume_role_with_web_identity(WebIdentityToken=token, **role)
+            else:
+                got = sts.assume_role(**role)
+        except SettingsError as error:
+            raise BackupError(f"web_identity_token_file: {error}") from None
+        finally:
+            sts.close()
+        found = got["Credentials"]
+        return found["AccessKeyId"], found["SecretAccessKey"], found["SessionToken"]
+
+
+def _azure(settings: AzureSettings, instance_metadata: bool) -> AzureStore:
+    account = settings.account_name or _env(
+        "AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"
+    )
+    if not account:
+        raise BackupError("no account: set account_name or AZURE_STORAGE_ACCOUNT")
+    domain, login = AZURE_CLOUDS[settings.environment.upper() or "AZUREPUBLICCLOUD"]
+    endpoint = _with_scheme(
+        settings.endpoint
+        or _env("AZURE_STORAGE_ENDPOINT")
+        or f"{account}.blob.{domain}"
+    )
+    config = _azure_credentials(settings, instance_metadata)
+    config["account_name"] = account
+    config["endpoint"] = endpoint
+    config["authority_host"] = _with_scheme(_env("AZURE_AUTHORITY_HOST") or login)
+    return AzureStore(
+        settings.container_name,
+        prefix=settings.prefix.strip("/") or None,
+        config=config,
+        client_options=_client_options(endpoint),
+        retry_config=_RETRIES,
+    )
+
+
+def _azure_credentials(settings: AzureSettings, instance_metadata: bool) -> AzureConfig:
+    """Choose one credential type, so that obstore does not search for another."""
+    client = settings.service_principal_id or _env("AZURE_CLIENT_ID")
+    tenant = settings.tenant_id or _env("AZURE_TENANT_ID")
+    secret = settings.service_principal_secret or _env("AZURE_CLIENT_SECRET")
+    key, signature = settings.account_key, ""
+    if not settings.service_principal_secret:
+        key = key or _env("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_KEY")
+        signature = _env("AZURE_STORAGE_SAS_TOKEN")
+    if key:
+        return {"credential_type": "access_key", "account_key": key}
+    if signature:
+        return {"credential_type": "sas_token", "sas_key": signature}
+    config: AzureConfig = {"client_id": client} if client else {}
+    if client and tenant:
+        config["tenant_id"] = tenant
+        if secret:
+            config["client_secret"] = secret
+            config["credential_type"] = "client_secret"
+            return config
+        if path := _env("AZURE_FEDERATED_TOKEN_FILE"):
+            config["federated_token_file"] = path
+            config["credential_type"] = "workload_identity"
+            return config
+    if not instance_metadata:
+        raise BackupError(
+            "no Azure credentials: set account_key, a service principal or the Azure "
+            f"environment variables, {_OPT_IN}"
+        )
+    config["credential_type"] = "managed_identity"
+    if endpoint := _env("IDENTITY_ENDPOINT"):
+        config["msi_endpoint"] = endpoint
+    return config
+
+
+def _google(settings: GoogleSettings, instance_metadata: bool) -> GCSStore:
+    config: GCSConfig = {}
+    gcloud_file = os.path.expanduser(_GCLOUD_FILE)
+    if path := settings.credentials_file or _env("GOOGLE_APPLICATION_CREDENTIALS"):
+        config["application_credentials"] = path
+    elif os.path.isfile(gcloud_file):
+        config["application_credentials"] = gcloud_file
+    elif not instance_metadata:
+        raise BackupError(
+            "no Google credentials: set credentials_file or "
+            f"GOOGLE_APPLICATION_CREDENTIALS, {_OPT_IN}"
+        )
+    if endpoint := _with_scheme(settings.endpoint or _env("GOOGLE_BASE_URL")):
+        config["base_url"] = endpoint
+    return GCSStore(
+        settings.bucket,
+        prefix=settings.prefix.strip("/") or None,
+        config=config,
+        client_options=_client_options(endpoint),
+        retry_config=_RETRIES,
+    )
+
+
+def _client_options(endpoint: str) -> ClientConfig:
+    # The default limit of 30 s for a whole request would cut off large downloads.
+    return {
+        "allow_http": endpoint.startswith("http://"),
+        "timeout": timedelta(hours=1),
+        "read_timeout": timedelta(minutes=2),
+    }
+
+
+def _with_scheme(endpoint: str) -> str:
+    if endpoint and "://" not in endpoint:
+        endpoint = f"https://{endpoint}"
+    return endpoint.rstrip("/")
+
+
+def _env(*names: str) -> str:
+    """Return the value of the first of the environment variables that is not empty."""
+    return next(filter(None, map(os.environ.get, names)), "")

@@ -1,0 +1,266 @@
+"""The snapshot agent's main loop: leader election, the schedule and heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+
+from pyconsul.backup.config import Config
+from pyconsul.backup.errors import BackupError
+from pyconsul.backup.login import Authenticator
+from pyconsul.backup.registration import TTL_S, Registration
+from pyconsul.backup.runner import Runner
+from pyconsul.backup.status import Progress
+from pyconsul_client.client import Client
+from pyconsul_client.errors import (
+    ApiError,
+    ClientError,
+    LockLostError,
+    LockTimeoutError,
+    SettingsError,
+)
+from pyconsul_client.lock_keys import Mutex
+from pyconsul_client.locks import LockRules, now
+from pyconsul_client.options import Options
+from pyconsul_client.tool.logger import ToolLogger
+from pyconsul_client.tool.notify import for_this_process
+from pyconsul_client.tool.status import StatusServer
+
+HEARTBEAT_S = TTL_S / 3
+RETRY_S = 3.0
+"""Seconds between attempts to reach the local agent."""
+STEP_DOWN_S = 30.0
+"""Seconds that the other instances get to take the lock after ``max_failures``."""
+PROBE_S = 3600.0
+"""Seconds between a standby's listings of a destination."""
+PROBE_RETRY_S = 60.0
+CLEANUP_S = 10.0
+
+
+async def run(config: Config, options: Options, log: ToolLogger) -> int:
+    """Run the snapshot agent and return its exit status.
+
+    Raises ClientError if the configuration or the token is unusable at startup.
+    """
+    runner = Runner(config, options, log)
+    async with Client(options=options) as client:
+        login = Authenticator(client, config.login)
+        if config.interval_s:
+            work = _Daemon(config, client, login, runner, log).run()
+        else:
+            work = _run_once(login, runner)
+        task = asyncio.create_task(work)
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        try:
+            return await task
+        except asyncio.CancelledError:
+            log.info("Snapshot agent stopped")
+            # An interrupted single backup must not look like a success to cron.
+            return 0 if config.interval_s else 1
+        finally:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(login.log_out(), CLEANUP_S)
+
+
+async def _run_once(login: Authenticator, runner: Runner) -> int:
+    await login.ensure_token()
+    await runner.back_up()
+    return 0 if runner.status.check()[0] == "passing" else 1
+
+
+class _Daemon:
+    def __init__(
+        self,
+        config: Config,
+        client: Client,
+        login: Authenticator,
+        runner: Runner,
+        log: ToolLogger,
+    ) -> None:
+        self._config = config
+        self._client = client
+        self._login = login
+        self._runner = runner
+        self._status = runner.status
+        self._log = log
+        self._registration = Registration(client, config)
+        self._changed = asyncio.Event()
+        runner.changed = self._changed.set
+        self._is_registered = False
+        self._stepped_down = False
+        self._lock_error = ""
+
+    async def run(self) -> int:
+        """Run until cancelled."""
+        status, notifier = self._status, for_this_process()
+        server = StatusServer(
+            self._config.status_addr, status.page, status.metrics, self._is_ready
+        )
+        if self._config.status_addr:
+            try:
+                server.start()
+            except ClientError as error:
+                raise SettingsError(f"status_addr: {error}") from error
+        # The local agent might still be starting, which must not delay the boot.
+        notifier.ready()
+        try:
+            await self._start()
+            self._log.info("Snapshot agent running")
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._send_heartbeats())
+                group.create_task(self._campaign())
+                for one in status.destinations:
+                    group.create_task(self._probe_while_standby(one))
+        finally:
+            notifier.stopping()
+            server.stop()
+            with contextlib.suppress(ClientError, TimeoutError):
+                await asyncio.wait_for(self._registration.remove(), CLEANUP_S)
+        return 0
+
+    def _is_ready(self) -> bool:
+        is_failing = self._saves() and self._status.check()[0] == "critical"
+        return self._is_registered and not self._problems() and not is_failing
+
+    def _problems(self) -> list[str]:
+        """Return the reasons why this instance could not take over."""
+        found = [self._lock_error] if self._lock_error else []
+        if not self._status.is_leader:
+            found += [
+                f"{one.destination}: {one.probe_error}"
+                for one in self._status.destinations
+                if one.probe_error
+            ]
+        return found
+
+    def _saves(self) -> bool:
+        # The failures stay visible until another instance can have taken over.
+        return self._status.is_leader or self._stepped_down
+
+    async def _start(self) -> None:
+        """Register the service, waiting for the local agent and for a leader."""
+        while True:
+            try:
+                await self._publish()
+                if wanted := self._client.options.datacenter:
+                    local = await self._registration.datacenter()
+                    if local and local != wanted.lower():
+                        raise SettingsError(
+                            f"datacenter: the agent is in {local}; a backup of "
+                            f"{wanted} requires -interval=0"
+                        )
+                return
+            except ClientError as error:
+                if not error.retryable:
+                    raise
+                self._log.warn(f"Cannot start yet, retrying: {error}")
+            await asyncio.sleep(RETRY_S)
+
+    async def _publish(self) -> None:
+        await self._login.ensure_token()
+        alive = "passing", "Leader" if self._status.is_leader else "Standby"
+        if problems := self._problems():
+            # A critical status would eventually deregister a running instance.
+            alive = "warning", "\n".join(problems)
+        saving = self._status.check() if self._saves() else None
+        try:
+            await self._registration.publish(self._status.service_meta(), alive, saving)
+        except ApiError as error:
+            if error.status != 403:
+                raise
+            raise BackupError(
+                f"{error}; token must have write permission for snapshot.service "
+                f'"{self._config.snapshot.service}"'
+            ) from error
+        self._is_registered = True
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(
+                    HEARTBEAT_S if self._is_registered else RETRY_S
+                ):
+                    await self._changed.wait()
+            self._changed.clear()
+            try:
+                await self._publish()
+            except ClientError as error:
+                self._is_registered = False
+                self._log.error(f"Cannot update the health checks: {error}")
+
+    async def _probe_while_standby(self, one: Progress) -> None:
+        """Report a bad destination before this instance is needed."""
+        while True:
+            if not self._status.is_leader:
+                await self._runner.probe(one)
+            await asyncio.sleep(PROBE_RETRY_S if one.probe_error else PROBE_S)
+
+    async def _campaign(self) -> None:
+        key = self._config.snapshot.lock_key
+        while True:
+            if not self._lock_error:
+                self._log.info("Waiting to obtain leadership...")
+            lock = self._client.lock(
+                key,
+                self._registration.id.encode(),
+                name="Consul Snapshot Agent",
+                # After an error, a bounded wait shows whether it has been fixed.
+                timeout=HEARTBEAT_S if self._lock_error else None,
+                rules=LockRules(retries=5),
+            )
+            session = ""
+            try:
+                async with lock:
+                    session = lock.session
+                    await self._lead()
+            except LockLostError as error:
+                self._log.warn(f"Lost leadership: {error}")
+                await self._release(session)
+            except LockTimeoutError:
+                self._lock_error = ""
+            except ClientError as error:
+                self._lock_error = f'Cannot lock snapshot.lock_key "{key}": {error}'
+                self._log.error(self._lock_error)
+                self._changed.set()
+                await asyncio.sleep(RETRY_S)
+            else:
+                await asyncio.sleep(min(STEP_DOWN_S, self._status.interval_s))
+            self._stepped_down = False
+
+    async def _release(self, session: str) -> None:
+        """Free the lock without waiting for the session's TTL, if a token expired."""
+        with contextlib.suppress(ClientError):
+            await self._login.ensure_token()
+            await Mutex(self._client.kv, self._config.snapshot.lock_key).release(
+                session
+            )
+            await self._client.session.destroy(session)
+
+    async def _lead(self) -> None:
+        """Take backups until ``max_failures`` consecutive attempts have failed."""
+        self._log.info("Obtained leadership")
+        self._status.is_leader, self._lock_error = True, ""
+        self._changed.set()
+        failures = 0
+        try:
+            while failures < self._config.snapshot.max_failures:
+                # Timers stop while the machine is suspended, but this clock does not.
+                if (wait := self._next_due() - now()) > 0:
+                    await asyncio.sleep(min(wait, HEARTBEAT_S))
+                    continue
+                with contextlib.suppress(ClientError):  # The heartbeat reports it.
+                    await self._login.ensure_token()
+                if not await self._runner.back_up():
+                    failures += 1
+                elif not any(one.error for one in self._status.destinations):
+                    failures = 0
+            self._log.error(f"Giving up leadership after {failures} failed backups")
+            self._stepped_down = True
+        finally:
+            self._status.is_leader = False
+            self._changed.set()
+
+    def _next_due(self) -> float:
+        return min(one.due for one in self._status.destinations)

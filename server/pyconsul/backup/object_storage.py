@@ -1,0 +1,123 @@
+"""Storage in S3, Azure Blob Storage and Google Cloud Storage, through obstore."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Generator, Iterator
+from typing import BinaryIO, NamedTuple
+
+from obstore.exceptions import BaseError
+
+from pyconsul.backup.clouds import open_store
+from pyconsul.backup.config import (
+    AzureSettings,
+    CloudSettings,
+    GoogleSettings,
+    S3Settings,
+)
+from pyconsul.backup.errors import BackupError
+from pyconsul.backup.storage import CHUNK_BYTES
+
+PART_BYTES = 8 << 20
+"""The part size of multipart uploads. S3 allows 10,000 parts, which gives 78 GiB."""
+_CONCURRENT_PARTS = 4
+_MESSAGE_CHARS = 400
+
+
+class _Keys(NamedTuple):
+    """The settings to check after each kind of failure."""
+
+    bucket: str
+    credentials: str
+    endpoint: str
+
+
+_KEYS = {
+    S3Settings: _Keys(
+        "s3_bucket",
+        "access_key_id, secret_access_key or role_arn",
+        "s3_endpoint and s3_region",
+    ),
+    AzureSettings: _Keys(
+        "container_name",
+        "account_key or service_principal_secret",
+        "account_name and endpoint",
+    ),
+    GoogleSettings: _Keys("bucket", "credentials_file", "endpoint"),
+}
+
+
+class Bucket:
+    """The objects directly below one prefix of a bucket or container."""
+
+    def __init__(self, settings: CloudSettings, *, instance_metadata: bool) -> None:
+        self._keys = _KEYS[type(settings)]
+        with self._reporting("open the storage"):
+            self._store = open_store(settings, instance_metadata=instance_metadata)
+
+    def put(self, name: str, file: BinaryIO) -> None:
+        """Upload a file."""
+        with self._reporting(f"upload {name}"):
+            self._store.put(
+                name, file, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS
+            )
+
+    def get(self, name: str) -> Iterator[bytes]:
+        """Yield the contents of an object."""
+        with self._reporting(f"download {name}"):
+            for chunk in self._store.get(name).stream(CHUNK_BYTES):
+                yield bytes(chunk)
+
+    def names(self) -> list[str]:
+        """Return the object names from all pages of the listing."""
+        with self._reporting("list the archives"):
+            # One overload refers to an optional package that has no types here.
+            found = self._store.list_with_delimiter()  # pyright: ignore[reportUnknownMemberType]
+            return [one["path"] for one in found["objects"]]
+
+    def delete(self, name: str) -> None:
+        """Delete an object, if it exists."""
+        with (
+            self._reporting(f"delete {name}"),
+            contextlib.suppress(FileNotFoundError),
+        ):
+            self._store.delete(name)
+
+    @contextlib.contextmanager
+    def _reporting(self, action: str) -> Generator[None]:
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as error:
+            reason = _summarize(str(error))
+            raise BackupError(
+                f"cannot {action}: {reason}{self._advice(reason)}"
+            ) from None
+
+    def _advice(self, reason: str) -> str:
+        if re.search(r"\b404 |NoSuchBucket|ContainerNotFound", reason):
+            if "NoSuchKey" in reason or "BlobNotFound" in reason:
+                return ""
+            return f"; check {self._keys.bucket}"
+        if re.search(r"(?i)\b40[13] |credential|token|access ?key", reason):
+            return f"; check {self._keys.credentials}, and the permissions"
+        return f"; check {self._keys.endpoint}"
+
+
+def _summarize(text: str) -> str:
+    """Shorten an obstore error to one line, without the parts that can hold secrets.
+
+    A URL's query can be a shared access signature, and an error document can quote the
+    request's session token.
+    """
+    text, _, details = text.partition("\n\nDebug source:")
+    head, document, _ = re.sub(r"<(\?xml|Error>)", "\0", text, count=1).partition("\0")
+    if document:
+        fields = re.findall(r"<(?:Code|Message)>([^<\n]*)", text)
+        text = head + ": ".join(fields)
+    elif causes := re.findall(r'message: "([^"]+)"', details):
+        text += f": {causes[-1]}"
+    text = re.sub(r"(https?://[^\s?]+)\?\S*", r"\1", text)
+    text = re.sub(r"(?s)^.*Server returned non-2xx status code: ", "HTTP ", text)
+    text = re.sub(r" in [\d.]+\w*s(, after .*?)? +- ", ": ", text)
+    return " ".join(text.split())[:_MESSAGE_CHARS].rstrip(":.")

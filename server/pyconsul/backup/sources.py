@@ -1,0 +1,97 @@
+"""Open a stored archive for ``snapshot restore``, ``inspect`` and ``decode``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Generator
+from typing import BinaryIO
+
+from msgspec.structs import replace
+
+from pyconsul.backup import encryption
+from pyconsul.backup.archive import scratch_file, spool
+from pyconsul.backup.backends import connect
+from pyconsul.backup.config import (
+    AzureSettings,
+    Config,
+    GoogleSettings,
+    LocalSettings,
+    S3Settings,
+    StorageSettings,
+)
+from pyconsul.backup.errors import BackupError
+from pyconsul.backup.storage import archives
+
+_SCHEMES = {
+    "s3": (S3Settings, "s3_bucket", "s3_key_prefix"),
+    "az": (AzureSettings, "container_name", "prefix"),
+    "gs": (GoogleSettings, "bucket", "prefix"),
+}
+
+
+@contextlib.contextmanager
+def open_archive(
+    location: str, config: Config, *, latest: bool
+) -> Generator[tuple[str, BinaryIO]]:
+    """Yield the location of an archive and a seekable file with its contents.
+
+    ``location`` is a path or a storage URL. With ``latest`` it is a directory or a
+    prefix, and the newest archive in it is chosen. The contents are decrypted if
+    ``config`` has a key file. Raises ClientError.
+    """
+    key = encryption.load_key(config.snapshot.encryption_key_file)
+    directory, name = (location, "") if latest else _split(location)
+    settings = _settings(directory, config)
+    storage = connect(settings, instance_metadata=config.instance_metadata)
+    if latest:
+        found = archives(storage.names())
+        if not found:
+            raise BackupError(f"{settings.url} contains no consul-<id>.snap archive")
+        name = found[-1]
+    url = f"{settings.url}/{name}"
+    with scratch_file() as file:
+        spool(storage.get(name), file)
+        if key is None:
+            yield url, file
+            return
+        with scratch_file() as plain:
+            try:
+                encryption.decrypt(key, file, plain)
+            except BackupError as error:
+                raise BackupError(f"{url}: {error}") from None
+            plain.seek(0)
+            yield url, plain
+
+
+def _split(location: str) -> tuple[str, str]:
+    directory, name = os.path.split(location)
+    if not name or directory.endswith(":"):
+        raise BackupError(f"{location} does not name an archive; add -latest")
+    return directory, name
+
+
+def _settings(directory: str, config: Config) -> StorageSettings:
+    """Return the settings for a directory or prefix.
+
+    The endpoint and the credentials come from the configured destination with the same
+    URL, or else from one in the same bucket, or else from the environment.
+    """
+    scheme, separator, rest = directory.partition("://")
+    if not separator or scheme == "file":
+        return LocalSettings(rest if separator else directory)
+    if scheme not in _SCHEMES:
+        raise BackupError(f"unknown scheme {scheme}://; use s3, az, gs or file")
+    kind, bucket_key, prefix_key = _SCHEMES[scheme]
+    bucket, _, prefix = rest.partition("/")
+    candidates = [
+        one
+        for _, one in config.destinations()
+        if isinstance(one, kind) and getattr(one, bucket_key) == bucket
+    ]
+    candidates.sort(key=lambda one: one.url != directory.rstrip("/"))
+    base = candidates[0] if candidates else kind()
+    settings = replace(base, **{bucket_key: bucket, prefix_key: prefix})
+    for problem in settings.problems():
+        raise BackupError(f"invalid URL: {problem}")
+    return settings

@@ -1,0 +1,137 @@
+"""The schedule and the results of backups, as check output, metadata and metrics.
+
+This module does no I/O. ``now`` is monotonic time, and ``at`` is Unix time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from pyconsul.backup.config import Destination
+from pyconsul_client.backoff import backoff_delay
+from pyconsul_client.tool.prometheus import Metric
+
+RETRY_S = 10.0
+"""Seconds until the first retry of a failed backup."""
+RETRY_MAX_S = 300.0
+
+_METRICS = (
+    ("last_success_timestamp_seconds", "gauge", "Time of the last backup.", "saved_at"),
+    ("size_bytes", "gauge", "Size of the last backup.", "size"),
+    ("duration_seconds", "gauge", "Duration of the last backup.", "duration_s"),
+    ("backups_total", "counter", "Verified backups.", "successes"),
+    ("failures_total", "counter", "Failed backups.", "failures"),
+    ("retention_failures_total", "counter", "Failed deletions.", "retention_failures"),
+)
+
+
+@dataclass(slots=True, kw_only=True)
+class Progress:
+    """The schedule and the results of one destination.
+
+    Each destination has its own schedule. Otherwise the retries for a failing one would
+    fill the others with new archives, and retention would delete their history.
+    """
+
+    destination: Destination
+    due: float = 0.0
+    busy: bool = False
+    """Whether an upload is running, possibly one that has already timed out."""
+    saved_at: float = 0.0
+    archive: str = ""
+    size: int = 0
+    duration_s: float = 0.0
+    error: str = ""
+    retention_error: str = ""
+    probe_error: str = ""
+    """Why a standby cannot list the destination."""
+    successes: int = 0
+    failures: int = 0
+    consecutive_failures: int = 0
+    retention_failures: int = 0
+
+    def succeeded(self, at: float, due: float, retention_error: str) -> None:
+        """Record a verified backup of the state at ``at``; the next one is ``due``."""
+        self.saved_at, self.due = at, due
+        self.error = self.probe_error = ""
+        self.retention_error = retention_error
+        self.successes += 1
+        self.consecutive_failures = 0
+        self.retention_failures += bool(retention_error)
+
+    def failed(self, error: str, now: float, interval_s: float) -> None:
+        """Record a failure, and schedule a retry with exponential backoff."""
+        self.error = error
+        self.failures += 1
+        self.consecutive_failures += 1
+        cap = min(interval_s, RETRY_MAX_S)
+        self.due = now + backoff_delay(self.consecutive_failures, RETRY_S, cap)
+
+    def describe(self) -> str:
+        """Return this destination's line in the check output."""
+        last = "no verified backup yet"
+        if self.saved_at:
+            last = f"verified {self.archive}, taken at {timestamp(self.saved_at)}"
+        problem = self.error or self.retention_error
+        return f"{self.destination}: {f'{problem}; ' if problem else ''}{last}"
+
+
+class Status:
+    """The role and the backup results of one instance of the snapshot agent."""
+
+    def __init__(self, destinations: Iterable[Destination], interval_s: float) -> None:
+        self.destinations = [Progress(destination=one) for one in destinations]
+        self.interval_s = interval_s
+        self.is_leader = False
+
+    def check(self) -> tuple[str, str]:
+        """Return the status and the output of the leader's health check."""
+        health = "passing"
+        if any(one.error for one in self.destinations):
+            health = "critical"
+        elif any(one.retention_error or not one.saved_at for one in self.destinations):
+            health = "warning"
+        # The agent truncates long output, so the failures come first.
+        ordered = sorted(self.destinations, key=lambda one: not one.error)
+        return health, "\n".join(one.describe() for one in ordered)
+
+    def service_meta(self) -> dict[str, str]:
+        """Return the service metadata, which ``pyconsul doctor`` reads."""
+        meta = {"backup_interval_seconds": f"{self.interval_s:.0f}"}
+        if newest := max(one.saved_at for one in self.destinations):
+            meta["last_backup"] = timestamp(newest)
+        return meta
+
+    def page(self) -> dict[str, object]:
+        """Return the document for ``/status``."""
+        return {
+            "leader": self.is_leader,
+            "destinations": [
+                {
+                    "key": one.destination.key,
+                    "url": one.destination.settings.url,
+                    "last_backup": timestamp(one.saved_at) if one.saved_at else None,
+                    "archive": one.archive or None,
+                    "error": one.error or one.retention_error or None,
+                }
+                for one in self.destinations
+            ],
+        }
+
+    def metrics(self) -> Iterator[Metric]:
+        """Yield the samples for ``/metrics``."""
+        prefix = "pyconsul_snapshot_"
+        text = "Whether this instance holds the lock."
+        yield Metric(f"{prefix}leader", "gauge", text, self.is_leader)
+        for name, kind, text, field in _METRICS:
+            for one in self.destinations:
+                key, settings = one.destination
+                labels = [("destination", settings.url), ("key", key)]
+                yield Metric(prefix + name, kind, text, getattr(one, field), labels)
+
+
+def timestamp(at: float) -> str:
+    """Format a Unix time as RFC 3339 in UTC."""
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
