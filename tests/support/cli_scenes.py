@@ -444,6 +444,11 @@ SCENES: dict[str, tuple[Step, ...]] = {
             ),
         ),
         Step(
+            "operator upgrade check -datacenter=nowhere",
+            status=1,
+            err=("Error querying Autopilot state: <any>No path to datacenter)",),
+        ),
+        Step(
             "operator replication",
             out=("dc1 is the primary datacenter: it does not replicate from another",),
         ),

@@ -121,6 +121,8 @@ _SYNOPSES = {
     "operator raft remove-peer": "Removes a Raft peer",
     "operator raft transfer-leader": "Transfers leadership to another server",
     "operator replication": "Prints the status of replication from the primary",
+    "operator upgrade": "Inspects server upgrades",
+    "operator upgrade check": "Prints what autopilot would do in an upgrade",
     "operator usage": "Reports usage statistics",
     "operator usage instances": "Counts services and instances",
     "reload": "Reloads the agent's configuration",

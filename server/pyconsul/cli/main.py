@@ -121,7 +121,7 @@ COMMANDS = {
     "operator autopilot set-config": (
         "pyconsul.cli.commands.operator.raft_autopilot:SET_CONFIG"
     ),
-    "operator autopilot state": "pyconsul.cli.commands.operator.raft_autopilot:STATE",
+    "operator autopilot state": "pyconsul.cli.commands.operator.autopilot_state:STATE",
     "operator raft list-peers": (
         "pyconsul.cli.commands.operator.raft_autopilot:LIST_PEERS"
     ),
@@ -132,6 +132,9 @@ COMMANDS = {
         "pyconsul.cli.commands.operator.raft_autopilot:TRANSFER_LEADER"
     ),
     "operator replication": "pyconsul.cli.commands.operator.raft_autopilot:REPLICATION",
+    "operator upgrade check": (
+        "pyconsul.cli.commands.operator.autopilot_state:UPGRADE_CHECK"
+    ),
     "operator usage instances": "pyconsul.cli.commands.operator.usage:INSTANCES",
     "reload": "pyconsul.cli.commands.membership:RELOAD",
     "rtt": "pyconsul.cli.commands.rtt:RTT",

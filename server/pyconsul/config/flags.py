@@ -254,7 +254,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "non-voting-server",
         "read_replica",
-        "(Enterprise-only) DEPRECATED: -read-replica should be used instead",
+        "Deprecated: use -read-replica instead.",
         BOOL,
     ),
     Setting("pid-file", "pid_file", "Path to file to store agent PID.", FILE),
@@ -278,8 +278,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "read-replica",
         "read_replica",
-        "(Enterprise-only) This flag is used to make the server not participate in the"
-        " Raft quorum, and have it only receive the data replication stream.",
+        "Makes this server a read replica, which serves reads and never votes.",
         BOOL,
     ),
     Setting(

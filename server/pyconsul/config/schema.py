@@ -491,7 +491,10 @@ SCHEMA = obj(
             "Removes failed servers from the Raft configuration once they have been "
             "replaced."
         ),
-        disable_upgrade_migration=B("", ENTERPRISE),
+        disable_upgrade_migration=B(
+            "Promotes new servers regardless of their version, and never demotes "
+            "older servers."
+        ),
         last_contact_threshold=DURATION(
             "Maximum time without contact with the leader before a server is "
             "considered unhealthy."
@@ -504,11 +507,17 @@ SCHEMA = obj(
             "Minimum number of servers to keep in the Raft configuration when "
             "removing failed servers."
         ),
-        redundancy_zone_tag=S("", ENTERPRISE),
+        redundancy_zone_tag=S(
+            "The `node_meta` key that holds a server's redundancy zone. Each zone has "
+            "one voter."
+        ),
         server_stabilization_time=DURATION(
             "How long a new server must be healthy before it becomes a voter."
         ),
-        upgrade_version_tag=S("", ENTERPRISE),
+        upgrade_version_tag=S(
+            "The `node_meta` key whose value upgrade migration compares instead of "
+            "pyconsul's version."
+        ),
     ),
     bind_addr=S("IP address that gossip and server RPC bind to."),
     bootstrap=B(
@@ -866,7 +875,9 @@ SCHEMA = obj(
         "Number of log entries kept after a snapshot so that slow followers can "
         "catch up."
     ),
-    read_replica=B("", ENTERPRISE),
+    read_replica=B(
+        "Makes this server a read replica, which serves reads and never votes."
+    ),
     reconnect_timeout=DURATION(
         "How long a failed member stays in the LAN pool before it is removed. "
         "The minimum is 8h."

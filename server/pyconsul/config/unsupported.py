@@ -15,8 +15,6 @@ from pyconsul.config.key_types import (
 )
 from pyconsul.config.schema import SCHEMA
 
-_WARNED_ELSEWHERE = frozenset({"read_replica"})
-
 
 def unsupported_key_errors(raw: Mapping[str, Any]) -> Iterator[str]:
     """Yield an error for each Enterprise key that is unsafe to ignore."""
@@ -43,7 +41,7 @@ def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
                 f'config key "{path}" has no effect: '
                 f"pyconsul does not implement {support.reason}"
             )
-        elif support.kind == ENTERPRISE.kind and path not in _WARNED_ELSEWHERE:
+        elif support.kind == ENTERPRISE.kind:
             yield (
                 f'"{path}" is a Consul Enterprise configuration and will have no effect'
             )

@@ -453,10 +453,12 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             )
     if "acl_enforce_version_8" in raw:
         yield 'config key "acl_enforce_version_8" is deprecated and should be removed'
-    if raw.get("read_replica"):
+    if raw.get("read_replica") and not fields["server"]:
+        yield "read_replica has no effect without 'server = true'"
+    elif raw.get("read_replica") and fields.get("bootstrap"):
         yield (
-            '"read_replica (or the deprecated non_voting_server)" is a Consul '
-            "Enterprise configuration and will have no effect"
+            "read_replica: a server that bootstraps a cluster votes until another "
+            "server can replace it"
         )
     http: Mapping[str, Any] = raw.get("http_config", {})
     if (

@@ -6,6 +6,7 @@ Wire names follow ``rpc-schema.json``, and durations are integer nanoseconds.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import StrEnum
 
 import msgspec
 
@@ -197,6 +198,13 @@ class ServerHealth(Record, frozen=True, kw_only=True):
     healthy: bool = False
     voter: bool = False
     stable_since: int = 0
+    read_replica: bool = False
+    redundancy_zone: str = ""
+    zone_node_type: str = ""
+    """``zone-voter``, ``zone-extra-voter`` or ``zone-standby``, if it has a zone."""
+    upgrade_version: str = ""
+    """The version that an upgrade migration compares, or empty if it has none."""
+    is_target_version: bool = False
 
     @property
     def version_text(self) -> str:
@@ -219,11 +227,59 @@ class ServerHealth(Record, frozen=True, kw_only=True):
         return "voter" if self.voter else "non-voter"
 
 
-class AutopilotHealth(Record, frozen=True, kw_only=True):
-    """Reply of ``Operator.ServerHealth``: cluster health and failure tolerance."""
+class UpgradeStatus(StrEnum):
+    """The stage of an upgrade migration."""
+
+    IDLE = "idle"
+    AWAIT_NEW_VOTERS = "await-new-voters"
+    PROMOTING = "promoting"
+    DEMOTING = "demoting"
+    LEADER_TRANSFER = "leader-transfer"
+    AWAIT_NEW_SERVERS = "await-new-servers"
+    AWAIT_SERVER_REMOVAL = "await-server-removal"
+    DISABLED = "disabled"
+
+
+class UpgradeProgress(Record, frozen=True, kw_only=True):
+    """The progress of an upgrade migration.
+
+    ``status`` is an ``UpgradeStatus``, and ``message`` explains it to an operator. Both
+    are empty if the leader is Consul or pyconsul 0.1.
+    """
+
+    status: str = ""
+    target_version: str = ""
+    message: str = ""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether an upgrade migration is in progress."""
+        return self.status not in ("", UpgradeStatus.IDLE, UpgradeStatus.DISABLED)
+
+
+class AutopilotStep(Record, frozen=True, kw_only=True):
+    """A planned change: ``promote``, ``demote`` or ``transfer-leader``."""
+
+    action: str = ""
+    id: str = msgspec.field(name="ID", default="")
+    name: str = ""
+
+
+class AutopilotSummary(Record, frozen=True, kw_only=True):
+    """The part of autopilot's reports that describes the whole cluster."""
 
     healthy: bool = False
     failure_tolerance: int = 0
+    upgrade: UpgradeProgress = UpgradeProgress()
+    planned_changes: list[AutopilotStep] = msgspec.field(
+        default_factory=list[AutopilotStep]
+    )
+    warnings: list[str] = msgspec.field(default_factory=list[str])
+
+
+class AutopilotHealth(AutopilotSummary, frozen=True, kw_only=True):
+    """Reply of ``Operator.ServerHealth``: cluster health and failure tolerance."""
+
     servers: list[ServerHealth] = msgspec.field(default_factory=list[ServerHealth])
 
 
@@ -236,15 +292,15 @@ class ServerState(Record, frozen=True, kw_only=True):
 
     @property
     def node_type(self) -> str:
-        """The server's type: ``read-replica`` or ``voter``."""
-        return "read-replica" if self.read_replica else "voter"
+        """The server's type: ``read-replica``, ``voter`` or its role in its zone."""
+        if self.read_replica:
+            return "read-replica"
+        return self.health.zone_node_type or "voter"
 
 
-class AutopilotState(Record, frozen=True, kw_only=True):
+class AutopilotState(AutopilotSummary, frozen=True, kw_only=True):
     """Reply of ``Operator.AutopilotState``: the health and metadata of all servers."""
 
-    healthy: bool = False
-    failure_tolerance: int = 0
     servers: list[ServerState] = msgspec.field(default_factory=list[ServerState])
 
     @property
@@ -257,6 +313,28 @@ class AutopilotState(Record, frozen=True, kw_only=True):
         """The IDs of the voting servers."""
         return [s.health.id for s in self.servers if s.health.voter]
 
+    @property
+    def zones(self) -> dict[str, list[ServerHealth]]:
+        """The servers of each redundancy zone, without the read replicas."""
+        found: dict[str, list[ServerHealth]] = {}
+        for server in self.servers:
+            if server.health.redundancy_zone and not server.read_replica:
+                zone = server.health.redundancy_zone
+                found.setdefault(zone, []).append(server.health)
+        return dict(sorted(found.items()))
+
+    @property
+    def optimistic_failure_tolerance(self) -> int:
+        """How many servers can fail one after another, while standbys replace them."""
+        servers = (one for zone in self.zones.values() for one in zone)
+        standbys = sum(one.healthy and not one.voter for one in servers)
+        return self.failure_tolerance + standbys
+
+
+def zone_failure_tolerance(servers: Iterable[ServerHealth]) -> int:
+    """Return how many of a zone's servers can fail before the zone has no voter."""
+    return max(0, sum(one.healthy for one in servers) - 1)
+
 
 def autopilot_state(
     health: AutopilotHealth, instances: Iterable[ServiceInstance]
@@ -264,16 +342,16 @@ def autopilot_state(
     """Return the autopilot state, which adds each server's metadata to its health.
 
     ``instances`` are the catalog's instances of the ``consul`` service. They supply the
-    node metadata and the read replica flag.
+    node metadata, and the read replica flag if the leader does not report it.
     """
     by_id = {one.node.id: one for one in instances}
 
     def joined(server: ServerHealth) -> ServerState:
         found = by_id.get(server.id)
         if found is None:
-            return ServerState(health=server)
+            return ServerState(health=server, read_replica=server.read_replica)
         service_meta = found.service.meta or {}
-        replica = "true" in (
+        replica = server.read_replica or "true" in (
             service_meta.get("read_replica"),
             service_meta.get("non_voter"),
         )
@@ -282,5 +360,8 @@ def autopilot_state(
     return AutopilotState(
         healthy=health.healthy,
         failure_tolerance=health.failure_tolerance,
+        upgrade=health.upgrade,
+        planned_changes=health.planned_changes,
+        warnings=health.warnings,
         servers=list(map(joined, health.servers)),
     )

@@ -314,6 +314,8 @@ def test_operator_raft_and_autopilot(cluster: Cluster) -> None:
     node = cluster.clients[0]
     out = eventually(node, ["operator", "autopilot", "state"], "Healthy:          ")
     assert f"Leader:                       {ids[leader.name]}\n" in out
+    out = eventually(node, ["operator", "upgrade", "check"], "stop one server now.\n")
+    assert "\nStatus: idle\nNo upgrade is in progress." in out
     _, out, _ = cli(node, "operator", "autopilot", "get-config")
     assert out.startswith("CleanupDeadServers = true\nLastContactThreshold = ")
     assert cli(node, "operator", "autopilot", "set-config", "-min-quorum=3") == (

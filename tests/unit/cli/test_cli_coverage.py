@@ -36,6 +36,7 @@ CLUSTER = {
     "operator raft list-peers": (
         "test_cli_cluster.py::test_operator_raft_and_autopilot"
     ),
+    "operator upgrade check": ("test_cli_cluster.py::test_operator_raft_and_autopilot"),
     "operator raft remove-peer": (
         "test_cli_remove_peer.py::test_servers_that_are_gone_are_removed"
     ),

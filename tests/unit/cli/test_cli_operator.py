@@ -222,3 +222,57 @@ def test_groups_in_groups_explain_themselves(agent: Any, run: Any) -> None:
     assert status == 1
     assert problem.startswith("Usage: pyconsul operator raft <subcommand>")
     assert "list-peers" in problem
+
+
+UPGRADING = {
+    "FailureTolerance": 1,
+    "Servers": {
+        "i1": {
+            "Name": "s1",
+            "Healthy": True,
+            "Status": "leader",
+            "RedundancyZone": "a",
+            "UpgradeVersion": "1.0",
+        }
+    },
+    "RedundancyZones": {
+        "a": {"Servers": ["i1"], "Voters": ["i1"], "FailureTolerance": 0}
+    },
+    "Upgrade": {
+        "Status": "promoting",
+        "TargetVersion": "2.0",
+        "TargetVersionNonVoters": ["i2"],
+        "Message": "Wait.",
+    },
+    "PlannedChanges": [{"Action": "transfer-leader", "ID": "i2", "Name": "s2"}],
+}
+
+
+def test_the_state_shows_zones_and_an_upgrade(agent: Any, run: Any) -> None:
+    agent.answer("GET /v1/operator/autopilot/state", UPGRADING)
+    shown = run("operator", "autopilot", "state")[1]
+    assert "Redundancy Zones:\n   a:\n      Failure Tolerance: 0\n" in shown
+    assert "   Status:         promoting\n   Target Version: 2.0\n" in shown
+    assert "   Target Version Non-Voters:\n      i2\nServers:\n" in shown
+    assert "      Redundancy Zone: a\n      Upgrade Version: 1.0\n" in shown
+
+
+def test_upgrade_check_exits_with_2_unless_a_server_can_stop(
+    agent: Any, run: Any
+) -> None:
+    path, command = "GET /v1/operator/autopilot/state", ("operator", "upgrade", "check")
+    agent.answer(path, UPGRADING)
+    status, shown, _ = run(*command)
+    assert status == 2
+    assert shown.splitlines()[1].split() == ["s1", "1.0", "leader", "a", "true"]
+    assert "Planned changes:\n   1. Transfer leadership to s2\n" in shown
+    agent.answer(path, UPGRADING | {"PlannedChanges": []})
+    assert run(*command)[0] == 0
+    # A Consul leader reports no upgrade status.
+    agent.answer(path, {"Servers": {"i1": {"Name": "s1", "Healthy": False}}})
+    status, shown, _ = run(*command, "-format=json")
+    assert (status, json.loads(shown)["Status"]) == (2, "unsupported")
+    assert json.loads(shown)["Blockers"] == [
+        "s1 is unhealthy.",
+        "The failure tolerance is 0.",
+    ]

@@ -333,4 +333,9 @@ def test_enterprise_keys_are_told_of_in_consuls_words() -> None:
         '"dns_config.prefer_namespace" is a Consul Enterprise configuration '
         "and will have no effect"
     )
-    assert len(said(read_replica=True)) == 1
+
+
+def test_a_read_replica_must_be_a_server() -> None:
+    assert said(read_replica=True, server=True) == []
+    (warning,) = said(read_replica=True, server=False)
+    assert warning == "read_replica has no effect without 'server = true'"

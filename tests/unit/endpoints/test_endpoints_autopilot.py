@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import pytest
 from endpoints_fakes import run, settle
@@ -362,3 +363,30 @@ def test_the_first_settings_are_the_agents_own() -> None:
         fleet.server.stop()
 
     run(main)
+
+
+def test_the_leader_compares_pyconsul_versions_and_hands_over(caplog):
+    async def main():
+        fleet = Fleet(*(server(n, pyconsul="0.2.0") for n in (1, 2, 3)))
+        loop = asyncio.get_running_loop()
+        fleet.server.cluster.autopilot._clock_ns = lambda: int(loop.time() * 1e9)
+        fleet.log.configuration = peers(1, 2, 3)
+        fleet.well(2, 3, 4, 5, 6)
+        fleet.log.lead(True)
+        # The Consul version in the build tag is lower, and does not count.
+        new = [server(n, pyconsul="0.10.0", build="1.9.0:a") for n in (4, 5, 6)]
+        fleet.tell("join", *new[:2])
+        await asyncio.sleep(30)
+        assert fleet.log.configuration.voters() == peers(1, 2, 3).voters()
+        fleet.tell("join", new[2])
+        await asyncio.sleep(9)
+        assert len(fleet.voters()) == 3
+        await asyncio.sleep(10)
+        assert fleet.log.configuration.voters() == peers(1, 4, 5, 6).voters()
+        assert set(fleet.log.transfers) == {node_id(4)}
+        fleet.server.stop()
+
+    with caplog.at_level(logging.INFO, "server.autopilot"):
+        run(main)
+    verbs = [text.split()[0] for text in caplog.messages if "server: id=" in text]
+    assert verbs[:6] == [*["Promoting"] * 3, *["Demoting"] * 2, "Transferring"]

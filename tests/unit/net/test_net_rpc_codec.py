@@ -240,7 +240,16 @@ OURS_ALONE = {
         "ExpandedRoles",
         "ResolvedByAgent",
     },
+    "AutopilotHealth": {"PlannedChanges", "Upgrade", "Warnings"},
     "DiscoveryChain": {"Entries"},
+    "ServerHealth": {
+        "IsTargetVersion",
+        "Pyconsul",
+        "ReadReplica",
+        "RedundancyZone",
+        "UpgradeVersion",
+        "ZoneNodeType",
+    },
     "ServiceSpecificRequest": {"PassingOnly"},
 }
 # Fields of Consul's that nothing here reads.

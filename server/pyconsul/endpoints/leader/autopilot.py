@@ -1,8 +1,8 @@
 """Autopilot, which keeps the set of Raft voters healthy while this server is leader.
 
-It polls each server's Raft statistics every 2 seconds, promotes new servers once they
-are stable, and removes dead servers every 10 seconds. The decisions are in
-``autopilot_rules.py``.
+It polls each server's Raft statistics every 2 seconds, promotes and demotes servers as
+``autopilot_plan.py`` decides, and removes dead servers every 10 seconds. The other
+decisions are in ``autopilot_rules.py``.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ import asyncio
 import logging
 import time
 from asyncio import Future, TimerHandle
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from pyconsul.endpoints.context import Context, Log
 from pyconsul.endpoints.leader import autopilot_rules as rules
+from pyconsul.endpoints.leader.autopilot_plan import Plan, plan
+from pyconsul.endpoints.leader.autopilot_report import report
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, ServerMember, server_of
 from pyconsul.endpoints.leader.raft_membership import RaftChanges
-from pyconsul.raft.messages import VOTER, Configuration, Peer
+from pyconsul.raft.messages import NONVOTER, VOTER, Peer
 from pyconsul.serf.member import Status
 from pyconsul.state import commands
 from pyconsul.types.errors import ConsulError
@@ -29,6 +31,7 @@ from pyconsul.types.operator import (
     AutopilotSetConfigRequest,
     RaftStats,
     ServerHealth,
+    UpgradeStatus,
 )
 
 _log = logging.getLogger("server.autopilot")
@@ -45,6 +48,8 @@ STATS_TIMEOUT_S = 1.8
 
 It is shorter than ``HEALTH_S``, so that polling rounds do not overlap.
 """
+WARNING_DELAY_S = 10.0
+"""Seconds before a warning is logged, which lets a new server register its metadata."""
 _SMALL_CLUSTER = 3
 """The number of Raft peers below which the leader does not update its own address."""
 
@@ -90,7 +95,14 @@ class Autopilot:
         self._started_s = 0.0
         self._round = 0
         self._stats: dict[str, RaftStats] = {}
+        self._polled_at = RaftStats()
+        """The leader's log position when the current polling round began.
+
+        Followers are compared with it, so that writes during a poll are not lag.
+        """
         self._health = AutopilotHealth()
+        self._warnings: dict[str, float | None] = {}
+        """The time at which each warning appeared, or ``None`` once it is logged."""
 
     # -- lifecycle and membership events
 
@@ -115,6 +127,7 @@ class Autopilot:
         self._generation += 1
         self._round += 1
         self._stats.clear()
+        self._warnings.clear()
         self._health = AutopilotHealth()
 
     @property
@@ -255,7 +268,7 @@ class Autopilot:
             self._drop(duplicate.id)
         self.changes.add(
             f"add {server.id} {server.address}",
-            partial(_with_newcomer, server=server),
+            partial(rules.with_newcomer, server=server),
         )
 
     def remove_server(self, server_id: str) -> None:
@@ -300,6 +313,7 @@ class Autopilot:
         """
         self._schedule("health", HEALTH_S, self._poll_peers)
         self._round += 1
+        self._polled_at = raft_stats(self._server.log)
         members = self.servers()
         own = self._server.options.node_id
         pending: list[tuple[str, Future[Reply]]] = []
@@ -361,12 +375,47 @@ class Autopilot:
             )
             for peer in log.configuration.servers
         ]
-        self._health = AutopilotHealth(
-            healthy=bool(servers) and all(server.healthy for server in servers),
-            failure_tolerance=rules.failure_tolerance(servers),
-            servers=servers,
-        )
-        self._promote(members, now_ns)
+        config = self.config
+        led_ns = (self._server.now() - self._started_s) * 1e9
+        views = [
+            rules.observe(
+                server,
+                members.get(server.id),
+                self._node_meta(server.id),
+                config,
+                now_ns,
+                is_new_leader=led_ns < config.server_stabilization_time,
+            )
+            for server in servers
+        ]
+        planned = plan(views, config)
+        previous, self._health = self._health, report(servers, views, config, planned)
+        self._log_upgrade(previous)
+        self._log_warnings(self._health.warnings)
+        # A queued change would make the plan outdated before it is applied.
+        if self.changes.is_idle:
+            self._apply(planned, {server.id: server for server in servers})
+
+    def _node_meta(self, server_id: str) -> dict[str, str]:
+        node = self._server.state.get_node_by_id(server_id)
+        return {} if node is None else node.meta or {}
+
+    def _log_upgrade(self, previous: AutopilotHealth) -> None:
+        upgrade = self._health.upgrade
+        if upgrade.status != (previous.upgrade.status or UpgradeStatus.IDLE):
+            _log.info(
+                "upgrade status changed: status=%s target_version=%s",
+                upgrade.status,
+                upgrade.target_version,
+            )
+
+    def _log_warnings(self, warnings: Sequence[str]) -> None:
+        now = self._server.now()
+        self._warnings = {text: self._warnings.get(text, now) for text in warnings}
+        for text, since in self._warnings.items():
+            if since is not None and now - since >= WARNING_DELAY_S:
+                _log.warning("%s", text)
+                self._warnings[text] = None
 
     def _server_health(
         self,
@@ -381,7 +430,7 @@ class Autopilot:
         status = Status.NONE if member is None else member.status
         heartbeat_ns = int(self._server.options.heartbeat_s * 1e9)
         healthy = rules.is_healthy(
-            self.config, status, stats, mine, heartbeat_ns=heartbeat_ns
+            self.config, status, stats, self._polled_at, heartbeat_ns=heartbeat_ns
         )
         since = now_ns
         if before is not None and before.healthy == healthy:
@@ -403,18 +452,42 @@ class Autopilot:
             stable_since=since,
         )
 
-    def _promote(self, members: dict[str, ServerMember], now_ns: int) -> None:
-        stable_ns = self.config.server_stabilization_time
-        if (self._server.now() - self._started_s) * 1e9 < stable_ns:
-            stable_ns = 0  # a forming cluster need not wait
-        replicas = frozenset(s.id for s in members.values() if s.read_replica)
-        for server_id in rules.promotions(
-            self._health.servers, replicas, now_ns, stable_ns
+    # -- voters
+
+    def _apply(self, planned: Plan, servers: dict[str, ServerHealth]) -> None:
+        for verb, suffrage, ids in (
+            ("Demoting", NONVOTER, planned.demote_dead),
+            ("Promoting", VOTER, planned.promote),
+            ("Demoting", NONVOTER, planned.demote),
         ):
-            _log.info("Promoting server: id=%s", server_id)
-            self.changes.add(
-                f"promote {server_id}", partial(_promoted, server_id=server_id)
-            )
+            for server_id in ids:
+                server = servers[server_id]
+                _log.info(
+                    "%s server: id=%s address=%s name=%s",
+                    verb,
+                    server_id,
+                    server.address,
+                    server.name,
+                )
+                self.changes.add(
+                    f"{'promote' if suffrage == VOTER else 'demote'} {server_id}",
+                    partial(
+                        rules.with_suffrage, server_id=server_id, suffrage=suffrage
+                    ),
+                )
+        if planned.leader:
+            self._transfer_leadership(servers[planned.leader])
+
+    def _transfer_leadership(self, server: ServerHealth) -> None:
+        _log.info(
+            "Transferring leadership to new server: id=%s address=%s",
+            server.id,
+            server.address,
+        )
+        try:
+            self._server.log.transfer_leadership(server.id)
+        except ConsulError as error:
+            _log.warning('failed to transfer leadership: error="%s"', error)
 
     # -- dead servers
 
@@ -457,11 +530,3 @@ class Autopilot:
         """Add a live server that is still missing from the Raft configuration."""
         if self._server.log.configuration.get(member.id) is None:
             self._ensure_peer(member)
-
-
-def _with_newcomer(configuration: Configuration, server: ServerMember) -> Configuration:
-    return rules.with_newcomer(configuration, server)
-
-
-def _promoted(configuration: Configuration, server_id: str) -> Configuration:
-    return rules.promoted(configuration, server_id)

@@ -1,6 +1,6 @@
-"""Autopilot's decisions as pure functions: server health, promotion and removal.
+"""Autopilot's decisions as pure functions: server health, addition and removal.
 
-Durations are in nanoseconds.
+``autopilot_plan.py`` decides which servers vote. Durations are in nanoseconds.
 """
 
 from __future__ import annotations
@@ -9,11 +9,25 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from pyconsul.endpoints.leader.autopilot_plan import ServerView
 from pyconsul.endpoints.leader.gossip_pools import ServerMember
+from pyconsul.endpoints.leader.server_versions import parse_version
 from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer
 from pyconsul.serf.member import Status
-from pyconsul.types.durations import DurationError, parse_duration
+from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.operator import AutopilotConfig, RaftStats, ServerHealth
+
+MIN_UNHEALTHY_NS = 5 * SECOND
+"""The shortest time for which a live voter is unhealthy before it can be replaced.
+
+It spans several polls, so that one failed poll never changes the voters.
+"""
+NODE_META_WAIT_NS = 30 * SECOND
+"""How long a promotion waits for a new server's zone and version.
+
+They are node metadata, which reaches the catalog after the server has joined. An agent
+whose token lacks ``node:write`` never registers its metadata.
+"""
 
 
 def contact_ns(text: str) -> int:
@@ -59,24 +73,41 @@ def failure_tolerance(servers: Iterable[ServerHealth]) -> int:
     return max(0, sum(server.healthy for server in voters) - quorum)
 
 
-def promotions(
-    servers: Iterable[ServerHealth],
-    replicas: frozenset[str],
+def observe(
+    health: ServerHealth,
+    member: ServerMember | None,
+    meta: Mapping[str, str],
+    config: AutopilotConfig,
     now_ns: int,
-    stable_ns: int,
-) -> list[str]:
-    """Return the IDs of the non-voting servers that can be promoted to voters.
+    *,
+    is_new_leader: bool,
+) -> ServerView:
+    """Return the planner's view of a server, whose node metadata is ``meta``.
 
-    A server must have been healthy for ``stable_ns`` and must not be a read replica.
+    A new leader does not know for how long a server has been healthy. It does not wait
+    for the stabilization time, so that a forming cluster gets its voters quickly.
     """
-    return [
-        server.id
-        for server in servers
-        if not server.voter
-        and server.healthy
-        and server.id not in replicas
-        and now_ns - server.stable_since >= stable_ns
-    ]
+    zone_tag, version_tag = config.redundancy_zone_tag, config.upgrade_version_tag
+    unchanged_ns = now_ns - health.stable_since
+    wait_ns = 0 if is_new_leader else config.server_stabilization_time
+    if (zone_tag or version_tag) and not meta:
+        wait_ns = max(wait_ns, NODE_META_WAIT_NS)
+    has_failed = member is None or member.status != Status.ALIVE
+    is_stuck = unchanged_ns >= max(config.server_stabilization_time, MIN_UNHEALTHY_NS)
+    version = meta.get(version_tag, "") if version_tag else health.pyconsul
+    return ServerView(
+        id=health.id,
+        name=health.name,
+        voter=health.voter,
+        leader=health.leader,
+        healthy=health.healthy,
+        stable=health.healthy and unchanged_ns >= wait_ns,
+        dead=not (health.leader or health.healthy) and (has_failed or is_stuck),
+        read_replica=member is not None and member.read_replica,
+        zone=meta.get(zone_tag, "") if zone_tag else "",
+        version=parse_version(version),
+        bootstrap_expect=0 if member is None else member.expect,
+    )
 
 
 class Removals(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,13 +209,14 @@ def with_newcomer(configuration: Configuration, server: ServerMember) -> Configu
     return configuration.with_server(moved)
 
 
-def promoted(configuration: Configuration, server_id: str) -> Configuration:
-    """Return the Raft configuration with this server promoted to voter."""
+def with_suffrage(
+    configuration: Configuration, server_id: str, suffrage: int
+) -> Configuration:
+    """Return the Raft configuration with this server promoted or demoted."""
     known = configuration.get(server_id)
-    if known is None or known.suffrage == VOTER:
+    if known is None:
         return configuration
-    voter = Peer(id=known.id, address=known.address, suffrage=VOTER)
-    return configuration.with_server(voter)
+    return configuration.with_server(msgspec.structs.replace(known, suffrage=suffrage))
 
 
 def by_id(servers: Sequence[ServerMember]) -> dict[str, ServerMember]:

@@ -25,6 +25,11 @@ class RaftChanges:
         self._waiting: dict[str, Change] = {}
         self._running = ""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no change is queued or in progress."""
+        return not (self._waiting or self._running)
+
     def add(self, what: str, change: Change) -> None:
         """Queue a Raft configuration change.
 

@@ -13,6 +13,7 @@ from pyconsul.acl.permissions import (
     requires,
 )
 from pyconsul.calls.watch import await_call
+from pyconsul.http.bodies.autopilot_state import state_view
 from pyconsul.http.bodies.decoding import (
     BOOL,
     DURATION,
@@ -28,7 +29,6 @@ from pyconsul.http.bodies.encoding import (
     encode,
     json_response,
     pretty,
-    sorted_map,
     wants_pretty,
 )
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
@@ -49,12 +49,10 @@ from pyconsul.types.operator import (
     AutopilotConfig,
     AutopilotHealth,
     AutopilotSetConfigRequest,
-    AutopilotState,
     RaftRemovePeerRequest,
     RaftTransferLeaderRequest,
     ReplicationStatus,
     ServerHealth,
-    ServerState,
     autopilot_state,
 )
 
@@ -377,40 +375,3 @@ def server_states(request: Request) -> HandlerResult:
         return json_response(request, state_view(state))
 
     return asyncio.get_running_loop().create_task(both())
-
-
-def state_view(state: AutopilotState) -> dict[str, Any]:
-    """Return the Autopilot state's API representation."""
-    replicas = [one.health.id for one in state.servers if one.read_replica]
-    view: dict[str, Any] = {
-        "Healthy": state.healthy,
-        "FailureTolerance": state.failure_tolerance,
-        # Without redundancy zones there are no standby servers.
-        "OptimisticFailureTolerance": state.failure_tolerance,
-        "Servers": {one.health.id: _server_view(one) for one in state.servers},
-        "Leader": state.leader,
-        "Voters": state.voters,
-    }
-    if replicas:
-        view["ReadReplicas"] = replicas
-    return view
-
-
-def _server_view(state: ServerState) -> dict[str, Any]:
-    health = state.health
-    return {
-        "ID": health.id,
-        "Name": health.name,
-        "Address": health.address,
-        "NodeStatus": health.serf_text,
-        "Version": health.version,
-        "LastContact": format_duration(health.last_contact),
-        "LastTerm": health.last_term,
-        "LastIndex": health.last_index,
-        "Healthy": health.healthy,
-        "StableSince": time_text(health.stable_since),
-        "ReadReplica": state.read_replica,
-        "Status": health.raft_text,
-        "Meta": sorted_map(state.meta),
-        "NodeType": state.node_type,
-    }

@@ -1,4 +1,4 @@
-"""``pyconsul operator``: Raft peers, autopilot and replication status."""
+"""``pyconsul operator``: Raft peers, autopilot settings and replication status."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.commands.operator.autopilot_state import go_text, hint_at_upgrade
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import STATES, line, print_json, table
 from pyconsul_client.commandline import BOOL, DURATION, UINT, Flag, explained
@@ -20,7 +21,6 @@ _PEERS = "/v1/operator/raft/configuration"
 _PEER = "/v1/operator/raft/peer"
 _TRANSFER = "/v1/operator/raft/transfer-leader"
 _CONFIG = "/v1/operator/autopilot/configuration"
-_STATE = "/v1/operator/autopilot/state"
 _REPLICATION = "/v1/operator/replication"
 _MAX = (1 << 63) - 1
 
@@ -44,7 +44,7 @@ def _list_peers(flags: Flags) -> int:
                 str(server.get("ID")),
                 str(server.get("Address")),
                 state,
-                _text(server.get("Voter")),
+                go_text(server.get("Voter")),
                 str(server.get("ProtocolVersion") or "<=1"),
                 str(server.get("LastIndex") or "-"),
                 _lag(server, leader),
@@ -53,6 +53,8 @@ def _list_peers(flags: Flags) -> int:
     # Scripts parse this table, so the columns of newer Consul versions are opt-in.
     width = None if flags.switch("detailed") else len(head)
     table([row[:width] for row in rows], {3: STATES})
+    if not all(server.get("Voter") for server in servers):
+        hint_at_upgrade(flags)
     return 0
 
 
@@ -63,11 +65,6 @@ def _lag(server: Record, leader: Record | None) -> str:
         return "-"
     count = max(cast("int", newest) - cast("int", own), 0)
     return f"{count} commit{'' if count == 1 else 's'}"
-
-
-def _text(value: object) -> str:
-    """Format a value as Go does, with lowercase booleans."""
-    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 _PEER_FLAGS = (
@@ -119,11 +116,11 @@ def _get_config(flags: Flags) -> int:
     if wants_json(flags):
         return print_json(config)
     for name in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs"):
-        line(f"{name} = {_text(config.get(name))}")
+        line(f"{name} = {go_text(config.get(name))}")
     for name in ("MinQuorum", "ServerStabilizationTime"):
-        line(f"{name} = {_text(config.get(name))}")
+        line(f"{name} = {go_text(config.get(name))}")
     line(f'RedundancyZoneTag = "{config.get("RedundancyZoneTag")}"')
-    line(f"DisableUpgradeMigration = {_text(config.get('DisableUpgradeMigration'))}")
+    line(f"DisableUpgradeMigration = {go_text(config.get('DisableUpgradeMigration'))}")
     line(f'UpgradeVersionTag = "{config.get("UpgradeVersionTag")}"')
     return 0
 
@@ -201,57 +198,6 @@ def _set_config(flags: Flags) -> int:
     return 0
 
 
-def _state(flags: Flags) -> int:
-    failing = "Error querying Autopilot state"
-    state = AgentClient(flags).get(_STATE, failing=failing).record() or {}
-    if wants_json(flags):
-        return print_json(state)
-    _show_state(state)
-    return 0
-
-
-def _show_state(state: Record) -> None:
-    for label, name in (
-        ("Healthy", "Healthy"),
-        ("Failure Tolerance", "FailureTolerance"),
-        ("Optimistic Failure Tolerance", "OptimisticFailureTolerance"),
-        ("Leader", "Leader"),
-    ):
-        line(f"{label + ':':<30}{_text(state.get(name))}")
-    for label, name in (("Voters", "Voters"), ("Read Replicas", "ReadReplicas")):
-        ids = cast("list[str]", state.get(name) or [])
-        if ids:
-            line(f"{label}:")
-            for server_id in ids:
-                line(f"   {server_id}")
-    line("Servers:")
-    servers = cast("dict[str, Record]", state.get("Servers") or {})
-    for server_id in sorted(servers):
-        line(f"   {server_id}")
-        _show_server(servers[server_id])
-
-
-def _show_server(server: Record) -> None:
-    for label, name in (
-        ("Name", "Name"),
-        ("Address", "Address"),
-        ("Version", "Version"),
-        ("Status", "Status"),
-        ("Node Type", "NodeType"),
-        ("Node Status", "NodeStatus"),
-        ("Healthy", "Healthy"),
-        ("Last Contact", "LastContact"),
-        ("Last Term", "LastTerm"),
-        ("Last Index", "LastIndex"),
-    ):
-        line(f"      {label + ':':<17}{_text(server.get(name))}")
-    meta = cast("dict[str, str] | None", server.get("Meta"))
-    if meta:
-        line("      Meta")
-        for key, value in sorted(meta.items()):
-            line(f'         "{key}": "{value}"')
-
-
 def _replication(flags: Flags) -> int:
     failing = "Error querying replication status"
     found = AgentClient(flags).get(_REPLICATION, failing=failing).record() or {}
@@ -307,13 +253,6 @@ SET_CONFIG = Command(
     _set_config,
     _CONFIG_FLAGS,
     server=True,
-)
-STATE = Command(
-    "Usage: pyconsul operator autopilot state [options]\n\n"
-    "  Prints the health and status of each server, as tracked by autopilot.",
-    _state,
-    server=True,
-    listing=True,
 )
 REPLICATION = Command(
     "Usage: pyconsul operator replication [options]\n\n"

@@ -341,9 +341,7 @@ def _health_from_plain(plain: Any) -> AutopilotHealth:
     held = as_map(plain, "reply")
     servers = items(held.get("Servers"), "Servers", _server_health)
     bare = from_plain({**held, "Servers": None}, AutopilotHealth)
-    return AutopilotHealth(
-        healthy=bare.healthy, failure_tolerance=bare.failure_tolerance, servers=servers
-    )
+    return replace(bare, servers=servers)
 
 
 def _server_health(plain: Any) -> ServerHealth:
@@ -354,9 +352,8 @@ def _server_health(plain: Any) -> ServerHealth:
 
 def _state_to_plain(state: AutopilotState) -> Plain:
     return {
+        **to_plain(replace(state, servers=[])),
         "Ext": None,
-        "FailureTolerance": state.failure_tolerance,
-        "Healthy": state.healthy,
         "Leader": state.leader,
         "Servers": {one.health.id: _server_to_plain(one) for one in state.servers},
         "Voters": state.voters,
@@ -382,6 +379,13 @@ def _server_to_plain(state: ServerState) -> Plain:
             "NodeType": state.node_type,
             "RaftVersion": 3,
             "Version": health.version,
+            # Consul ignores the remaining fields.
+            "IsTargetVersion": health.is_target_version,
+            "Pyconsul": health.pyconsul,
+            "ReadReplica": health.read_replica,
+            "RedundancyZone": health.redundancy_zone,
+            "UpgradeVersion": health.upgrade_version,
+            "ZoneNodeType": health.zone_node_type,
         },
         "State": health.raft_text,
         "Stats": {

@@ -1,0 +1,257 @@
+"""Autopilot's planner, a pure function that decides which servers vote.
+
+``plan`` chooses the set of voters that the cluster should have, and returns the next
+changes towards that set. It keeps no state between passes, so a new leader continues
+where the previous leader stopped. These rules hold for every plan:
+
+- A dead voter is demoted before its replacement is promoted. In the opposite order,
+  three voters would become four with a quorum of three, and one more failure would
+  stop the cluster.
+- A live voter is demoted only when all the voters that remain are healthy.
+- The leader is never demoted. It transfers leadership, and the next leader demotes it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+import msgspec
+
+from pyconsul.endpoints.leader.server_versions import Version
+from pyconsul.types.operator import AutopilotConfig, UpgradeStatus
+
+MIN_VOTERS = 3
+"""The smallest number of voters that tolerates a failure.
+
+Autopilot never demotes live voters below this number, except for read replicas.
+"""
+
+
+class ServerView(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about one Raft peer that the planner uses."""
+
+    id: str
+    name: str = ""
+    voter: bool = False
+    leader: bool = False
+    healthy: bool = True
+    stable: bool = True
+    """Whether the server has been healthy for long enough to be promoted."""
+    dead: bool = False
+    """Whether the server has failed, or has been unhealthy for too long."""
+    read_replica: bool = False
+    zone: str = ""
+    version: Version | None = None
+    """A server without a version takes no part in an upgrade migration."""
+    bootstrap_expect: int = 0
+
+    @property
+    def can_vote(self) -> bool:
+        """Whether the server can keep its vote or be promoted now."""
+        return not (self.dead or self.read_replica) and (self.voter or self.stable)
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """The servers that should vote, by ID."""
+
+    voters: frozenset[str]
+    extra_voters: frozenset[str] = frozenset()
+    """The voters that are not the first voter of their redundancy zone."""
+    needed: int = 0
+    """The number of new servers that an upgrade migration requires."""
+    waiting_zones: tuple[str, ...] = ()
+    """The redundancy zones that have old servers but no stable new server."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes of one autopilot pass, to be applied in the order of the fields.
+
+    Only ``demote_dead`` and ``promote`` occur together in one plan.
+    """
+
+    demote_dead: tuple[str, ...] = ()
+    promote: tuple[str, ...] = ()
+    demote: tuple[str, ...] = ()
+    leader: str = ""
+    """The ID of the server to transfer leadership to, if any."""
+    status: UpgradeStatus = UpgradeStatus.IDLE
+    selection: Selection
+
+
+def plan(servers: Sequence[ServerView], config: AutopilotConfig) -> Plan:
+    """Return the next changes to the voters, and the status of an upgrade."""
+    capable = [one for one in servers if not one.read_replica]
+    newest = target_version(capable)
+    old = frozenset(
+        one.id
+        for one in capable
+        if not config.disable_upgrade_migration and is_older(one, newest)
+    )
+    select = _select_by_zone if has_zones(servers) else _select
+    selection = select(capable, newest, old, config.min_quorum)
+    changes = _next_changes(servers, selection, newest)
+    status = UpgradeStatus.DISABLED
+    if not config.disable_upgrade_migration:
+        status = _status(servers, changes, old)
+    return msgspec.structs.replace(changes, status=status)
+
+
+def target_version(servers: Sequence[ServerView]) -> Version | None:
+    """Return the highest version among the servers that are not dead."""
+    versions = (one.version for one in servers if one.version and not one.dead)
+    return max(versions, default=None)
+
+
+def is_older(server: ServerView, version: Version | None) -> bool:
+    """Return whether the server has a version, and that version is lower."""
+    return bool(server.version and version and server.version < version)
+
+
+def has_zones(servers: Sequence[ServerView]) -> bool:
+    """Return whether any server that could vote is in a redundancy zone."""
+    return any(one.zone and not one.read_replica for one in servers)
+
+
+def _select(
+    servers: Sequence[ServerView],
+    newest: Version | None,
+    old: frozenset[str],
+    min_quorum: int,
+) -> Selection:
+    """Choose the voters of a cluster without redundancy zones."""
+    usable = [one for one in servers if one.can_vote]
+    new = [one for one in servers if one.version == newest]
+    # The Raft configuration does not record how many voters the cluster had before a
+    # server was removed for a restart, so the settings provide a lower bound.
+    needed = max(
+        sum(one.voter and (one.id in old or not old) for one in servers),
+        max((one.bootstrap_expect for one in new), default=0),
+        min_quorum,
+        MIN_VOTERS,
+    )
+    if old and sum(one.can_vote for one in new) >= needed:
+        successors = frozenset(one.id for one in usable) - old
+        return Selection(voters=successors, needed=needed)
+    chosen = {one.id for one in usable if one.voter or not old or not one.version}
+    waiting = [one for one in usable if one.id not in chosen]
+    for one in sorted(waiting, key=lambda one: (one.id in old, one.id)):
+        # A server that fills a gap is a replacement, as in an in-place upgrade. With
+        # an even number of voters, one more voter raises the failure tolerance.
+        if len(chosen) < needed or len(chosen) % 2 == 0:
+            chosen.add(one.id)
+    chosen.update(one.id for one in servers if one.voter)
+    return Selection(voters=frozenset(chosen), needed=needed)
+
+
+def _select_by_zone(
+    servers: Sequence[ServerView],
+    newest: Version | None,
+    old: frozenset[str],
+    min_quorum: int,
+) -> Selection:
+    """Choose one voter per redundancy zone, and extra voters for missing zones."""
+    usable = [one for one in servers if one.can_vote]
+    needed = max(len({_zone_key(one) for one in servers}), min_quorum, MIN_VOTERS)
+    waiting_zones = {one.zone for one in usable if one.zone and one.id in old}
+    waiting_zones -= {one.zone for one in usable if one.version == newest}
+    current = next((one.version for one in servers if one.leader), None)
+
+    def rank(one: ServerView) -> tuple[bool, ...]:
+        is_replaced = one.id in old and not waiting_zones
+        return is_replaced, not one.leader, not one.voter, one.version != current
+
+    ranked = sorted(usable, key=lambda one: (rank(one), one.id))
+    first: dict[tuple[str, str], str] = {}
+    for one in ranked:
+        first.setdefault(_zone_key(one), one.id)
+    chosen = set(first.values())
+    standbys = [one for one in ranked if one.id not in chosen]
+    extra: set[str] = set()
+    extra_by_zone = Counter[str]()
+    while standbys and len(chosen) < needed:
+        one = min(standbys, key=lambda one: (rank(one), extra_by_zone[one.zone]))
+        standbys.remove(one)
+        extra_by_zone[one.zone] += 1
+        extra.add(one.id)
+        chosen.add(one.id)
+    if len(chosen) < needed:
+        # A dead voter without a replacement keeps its vote, because it might return.
+        chosen.update(one.id for one in servers if one.voter)
+    return Selection(
+        voters=frozenset(chosen),
+        extra_voters=frozenset(extra),
+        needed=needed,
+        waiting_zones=tuple(sorted(waiting_zones)),
+    )
+
+
+def _zone_key(server: ServerView) -> tuple[str, str]:
+    """Return a key for the server's zone; a server without a zone is its own zone."""
+    return (server.zone, "") if server.zone else ("", server.id)
+
+
+def _next_changes(
+    servers: Sequence[ServerView], selection: Selection, newest: Version | None
+) -> Plan:
+    wanted = selection.voters
+    voters = [one for one in servers if one.voter]
+    # Without a healthy majority, the quorum depends on a server that looks dead.
+    has_majority = 2 * sum(one.healthy for one in voters) > len(voters)
+    dead = [one.id for one in voters if one.dead and has_majority]
+    unwanted_dead = [one for one in dead if one not in wanted]
+    promote = tuple(one.id for one in servers if one.id in wanted and not one.voter)
+    if promote:
+        replaced = sorted(dead, key=wanted.__contains__)[: len(promote)]
+        return Plan(demote_dead=tuple(replaced), promote=promote, selection=selection)
+    if unwanted_dead:
+        return Plan(demote_dead=tuple(unwanted_dead), selection=selection)
+    remaining = [one for one in voters if one.id in wanted]
+    surplus = [one for one in voters if one.id not in wanted]
+    if not (surplus and remaining and all(one.healthy for one in remaining)):
+        return Plan(selection=selection)
+    followers = [one for one in surplus if not one.leader]
+    if followers:
+        followers.sort(key=lambda one: one.healthy)
+        return Plan(demote=tuple(one.id for one in followers), selection=selection)
+    successor = min(remaining, key=lambda one: (one.version != newest, one.id))
+    return Plan(leader=successor.id, selection=selection)
+
+
+def _status(
+    servers: Sequence[ServerView], changes: Plan, old: frozenset[str]
+) -> UpgradeStatus:
+    target = target_version(servers)
+    older = [one for one in servers if is_older(one, target)]
+    if not older:
+        return UpgradeStatus.IDLE
+    selection = changes.selection
+    wanted = [one for one in servers if one.id in selection.voters]
+    if any(is_older(one, target) or not one.healthy for one in wanted) or (
+        old and len(wanted) < selection.needed
+    ):
+        return UpgradeStatus.AWAIT_NEW_VOTERS
+    if changes.promote:
+        return UpgradeStatus.PROMOTING
+    if changes.leader:
+        return UpgradeStatus.LEADER_TRANSFER
+    if any(one.voter for one in older):
+        return UpgradeStatus.DEMOTING
+    if missing_successors(servers):
+        return UpgradeStatus.AWAIT_NEW_SERVERS
+    return UpgradeStatus.AWAIT_SERVER_REMOVAL
+
+
+def missing_successors(servers: Sequence[ServerView]) -> Counter[str]:
+    """Count the old standbys and read replicas that have no new counterpart yet.
+
+    The keys are zone names, and the empty string for read replicas.
+    """
+    target = target_version(servers)
+    old, new = Counter[str](), Counter[str]()
+    for one in servers:
+        if one.read_replica or one.zone:
+            group = "" if one.read_replica else one.zone
+            old[group] += is_older(one, target) and not one.dead
+            new[group] += one.version == target and one.healthy
+    return old - new
