@@ -129,6 +129,8 @@ class PageRequest:
     if the page is rendered for the page cache.
     """
     has_leader: bool = True
+    max_age_s: float | None = None
+    """Seconds until the page is stale. A page sets it if its data cannot be watched."""
 
     # -- data
 

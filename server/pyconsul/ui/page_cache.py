@@ -138,6 +138,7 @@ class CachedPage(CacheEntry):
         self._idle_since = 0.0
         self._task: Task[None] | None = None
         self._render_timer: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._due = 0.0
         self._version = Version()
         """Detects changes to the data that the latest render used, starting from the
@@ -267,6 +268,8 @@ class CachedPage(CacheEntry):
         # Only local reads have watch cells, so only they are valid until a cell fires.
         is_local = bool(visit.replies) and all(one.cells for _, _, one in visit.replies)
         self._is_fresh = is_local and not self._strict
+        if visit.max_age_s is not None:
+            self._expiry_timer = self._loop.call_later(visit.max_age_s, self._on_change)
         if self._version.fired:
             self._on_change()  # The data changed during the render.
         if self._waiters:
@@ -291,6 +294,9 @@ class CachedPage(CacheEntry):
     def _unwatch(self) -> None:
         self._is_fresh = False
         self._version.release()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+            self._expiry_timer = None
         calls, self._calls = self._calls, []
         for call in calls:
             call.cancel()

@@ -18,6 +18,8 @@ from pyconsul.types.operator import (
     AutopilotConfig,
     AutopilotHealth,
     RaftTransferLeaderRequest,
+    autopilot_state,
+    zone_failure_tolerance,
 )
 from pyconsul.ui.editors.common import attempt
 from pyconsul.ui.forms import Form
@@ -25,6 +27,8 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 
 READ, WRITE = 'operator = "read"', 'operator = "write"'
 _SOON_S = 30 * 86400
+_MAX_AGE_S = 5.0
+"""Promotions and the upgrade status change without notifying any blocking query."""
 
 
 async def view(visit: PageRequest) -> Outcome:
@@ -33,11 +37,13 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
+    visit.max_age_s = _MAX_AGE_S
     raft: RaftConfiguration = await visit.read(
         "Operator.RaftGetConfiguration", EmptyRequest, rule=READ, follow=False
     )
+    # Only the leader has autopilot's report, so a stale read would be empty.
     health = await visit.read_or(
-        AutopilotHealth(), "Operator.ServerHealth", follow=False
+        AutopilotHealth(), "Operator.ServerHealth", follow=False, allow_stale=False
     )
     # The calls above do not block, so watch the servers' health checks for updates.
     await visit.read_or(
@@ -63,6 +69,8 @@ async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
             "versions": sorted(
                 {one.version_text for one in health.servers if one.version}
             ),
+            "autopilot": autopilot_state(health, ()),
+            "zone_tolerance": zone_failure_tolerance,
             "settings": settings,
             "roots": sorted(roots.roots or (), key=lambda one: not one.active),
             "soon": _SOON_S,

@@ -34,7 +34,9 @@ async def view(visit: PageRequest) -> Outcome:
     listed: Sequence[Row] = await visit.read("Catalog.ListNodes")
     known = await ages(visit)
     no_health: AutopilotHealth | None = None
-    servers = await visit.read_or(no_health, "Operator.ServerHealth", follow=False)
+    servers = await visit.read_or(
+        no_health, "Operator.ServerHealth", follow=False, allow_stale=False
+    )
     no_coordinates: Sequence[Coordinate] = ()
     coordinates = await visit.read_or(
         no_coordinates, "Coordinate.ListNodes", follow=False
