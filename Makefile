@@ -3,6 +3,7 @@
 #   make demo-wan   DNS fails over to a second datacenter
 #   make demo-mesh  an intention allows a request, then denies it
 #   make demo-vault an application gets a rotated credential from Vault
+#   make demo-upgrade  autopilot replaces three servers under write load
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   end-to-end, interop and cluster conformance tests
@@ -27,7 +28,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 	--durations-min 2 $(ARGS)
 
 .DEFAULT_GOAL := test
-.PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
+.PHONY: demo demo-wan demo-mesh demo-vault demo-upgrade demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs docs-site \
 	bench bench-production bench-fleet bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-gossip bench-stalls soak clean
 
@@ -52,6 +53,9 @@ demo-mesh: $(VENV)/.runtime
 
 demo-vault: $(VENV)/.runtime
 	$(BIN)/python demo/vault.py
+
+demo-upgrade: $(VENV)/.runtime
+	$(BIN)/python demo/upgrade.py
 
 demo-ui: $(VENV)/.runtime
 	$(BIN)/python demo/ui.py
@@ -116,6 +120,7 @@ soak: $(VENV)/.dev
 	$(BIN)/python tests/simulation/soak_doors.py
 	$(BIN)/python tests/simulation/acl_writes.py
 	FEED_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/net/test_net_subscription_feed.py
+	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
 
