@@ -219,7 +219,7 @@ def test_catalog_entries_that_another_agent_will_remove(plain):
     assert found == ("warning", ["s2"])
 
 
-def test_old_and_failing_backups(plain):
+def test_old_failing_and_recent_backups(plain, tmp_path):
     client = plain.clients[0]
 
     def register(age_s, status):
@@ -233,11 +233,12 @@ def test_old_and_failing_backups(plain):
     assert until_found(plain, "backup", "is 3 hours old") == ("warning", [])
     assert until_found(plain, "backup", "is failing") == ("warning", ["c1"])
     client.put("/v1/agent/service/deregister/backups")
-    register(1.5 * 3600, "passing")
     address = f"{client.address}:8500"
-    eventually(lambda: doctor(address, only("backup"))["Status"], "ok".__eq__)
-    output = doctor(address, only("backup"), "-max-backup-age=1h")
-    assert finding(output, "backup", "is 90 minutes old") == ("warning", [])
+    words = f"-m pyconsul.cli.main snapshot agent -http-addr={address} -local-path=."
+    with running(tmp_path / "backup.log", sys.executable, *words.split()):
+        eventually(lambda: doctor(address, only("backup"))["Status"], "ok".__eq__)
+        output = doctor(address, only("backup"), "-max-backup-age=1ms")
+    assert finding(output, "backup", "seconds old") == ("warning", [])
 
 
 def test_a_limit_that_is_nearly_reached(plain):
