@@ -47,8 +47,16 @@ SCHEMA: dict[str, Any] = json.loads((DATA / "rpc-schema.json").read_text())
 UNKNOWN = {"KVS.Bogus"}
 AREAS = {"Area.Apply", "Area.Join", "Area.List", "Area.Members"}
 LATER = AREAS | {
+    "ACL.AdviceCheck",
+    "ACL.AdviceList",
+    "ACL.AdviceRead",
+    "ACL.AdviceReport",
+    "ACL.AdviceUses",
     "ACL.Explain",
+    "Catalog.VirtualIPForService",
     "Coordinate.RoundTrips",
+    "Intention.Advice",
+    "Intention.AdviceUses",
     "Internal.Changes",
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
