@@ -103,11 +103,6 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> tuple[Any, Any]:
         return await self.machine.tcp.connect(self, factory, host, port)
 
-    async def create_server(
-        self, factory: Any, host: Any = None, port: Any = None, **_: Any
-    ) -> Any:
-        return self.machine.tcp.listen(self, factory, host, port)
-
     def get_debug(self) -> bool:
         return False
 

@@ -26,7 +26,7 @@ Factory = Callable[[], Any]
 
 @dataclass
 class Listener:
-    """What ``create_server`` gives; closed with its process."""
+    """A listening port, which closes when its process ends."""
 
     loop: SimLoop
     factory: Factory
@@ -73,9 +73,10 @@ class Port:
         self.place = place
         self.host = host
 
-    def listen(self, loop: SimLoop, factory: Factory, host: str, port: int) -> Listener:
-        """Take connections."""
-        listener = Listener(loop, factory)
+    def listen(self, host: str, port: int, factory: Factory, _spawn: Any) -> Any:
+        """Accept connections, in place of the RPC server's listening socket."""
+        assert self.machine.loop is not None
+        listener = Listener(self.machine.loop, factory)
         self.tcp.listeners[host, port] = self, listener
         return listener
 

@@ -84,13 +84,17 @@ class Site:
         self.loop: SimLoop = self.machine.boot()
         self.wan: WanCaller
         self.machine.run(lambda: self._begin(rng))
+        self._start.result()  # Raises if the RPC server did not start.
 
     def _begin(self, rng: random.Random) -> None:
         pool = RpcPool(WAN_LIMITS)
         self.wan = WanCaller(pool, rng)
         pool.on_silent = self.wan.suspect
         server = RpcServer(self)
-        self.loop.create_task(server.start(self.node.host, RPC_PORT))
+        listen = self.machine.tcp.listen
+        self._start = self.loop.create_task(
+            server.start(self.node.host, RPC_PORT, listen=listen)
+        )
 
     def call(self, method: str, args: Any) -> Reply:
         """Answer what came over the RPC port."""

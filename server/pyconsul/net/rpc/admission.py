@@ -96,6 +96,10 @@ class Listener:
             accepted.close()  # The peer has already reset the connection.
 
 
+Listen = Callable[[str, int, Callable[[], asyncio.BaseProtocol], Spawn], Listener]
+"""Creates a listener from the arguments of ``Listener``."""
+
+
 class HandshakeQueue:
     """The connections that wait to start their TLS handshake.
 

@@ -23,7 +23,12 @@ from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.lib.tls_connection import Offload, TlsConnection, start_tls
 from pyconsul.lib.tls_errors import describe_handshake_error
-from pyconsul.net.rpc.admission import HandshakeQueue, Listener, PendingHandshake
+from pyconsul.net.rpc.admission import (
+    HandshakeQueue,
+    Listen,
+    Listener,
+    PendingHandshake,
+)
 from pyconsul.net.rpc.connections import (
     READER_LIMIT,
     CountedStreams,
@@ -170,8 +175,13 @@ class RpcServer:
         """The number of connections that wait to start their TLS handshake."""
         return len(self._server_handshakes) + len(self._client_handshakes)
 
-    async def start(self, host: str, port: int, *more_hosts: str) -> None:
-        """Listen on ``port`` at each host; raise ``StartError`` if binding fails."""
+    async def start(
+        self, host: str, port: int, *more_hosts: str, listen: Listen = Listener
+    ) -> None:
+        """Listen on ``port`` at each host; raise ``StartError`` if binding fails.
+
+        Simulations pass their own ``listen``, because they have no sockets.
+        """
         self._loop = asyncio.get_running_loop()
         # Thousands of agents can send together, such as after a broadcast.
         self._reads = RequestQueue(self._loop)
@@ -180,7 +190,7 @@ class RpcServer:
         self.service.requests = self.insecure_service.requests = requests
         for one in (host, *more_hosts):
             try:
-                server = Listener(one, port, lambda: _FirstByte(self), self._spawn)
+                server = listen(one, port, lambda: _FirstByte(self), self._spawn)
             except OSError as error:
                 for server in self._servers:
                     server.close()
