@@ -30,6 +30,7 @@ from pyconsul_client.tool.status import StatusServer
 HEARTBEAT_S = TTL_S / 3
 RETRY_S = 3.0
 """Seconds between attempts to reach the local agent."""
+RELEASE_ATTEMPTS = 10
 STEP_DOWN_S = 30.0
 """Seconds that the other instances get to take the lock after ``max_failures``."""
 PROBE_S = 3600.0
@@ -160,7 +161,7 @@ class _Daemon:
 
     async def _publish(self) -> None:
         await self._login.ensure_token()
-        alive = "passing", "Leader" if self._status.is_leader else "Standby"
+        alive = "passing", "The snapshot agent is running."
         if problems := self._problems():
             # A critical status would eventually deregister a running instance.
             alive = "warning", "\n".join(problems)
@@ -230,13 +231,22 @@ class _Daemon:
             self._stepped_down = False
 
     async def _release(self, session: str) -> None:
-        """Free the lock without waiting for the session's TTL, if a token expired."""
-        with contextlib.suppress(ClientError):
-            await self._login.ensure_token()
-            await Mutex(self._client.kv, self._config.snapshot.lock_key).release(
-                session
-            )
-            await self._client.session.destroy(session)
+        """Free a lock that was lost through an expired token or an agent restart.
+
+        Otherwise, no instance could take over before the session and the lock delay
+        had expired.
+        """
+        mutex = Mutex(self._client.kv, self._config.snapshot.lock_key)
+        for _ in range(RELEASE_ATTEMPTS):
+            try:
+                await self._login.ensure_token()
+                await mutex.release(session)
+                await self._client.session.destroy(session)
+                return
+            except ClientError as error:
+                if not error.retryable:
+                    return
+            await asyncio.sleep(RETRY_S)
 
     async def _lead(self) -> None:
         """Take backups until ``max_failures`` consecutive attempts have failed."""
