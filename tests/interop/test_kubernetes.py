@@ -1,12 +1,16 @@
-"""The auth method and cloud auto-join, against a real Kubernetes API server."""
+"""The auth method, cloud auto-join and the Helm chart, on a real Kubernetes API."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import json
+import os
+import re
+import shlex
 import ssl
 import subprocess
+import sys
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -15,6 +19,7 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from cluster import Namespaces
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -23,6 +28,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from foreign import eventually, needs, running
 from running_agent import RunningAgent, free_port
+from typed_docs import ROOT as CHECKOUT
+from typed_docs import blocks, typed
 
 from pyconsul.agent.join_providers import DiscoverError, discover, kubeconfig
 
@@ -285,3 +292,93 @@ def test_auto_join_finds_ready_pods(kubernetes, agents, tmp_path, monkeypatch):
     del cluster["certificate-authority-data"]
     file.write_text(json.dumps(config))
     assert "CERTIFICATE_VERIFY_FAILED" in found(f"kubeconfig={file}")
+
+
+@needs("helm", "kubectl")
+@pytest.mark.skipif(not Namespaces.possible(), reason="needs network namespaces")
+def test_the_helm_chart_installs_and_its_pods_would_form_a_cluster(
+    kubernetes, tmp_path
+):
+    cluster = {"server": kubernetes.url, "insecure-skip-tls-verify": True}
+    config = {
+        "current-context": "test",
+        "clusters": [{"name": "test", "cluster": cluster}],
+        "users": [{"name": "test", "user": {"token": ADMIN}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+    }
+    (tmp_path / "kubeconfig").write_text(json.dumps(config))
+    [(_, install)] = blocks("contrib/helm/pyconsul/README.md", "Install")
+    done = subprocess.run(
+        ["bash", "-ec", f"helm lint --strict contrib/helm/pyconsul\n{install}"],
+        cwd=CHECKOUT,
+        env={
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(tmp_path),
+            "KUBECONFIG": str(tmp_path / "kubeconfig"),
+            "IMAGE": "registry.test/pyconsul",
+        },
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Warning" not in done.stderr
+
+    def read(kind, name, group="/api/v1"):
+        return kubernetes.ask("GET", f"{group}/namespaces/pyconsul/{kind}/{name}")
+
+    servers = read("statefulsets", "pyconsul-server", "/apis/apps/v1")["spec"]
+    clients = read("daemonsets", "pyconsul-client", "/apis/apps/v1")["spec"]
+    budget = read("poddisruptionbudgets", "pyconsul-server", "/apis/policy/v1")["spec"]
+    assert (budget["maxUnavailable"], budget["selector"]) == (1, servers["selector"])
+    assert servers["replicas"] == 3
+    pods = [*[servers["template"]["spec"]] * 3, clients["template"]["spec"]]
+    text = "".join(
+        as_process(pod, tmp_path / f"pod{number}", f"127.0.0.{number}", read)
+        for number, pod in enumerate(pods, 1)
+    )
+    probe = shlex.join(pods[0]["containers"][0]["readinessProbe"]["exec"]["command"])
+    token = tmp_path / "pyconsul-secrets" / "keep" / "management.token"
+    text += f"""until_ok {probe}
+        export CONSUL_HTTP_ADDR=127.0.0.4:8500 CONSUL_HTTP_TOKEN_FILE={token}
+        until_ok sh -c '[ $(pyconsul catalog nodes | grep -c 127.0.0) = 4 ]'
+        pyconsul operator raft list-peers
+    """
+    done = typed(tmp_path, text)
+    logs = [path.read_text()[-1500:] for path in tmp_path.glob("pod*/log")]
+    assert done.returncode == 0, (done.stderr, *logs)
+    assert done.stdout.count("true") == 3
+
+
+def as_process(pod, folder, address, read):
+    """Write a pod's volumes into a folder, and return a command for its container.
+
+    All pods share one network namespace and have no cluster DNS, so the command
+    overrides the listening addresses, and the servers' name becomes an address.
+    """
+    [container] = pod["containers"]
+    volumes = {one["name"]: one for one in pod["volumes"]}
+    for mount in container["volumeMounts"]:
+        volume = volumes.get(mount["name"], {})
+        files = {}
+        if "configMap" in volume:
+            data = read("configmaps", volume["configMap"]["name"])["data"]
+            files = {name: text.encode() for name, text in data.items()}
+        elif "secret" in volume:
+            data = read("secrets", volume["secret"]["secretName"])["data"]
+            for item in volume["secret"]["items"]:
+                files[item["path"]] = base64.b64decode(data[item["key"]])
+        for name, content in files.items():
+            path = folder / mount["mountPath"].lstrip("/") / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(
+                content.replace(b"pyconsul-server.pyconsul.svc", b"127.0.0.1")
+            )
+    command = shlex.join([*container["command"], *container["args"]])
+    command = command.replace("/consul/", f"{folder}/consul/").replace(
+        "$(POD_IP)", address
+    )
+    command = re.sub(r"\$\((POD|NODE)_NAME\)", folder.name, command)
+    https = f'addresses {{ https = "{address}" }}'
+    own = f"-client={address} -retry-interval=1s -hcl='{https}'"
+    return f"{command} {own} > {folder}/log 2>&1 &\n"

@@ -20,17 +20,17 @@ UNIT = CONTRIB / "systemd" / "pyconsul.service"
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd")
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    text = UNIT.read_text().replace("/opt/pyconsul/bin/pyconsul", sys.executable)
-    copy = tmp_path / "pyconsul.service"
-    copy.write_text(text)
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
+    for unit in UNIT.parent.glob("*.service"):
+        text = re.sub(r"/opt/pyconsul/bin/\S+", sys.executable, unit.read_text())
+        (tmp_path / unit.name).write_text(text)
     done = subprocess.run(
-        ["systemd-analyze", "verify", "--man=no", str(copy)],
+        ["systemd-analyze", "verify", "--man=no", *tmp_path.iterdir()],
         capture_output=True,
         text=True,
         check=False,
     )
-    mine = [line for line in done.stderr.splitlines() if "pyconsul.service" in line]
+    mine = [line for line in done.stderr.splitlines() if "pyconsul" in line]
     assert mine == []
 
 
@@ -47,6 +47,9 @@ def test_the_unit_runs_a_command_that_exists() -> None:
     assert service["KillSignal"] == "SIGTERM"
     assert service["User"] != "root"
     assert service["Type"] == "notify"
+    code = service["SuccessExitStatus"]
+    assert code != "1"
+    assert service["Environment"] == f"PYCONSUL_STOP_EXIT_CODE={code}"
 
 
 def test_the_unit_lets_the_documented_log_be_written() -> None:
@@ -61,8 +64,8 @@ def test_the_image_runs_commands_that_exist_as_nobody_special() -> None:
     health = re.search(r'CMD \["pyconsul", (.*)\]', text)
     assert health is not None
     words = re.findall(r'"([^"]+)"', health[1])
-    assert " ".join(words[:3]) in COMMANDS
-    assert "USER pyconsul" in text.splitlines()
+    assert " ".join(words) in COMMANDS
+    assert "USER 1000:1000" in text.splitlines()
 
 
 def test_the_source_package_has_what_the_readme_names() -> None:
@@ -93,6 +96,7 @@ def test_the_image_is_built_from_all_that_is_installed() -> None:
         project["project"]["readme"],
         *project["project"]["license-files"],
         *project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"],
+        *project["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"],
     ]
     for path in wanted:
         assert path in copied or path.partition("/")[0] in copied, path

@@ -199,7 +199,7 @@ class Lifecycle:
         log.info("Caught: signal=%s", name)
         if not _has_started(starting):
             starting.cancel()
-            self._shutdown.status = 1
+            self._shutdown.status = _stop_exit_code()
             return
         if self._shutdown.event.is_set() or self._leaving is not None:
             # A second signal forces an immediate exit.
@@ -207,7 +207,7 @@ class Lifecycle:
             return
         if not graceful:
             log.info("Graceful shutdown disabled. Exiting")
-            self._shutdown.now(1)
+            self._shutdown.now(_stop_exit_code())
             return
         log.info("Gracefully shutting down agent...")
         leaving = self._leave(starting.result())
@@ -224,6 +224,18 @@ class Lifecycle:
 
 def _has_raft_directory(data_dir: str) -> bool:
     return os.path.isdir(os.path.join(data_dir, "raft"))
+
+
+def _stop_exit_code() -> int:
+    """Return the exit status of an agent that a signal stops without a graceful leave.
+
+    Consul uses 1, which a supervisor cannot tell from an error.
+    """
+    text = os.environ.get("PYCONSUL_STOP_EXIT_CODE") or "1"
+    if text.isascii() and text.isdigit() and len(text) <= 3 and int(text) < 256:
+        return int(text)
+    log.warning("PYCONSUL_STOP_EXIT_CODE must be a number from 0 to 255; using 1")
+    return 1
 
 
 def _has_started(starting: asyncio.Task[Components]) -> bool:

@@ -1,0 +1,60 @@
+{{- $server := dict "root" . "role" "server" }}
+{{- $_ := set $server "files" (list "pyconsul.hcl" "tls/ca.pem" "tls/cert.pem" "tls/key.pem") }}
+{{- $_ := set $server "flags" (list "-node=$(POD_NAME)" (printf "-bootstrap-expect=%d" (int .Values.server.replicas))) }}
+{{- $_ := set $server "ports" (list (dict "name" "rpc" "containerPort" 8300) (dict "name" "https" "containerPort" 8501)) }}
+{{- /* This read needs no token, but it needs a leader and an up-to-date log. */}}
+{{- $_ := set $server "probe" (dict "exec" (dict "command" (list "pyconsul" "catalog" "services"))) }}
+{{- include "pyconsul.configMap" $server | nindent 0 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "pyconsul.metadata" $server | nindent 2 }}
+spec:
+  clusterIP: None
+  # The servers must find each other before any of them can be ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "pyconsul.selector" $server | nindent 4 }}
+  ports:
+    - {name: rpc, port: 8300}
+    - {name: gossip-tcp, port: 8301}
+    - {name: gossip-udp, port: 8301, protocol: UDP}
+    - {name: https, port: 8501}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "pyconsul.metadata" $server | nindent 2 }}
+spec:
+  serviceName: {{ include "pyconsul.name" $server }}
+  replicas: {{ .Values.server.replicas }}
+  podManagementPolicy: Parallel
+  # A server that autopilot removed needs this long to become a voter again.
+  minReadySeconds: 15
+  selector:
+    matchLabels:
+      {{- include "pyconsul.selector" $server | nindent 6 }}
+  template:
+    {{- include "pyconsul.pod" $server | nindent 4 }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: {{ .Values.server.storage | quote }}}
+        {{- with .Values.server.storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+{{- if gt (int .Values.server.replicas) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "pyconsul.metadata" $server | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "pyconsul.selector" $server | nindent 6 }}
+{{- end }}

@@ -1,0 +1,97 @@
+"""Install the package outside the checkout, as the install page says, and use it."""
+
+import configparser
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from cluster import Namespaces
+from running_agent import RunningAgent
+from typed_docs import ROOT, blocks, script, typed
+
+# The installers download the dependencies, which can be slow.
+pytestmark = [
+    pytest.mark.skipif(not Namespaces.possible(), reason="needs network namespaces"),
+    pytest.mark.timeout(600),
+]
+MAIN_JOB = """
+    cd /
+    [ "$(command -v pyconsul)" = "{bin}/pyconsul" ]
+    pyconsul agent -dev > {work}/agent.log &
+    until_ok pyconsul kv put app/limit 10
+    echo 'limit {{{{ key "app/limit" }}}}' > {work}/in.ctmpl
+    pyconsul-template -template={work}/in.ctmpl:{work}/out &
+    until_ok grep -q 'limit 10' {work}/out
+    pyconsul kv put app/limit 20
+    until_ok grep -q 'limit 20' {work}/out
+    envconsul -once -prefix=app env | grep ^limit=
+    pyconsul-replicate -version
+    page=localhost:8500/ui/dc1/services
+    style=$(curl -sf $page | sed -n 's/.*"stylesheet" href="\\([^"]*\\)".*/\\1/p')
+    curl -sf "localhost:8500/ui/dc1/$style" | grep -c font-family
+"""
+
+
+def shell(text, folder, **variables):
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environ = os.environ | {"PATH": path} | variables
+    environ.pop("VIRTUAL_ENV", None)
+    done = subprocess.run(
+        ["bash", "-ec", text],
+        cwd=folder,
+        env=environ,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
+def run_the_main_job(programs, work):
+    job = MAIN_JOB.format(bin=programs, work=work)
+    done = typed(work, f"export PATH={programs}:$PATH\n{job}")
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert "\nlimit=20\n" in done.stdout
+
+
+def test_a_wheel_runs_the_main_job_and_has_the_manual(tmp_path):
+    shell(f"uv build --quiet --wheel --out-dir {tmp_path}/dist", ROOT)
+    shell(
+        f"uv venv -q -p {sys.executable} v; uv pip install -q -p v dist/*.whl", tmp_path
+    )
+    run_the_main_job(tmp_path / "v" / "bin", tmp_path)
+    for path in (ROOT / "contrib" / "systemd").glob("*.service"):
+        unit = configparser.ConfigParser(interpolation=None, strict=False)
+        unit.read(path)
+        for file in (
+            unit["Unit"]["Documentation"],
+            unit["Service"]["ExecStart"].split()[0],
+        ):
+            name = file.removeprefix("file:").removeprefix("/opt/pyconsul/")
+            assert (tmp_path / "v" / name).is_file(), path.name
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
+def test_a_git_url_runs_the_main_job(tmp_path):
+    found = blocks("docs/getting-started/install.md", "Install from a git URL")
+    shell(
+        "".join(script(found)),
+        tmp_path,
+        REPO=f"file://{ROOT}",
+        UV_PYTHON=sys.executable,
+        UV_TOOL_DIR=str(tmp_path / "tools"),
+        UV_TOOL_BIN_DIR=str(tmp_path / "bin"),
+    )
+    run_the_main_job(tmp_path / "bin", tmp_path)
+
+
+@pytest.mark.parametrize(("code", "expected"), [("", 1), ("143", 143), ("many", 1)])
+def test_the_unit_can_tell_a_stopped_server_from_a_failed_one(
+    tmp_path, monkeypatch, code, expected
+):
+    monkeypatch.setenv("PYCONSUL_STOP_EXIT_CODE", code)
+    agent = RunningAgent(tmp_path, "-dev")
+    assert agent.stop(signal.SIGTERM) == expected
