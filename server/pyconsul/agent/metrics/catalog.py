@@ -229,7 +229,7 @@ _AGENT = {
     ),
     "runtime.request_delay": _timer(
         "Time that an HTTP request, RPC request or RPC reply waited because the agent "
-        "was [overloaded](../how-to/operate/deploy.md#overload). Requests that did "
+        "was [overloaded](../how-to/operate/tuning.md#overload). Requests that did "
         "not wait are not counted."
     ),
     "runtime.alloc_bytes": _gauge("Resident memory in bytes."),
