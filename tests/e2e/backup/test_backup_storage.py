@@ -3,11 +3,14 @@
 import base64
 import os
 import re
+import subprocess
+import sys
 
 import boto3
 import pytest
 from foreign import needs
 from object_stores import AZURE_ACCOUNT, AZURE_KEY, Recorder, azurite, moto
+from typed_docs import blocks
 
 from pyconsul.testing import run_agent
 
@@ -49,6 +52,16 @@ def keys_of(s3, bucket):
 
 def saved_name(output):
     return f"consul-{re.search(r'Saved snapshot ([0-9]+)', output)[1]}.snap"
+
+
+def test_the_documented_single_backup(tmp_path, monkeypatch):
+    ((_, text),) = blocks("docs/how-to/operate/automated-backups.md", "Take one backup")
+    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
+    done = subprocess.run(
+        ["sh", "-ec", text], cwd=tmp_path, capture_output=True, text=True, timeout=100
+    )
+    assert done.returncode == 0, done.stderr
+    assert " KVS " in done.stdout
 
 
 def test_retention_follows_pages_and_spares_other_files(
