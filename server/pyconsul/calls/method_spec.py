@@ -38,7 +38,10 @@ class Flag(enum.Flag):
     a `Reply` instead of a `Read`.
     """
     LAZY = enum.auto()
-    """The read's handler can return a `LazyValue`, which is computed incrementally."""
+    """The read's handler can return a `LazyValue`, which is computed incrementally.
+
+    The flag is not needed if only the request's arguments decide that.
+    """
     IGNORES_TOKEN = enum.auto()
     """The request's token is ignored, even if it is expired or unknown."""
     READS_TOKEN = enum.auto()

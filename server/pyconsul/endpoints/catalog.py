@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from asyncio import Future
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
 from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
 from pyconsul.types.messages import (
@@ -105,19 +107,38 @@ def _matching_services(
     read = server.state.all_instances(args.node_meta_filters)
     if not authz.allows_all:
         read.value = [row for row in read.value if can_read_instance(authz, row.record)]
-    found: dict[str, dict[str, None]] = {}
-    for row in apply_filter(read, args.filter, SERVICE_NODE).value:
-        service: NodeService = row.record.service
-        found.setdefault(service.service, {}).update(dict.fromkeys(service.tags or ()))
-    read.value = {name: list(tags) for name, tags in found.items()}
+    selects = compile_filter(args.filter, SERVICE_NODE)
+    read.value = LazyValue(_tags_by_service(read.value, selects))
     return read
+
+
+def _tags_by_service(
+    rows: list[Row], selects: Callable[[Any], bool]
+) -> SlicedWork[dict[str, list[str]]]:
+    found: dict[str, dict[str, None]] = {}
+    for row in rows:
+        if selects(row.record):
+            service: NodeService = row.record.service
+            tags = found.setdefault(service.service, {})
+            tags.update(dict.fromkeys(service.tags or ()))
+        yield
+    return {name: list(tags) for name, tags in found.items()}
 
 
 def service_list(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ServiceList``: return the sorted names of the readable services."""
     read = list_services(server, args, authz)
-    read.value = sorted(read.value)
+    names: dict[str, Any] | LazyValue[dict[str, Any]] = read.value
+    read.value = (
+        LazyValue(_sorted_keys(names.work))
+        if isinstance(names, LazyValue)
+        else sorted(names)
+    )
     return read
+
+
+def _sorted_keys(work: SlicedWork[dict[str, Any]]) -> SlicedWork[list[str]]:
+    return sorted((yield from work))
 
 
 def service_nodes(
@@ -147,9 +168,25 @@ def select_instances(
 ) -> Read:
     """Apply a request's ACLs, central config, filter and order to instance rows."""
     read = filter_by_acl(read, args, authz)
-    if args.merge_central_config:
-        read = merge_instances(server, read)
-    return sort_instances(server, args.source, apply_filter(read, args.filter, schema))
+    if not args.merge_central_config:
+        read = apply_filter(read, args.filter, schema)
+        return sort_instances(server, args.source, read)
+    # Merging is slow, so it runs in time slices, and the filter must see its result.
+    selects = compile_filter(args.filter, schema) if args.filter else None
+    rows = merge_instances(server, sort_instances(server, args.source, read))
+    read.value = LazyValue(_selected_rows(rows, selects))
+    return read
+
+
+def _selected_rows(
+    rows: Iterable[Row], selects: Callable[[Any], bool] | None
+) -> SlicedWork[list[Row]]:
+    found: list[Row] = []
+    for row in rows:
+        if selects is None or selects(row.record):
+            found.append(row)
+        yield
+    return found
 
 
 def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -> Read:

@@ -6,6 +6,8 @@ caller that can read a proxy can see the proxy's effective configuration.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 from msgspec.structs import replace
 
@@ -29,9 +31,14 @@ class CentralConfig:
 
     def merged(self, service: NodeService) -> NodeService:
         """Return a proxy or gateway with its central config, and others unchanged."""
+        config = self.settings(service)
+        return service if config is None else configured(service, config)
+
+    def settings(self, service: NodeService) -> ServiceConfig | None:
+        """Return the central config of a proxy or gateway, and ``None`` for others."""
         request = service_config_request(service)
         if request is None:
-            return service
+            return None
         # The instances of one service usually send equal requests.
         key = msgspec.msgpack.encode(request)
         if key not in self._resolved:
@@ -40,17 +47,20 @@ class CentralConfig:
             read.index = max(read.index, found.index)
             read.cells = (*read.cells, *found.cells)
             read.cacheable = read.cacheable and found.cacheable
-        return configured(service, self._resolved[key])
+        return self._resolved[key]
 
 
-def merge_instances(server: Context, read: Read) -> Read:
-    """Merge the central config into the instance rows of ``read``, and return it."""
-    merged = CentralConfig(server, read).merged
+def merge_instances(server: Context, read: Read) -> Iterator[Row]:
+    """Return the instance rows of ``read``, merged as the iterator is consumed.
+
+    The config entries are read now, because they determine the index of ``read``.
+    """
     rows: list[Row] = read.value
-    read.value = [
-        Row(replace(row.record, service=merged(row.record.service)))
-        if row.record.service.kind
-        else row
-        for row in rows
-    ]
-    return read
+    settings = CentralConfig(server, read).settings
+    return map(_merged_row, rows, [settings(row.record.service) for row in rows])
+
+
+def _merged_row(row: Row, config: ServiceConfig | None) -> Row:
+    if config is None:
+        return row
+    return Row(replace(row.record, service=configured(row.record.service, config)))

@@ -522,7 +522,8 @@ class Server:
             args.max_query_time,
             None if args.allow_stale else query,
         )
-        return then(later, _resolve_lazy) if method in _LAZY_READS else later
+        is_lazy = method in _LAZY_READS or isinstance(reply.value, LazyValue)
+        return then(later, _resolve_lazy) if is_lazy else later
 
     def evaluate(
         self, method: str, read: ReadHandler, args: QueryOptions, *, blocks: bool

@@ -53,7 +53,7 @@ class LazyValue(Generic[T]):
     """
 
     def __init__(self, work: SlicedWork[T]) -> None:
-        self.work = work
+        self.work: SlicedWork[T] = work
         self._result: T | Future[T] | None = None
 
     def make(self) -> T | Future[T]:
@@ -62,8 +62,17 @@ class LazyValue(Generic[T]):
         All callers share that future, so they must not cancel it.
         """
         if self._result is None:
-            self._result = run_sliced(self.work)
+            try:
+                self._result = run_sliced(self.work)
+            except Exception as error:
+                self.work = _raise(error)  # Other callers get the same error.
+                raise
         return self._result
+
+
+def _raise(error: Exception) -> SlicedWork[Any]:
+    yield
+    raise error
 
 
 class LazyFilter(LazyValue[list[T]]):

@@ -295,3 +295,20 @@ def test_an_agent_syncs_newer_fields_once_the_older_server_has_left():
             found = api.state.node_services("n1").value
             assert (found.node.locality, found.services[0].port) == (expected, 80)
             assert bool(found.services[0].ports) == bool(expected)
+
+
+def test_envoy_extensions_from_a_consul_agent_are_returned_unchanged():
+    @with_api
+    async def _(api):
+        extensions = [{"Name": "builtin/lua", "Required": True}]
+        service = NodeService(
+            kind="connect-proxy",
+            service="web-proxy",
+            port=21000,
+            proxy={"DestinationServiceName": "web", "EnvoyExtensions": extensions},
+        )
+        request = RegisterRequest(node="n1", address="127.0.0.2", service=service)
+        await api.ask("Catalog.Register", request)
+        api.restore_own_snapshot()
+        [stored] = api.state.node_services("n1").value.services
+        assert to_plain(stored)["Proxy"]["EnvoyExtensions"] == extensions

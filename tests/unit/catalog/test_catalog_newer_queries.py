@@ -1,6 +1,8 @@
 """Query parameters and RPC fields that Consul added after version 1.10."""
 
 import asyncio
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from catalog_api import proxy, with_api
@@ -10,9 +12,10 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level, Rule
 from pyconsul.dns.names import Lookup, parse_name
 from pyconsul.endpoints.catalog import list_services
+from pyconsul.lib import timeslice
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.messages import DCSpecificRequest
+from pyconsul.types.messages import DCSpecificRequest, ServiceSpecificRequest
 
 
 async def rpc(api, method, **wire):
@@ -102,7 +105,7 @@ def test_the_service_filter_cannot_probe_unreadable_nodes():
         ]
         authz = Authorizer(rules, default_allow=False)
         args = DCSpecificRequest(filter="ServiceName == web")
-        assert list_services(api.server, args, authz).value == {
+        assert list_services(api.server, args, authz).value.make() == {
             "web": ["all", "passing"]
         }
 
@@ -134,6 +137,42 @@ def test_merge_central_config_follows_config_entries(path, pick):
         await api.ok("PUT config", entry)
         await settle()
         assert pick(waiting.result())["Config"]["protocol"] == "http"
+
+
+def test_merges_and_service_filters_run_in_time_slices(monkeypatch):
+    @with_api
+    async def _(api):
+        for node in "abcde":
+            await api.register(node, Service=proxy() | {"Tags": [node]})
+        entry = {"Kind": "proxy-defaults", "Name": "global", "Mode": "direct"}
+        await api.ok("PUT config", entry)
+        # Each step of a computation now takes a whole time slice.
+        clock = SimpleNamespace(perf_counter=count().__next__)
+        monkeypatch.setattr(timeslice, "time", clock)
+        merged = ServiceSpecificRequest(
+            service_name="web-proxy",
+            merge_central_config=True,
+            filter="Service.Proxy.Mode == direct and Node.Node != c",
+        )
+        services = DCSpecificRequest(filter="Node != c")
+        calls = [
+            api.call("Health.ServiceNodes", merged),
+            api.call("Catalog.ListServices", services),
+            api.call("Catalog.ServiceList", services),
+        ]
+        assert not any(one.done() for one in calls)
+        await api.ok("PUT config", entry | {"Mode": "transparent"})
+        await api.register("f", Service=proxy() | {"Tags": ["f"]})
+        rows, tags, names = (one.value for one in await asyncio.gather(*calls))
+        assert [row.record.node.node for row in rows] == [*"abde"]
+        assert (tags, names) == ({"web-proxy": [*"abde"]}, ["web-proxy"])
+
+
+def test_all_callers_of_a_failed_lazy_value_get_the_error():
+    lazy = timeslice.LazyValue(1 / number for number in (1, 0))
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            lazy.make()
 
 
 def test_a_partition_is_rejected_on_reads_and_logged_on_writes(caplog):
