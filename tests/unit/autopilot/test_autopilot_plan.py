@@ -78,6 +78,9 @@ def test_versions_are_in_semantic_order():
         ("a:1* b:1+ c:1+", "idle", ""),
         ("a:1* b:1+ c:1+ d:1", "idle", "promote d"),
         ("a:1* b:1+ c:1+! d:1", "idle", "demote c, promote d"),
+        ("a:1* b:1+? c:1+! d:1", "idle", ""),
+        ("a:1* b:1+! c:1+! d:1", "idle", "promote d"),
+        ("a:1+ x:2* y:2+ z:2+!", "await-new-voters", "demote z"),
         ("a:1* b:1+ c:1+ x:2 y:2 z:2?", "await-new-voters", ""),
         (
             "a:1* b:1+ c:1+ x:2 y:2 z:2",

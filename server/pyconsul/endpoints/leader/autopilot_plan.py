@@ -140,7 +140,9 @@ def _select(
         # an even number of voters, one more voter raises the failure tolerance.
         if len(chosen) < needed or len(chosen) % 2 == 0:
             chosen.add(one.id)
-    chosen.update(one.id for one in servers if one.voter)
+    if not old or len(chosen) < needed:
+        # A dead voter without a replacement keeps its vote, because it might return.
+        chosen.update(one.id for one in servers if one.voter)
     return Selection(voters=frozenset(chosen), needed=needed)
 
 
@@ -198,6 +200,10 @@ def _next_changes(
     voters = [one for one in servers if one.voter]
     # Without a healthy majority, the quorum depends on a server that looks dead.
     has_majority = 2 * sum(one.healthy for one in voters) > len(voters)
+    if not has_majority and any(not (one.healthy or one.dead) for one in voters):
+        # That voter soon recovers or counts as dead. A promotion now would come before
+        # the demotion of a dead voter.
+        return Plan(selection=selection)
     dead = [one.id for one in voters if one.dead and has_majority]
     unwanted_dead = [one for one in dead if one not in wanted]
     promote = tuple(one.id for one in servers if one.id in wanted and not one.voter)
