@@ -150,7 +150,9 @@ class _GcsHandler(_Handler):
         query = {k: v[0] for k, v in parse_qs(url.query, True).items()}
         token = self.headers.get("Authorization", "").removeprefix("Bearer ")
         try:
-            jwt.decode(token, gcs.key.public_key(), ["RS256"], leeway=60)
+            # Like the real service, it also accepts S3 requests with an HMAC key.
+            if not token.startswith("AWS4-HMAC-SHA256 Credential=hmac-id/"):
+                jwt.decode(token, gcs.key.public_key(), ["RS256"], leeway=60)
         except jwt.PyJWTError:
             return self.error(401, "AuthenticationRequired")
         denied = {"deny-upload": "PUT", "deny-delete": "DELETE"}.get(gcs.fault)

@@ -166,24 +166,33 @@ def _verify(file: BinaryIO, scratch: str) -> int:
     return meta.index
 
 
-def store(
-    storage: Storage, archive: Archive, file: BinaryIO, static_name: str = ""
-) -> None:
+def store(storage: Storage, archive: Archive, file: BinaryIO) -> None:
     """Upload ``file``, a reader of ``archive``, and read it back.
 
     Raises BackupError. A copy that cannot be verified is deleted, so that retention and
-    ``-latest`` do not count it. An object with a ``static_name`` is never deleted.
+    ``-latest`` do not count it.
     """
-    name = static_name or archive.name
-    storage.put(name, file)
+    storage.put(archive.name, file)
     try:
-        if _sha256(storage.get(name)) != archive.sha256:
-            raise BackupError(f"{name} differs from the snapshot when it is read back")
+        _verify_copy(storage, archive, archive.name)
     except BackupError:
-        if not static_name:
-            with contextlib.suppress(BackupError):
-                storage.delete(name)
+        with contextlib.suppress(BackupError):
+            storage.delete(archive.name)
         raise
+
+
+def overwrite(storage: Storage, archive: Archive, file: BinaryIO, name: str) -> None:
+    """Replace the file ``name`` with ``archive``, and read it back.
+
+    Call ``store`` first, so that a verified copy remains if this raises BackupError.
+    """
+    storage.put(name, file)
+    _verify_copy(storage, archive, name)
+
+
+def _verify_copy(storage: Storage, archive: Archive, name: str) -> None:
+    if _sha256(storage.get(name)) != archive.sha256:
+        raise BackupError(f"{name} differs from the snapshot when it is read back")
 
 
 def apply_retention(storage: Storage, retain: int, saved: str) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import BinaryIO, TypeVar
 
-from pyconsul.backup.archive import Archive, apply_retention, store, take
+from pyconsul.backup.archive import Archive, apply_retention, overwrite, store, take
 from pyconsul.backup.backends import connect, require_extra
 from pyconsul.backup.config import Config, Destination, S3Settings
 from pyconsul.backup.encryption import load_key
@@ -134,8 +134,15 @@ class Runner:
         static_name = settings.s3_static_snapshot_name if is_s3 else ""
         with file:
             storage = connect(settings, instance_metadata=config.instance_metadata)
-            store(storage, archive, file, static_name)
+            store(storage, archive, file)
+            if static_name:
+                file.seek(0)
+                overwrite(storage, archive, file, static_name)
         if static_name:
+            try:
+                storage.delete(archive.name)
+            except BackupError as error:
+                return static_name, f"the temporary copy is not deleted: {error}"
             return static_name, ""
         try:
             for name in apply_retention(storage, config.snapshot.retain, archive.name):

@@ -186,6 +186,18 @@ def test_a_failing_destination_keeps_its_archives_and_the_others_continue(
     assert [one.name for one in tmp_path.glob("*.snap")] == [saved_name(output)]
 
 
+def test_a_damaged_upload_does_not_overwrite_the_static_object(cli, gcs):
+    gcs.objects, gcs.fault = {"now.snap": b"good"}, "corrupt"
+    flags = (
+        *("-aws-s3-bucket=backups", f"-aws-s3-endpoint={gcs.url}"),
+        *("-aws-s3-region=auto", "-aws-s3-force-path-style"),
+        *("-aws-access-key-id=hmac-id", "-aws-secret-access-key=secret"),
+        "-aws-s3-static-snapshot-name=now.snap",
+    )
+    assert "differs from the snapshot" in cli(*ONCE, *flags, status=1)
+    assert gcs.objects == {"now.snap": b"good"}
+
+
 def test_a_failed_deletion_is_reported_and_the_backup_is_kept(cli, config, gcs):
     gcs.objects, gcs.fault = {OLD[0]: b"old"}, "deny-delete"
     output = cli(*ONCE, config(google_storage=gcs.settings), "-retain=1", status=1)
