@@ -25,6 +25,7 @@ def test_the_upgrade_guide(tmp_path):
     assert "Status: idle" in after
 
 
+@pytest.mark.timeout(300)
 def test_the_upgrade_demo_loses_no_write():
     done = subprocess.run(
         [sys.executable, ROOT / "demo" / "upgrade.py"],
