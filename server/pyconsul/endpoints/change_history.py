@@ -25,6 +25,11 @@ CHANGES_MAX = 500
 One part holds the KV changes, and the other part holds all other changes.
 """
 
+CHECK_CHANGES_KEPT = 20
+"""If the history is full, a check with this many entries replaces its own oldest entry,
+so that a flapping check does not evict all other changes.
+"""
+
 TRACKED_CHECKS_MAX = Limit(20_000, "remembered_checks")
 """Checks whose last status change time a server remembers; the oldest are dropped."""
 
@@ -138,7 +143,16 @@ class ChangeHistory:
             node=new.node,
             service=new.service_name,
             after=now - before if before else 0,
+            check_id=new.check_id,
         )
+        if len(self._changes) == CHANGES_MAX:
+            own = [
+                one
+                for one in self._changes
+                if one.node == new.node and one.check_id == new.check_id
+            ]
+            if len(own) >= CHECK_CHANGES_KEPT:
+                self._changes.remove(own[0])
         self._changes.append(change)
 
     def _key(self, now: int, old: DirEntry | None, new: DirEntry | None) -> None:

@@ -47,6 +47,7 @@ class Change(Record, frozen=True, kw_only=True):
       ``registered``, ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or
       ``elected``.
     - ``after`` is how long the previous state lasted, or 0 if that is unknown.
+    - ``check_id`` is set if the kind is ``check``.
     """
 
     at: int = 0
@@ -56,6 +57,7 @@ class Change(Record, frozen=True, kw_only=True):
     node: str = ""
     service: str = ""
     after: int = 0
+    check_id: str = msgspec.field(name="CheckID", default="")
 
 
 class Changes(Record, frozen=True, kw_only=True):

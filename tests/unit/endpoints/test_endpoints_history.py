@@ -1,4 +1,4 @@
-"""What a server remembers of changes."""
+"""A server's history of recent changes."""
 
 from __future__ import annotations
 
@@ -69,3 +69,16 @@ def test_a_busy_key_hides_nothing() -> None:
     for at in range(CHANGES_MAX + 50):
         world.record(("", None, DirEntry(key=f"k{at}")), at=at)
     assert len(world.seen()) == CHANGES_MAX + 1
+
+
+def test_a_flapping_check_does_not_evict_other_changes() -> None:
+    world = World()
+    world.history.on_leader_change("a:8300", 0)
+    world.record(("", None, Node(node="n")), at=1)
+    states = (check("passing"), check("critical"))
+    for at in range(2, CHANGES_MAX + 50):
+        world.record(("", states[at % 2], states[1 - at % 2]), at=at)
+    changes = world.history.changes()
+    assert len(changes) == CHANGES_MAX
+    assert (changes[0].at, changes[0].check_id) == (CHANGES_MAX + 49, "c")
+    assert changes[-1].kind == "node"
