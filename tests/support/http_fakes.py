@@ -59,6 +59,9 @@ class FakeCaller:
             return future
         return Reply(value, self.index, (self.cell,))
 
+    def Catalog_ListDatacenters(self, args: Any) -> Any:
+        return Reply(["dc1"])
+
     def KVS_Get(self, args: Any) -> Any:
         return self._read(args, self.rows.get(args.key))
 

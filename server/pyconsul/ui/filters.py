@@ -10,6 +10,8 @@ from typing import Any
 
 from markupsafe import Markup
 
+from pyconsul_client.formats.host_port import join_host_port
+
 STATES = ("critical", "warning", "passing", "unknown")
 """Health states, worst first."""
 
@@ -67,9 +69,15 @@ def ms(seconds: float) -> str:
     return f"{value:.1f} ms" if value < 10 else f"{value:.0f} ms"
 
 
+def host_port(host: str, port: int) -> str:
+    """Format an address with its port, which is omitted if it is 0."""
+    return join_host_port(host, port) if port else host
+
+
 FILTERS: dict[str, Callable[..., Any]] = {
     "ago": ago,
     "counted": counted,
+    "host_port": host_port,
     "ms": ms,
     "size": size,
     "span": format_span,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gzip
 import re
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
 from importlib import import_module
 from pathlib import Path
@@ -20,7 +22,8 @@ from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
 from pyconsul.ui.filters import FILTERS
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
-from pyconsul.ui.urls import unescape_segment
+from pyconsul.ui.switcher import switch_url
+from pyconsul.ui.urls import segment, unescape_segment
 
 HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
@@ -119,7 +122,11 @@ class Library:
         return None
 
     def render(
-        self, page: Page | None, visit: PageRequest, shown: TemplateResponse
+        self,
+        page: Page | None,
+        visit: PageRequest,
+        shown: TemplateResponse,
+        datacenters: Sequence[str] = (),
     ) -> Rendered:
         """Render the HTML template that a page handler returned in ``shown``.
 
@@ -129,10 +136,16 @@ class Library:
         def file(name: str) -> str:
             return visit.root + self._names[name]
 
+        def link_in(datacenter: str, *names: str) -> str:
+            return visit.root + "/".join(map(segment, (datacenter, *names)))
+
         context: dict[str, Any] = {
             "visit": visit,
             "link": visit.link,
+            "link_in": link_in,
             "here": visit.here,
+            "datacenters": datacenters,
+            "switch_url": partial(switch_url, page, visit),
             "file": file,
             "menu": self.menu,
             "page": page,

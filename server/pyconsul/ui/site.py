@@ -34,6 +34,7 @@ from pyconsul.ui.page import (
 )
 from pyconsul.ui.page_cache import PageCache, PageContent, PageSource
 from pyconsul.ui.rendering import CSRF_PLACEHOLDER, THREAD, Library
+from pyconsul.ui.switcher import datacenters
 
 _POLICY = (
     b"Content-Security-Policy: default-src 'none'; style-src 'self'; img-src 'self'; "
@@ -166,7 +167,8 @@ class Site:
             visit.replies = []  # do not cache an error page
             outcome = _error_page(error, visit, is_form=view is not None)
         loop = asyncio.get_running_loop()
-        render = partial(self._library.render, page, visit, outcome)
+        names = await datacenters(visit)
+        render = partial(self._library.render, page, visit, outcome, names)
         return visit, await loop.run_in_executor(THREAD, render)
 
 

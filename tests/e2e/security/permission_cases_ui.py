@@ -92,7 +92,7 @@ UI_CASES = [
     Case("GET search?q=global", needs="acl:read", shows="global-management"),
     Case("GET services", shows="billing"),
     Case("GET services/orders", shows="orders-instance"),
-    Case("GET services/orders/instances/db-node/orders-instance"),
+    Case("GET services/orders/instances/db-node/orders-instance", shows="Tags"),
     Case("GET services/orders/instances/db-node/orders-instance/health-checks"),
     Case("GET services/orders/routing"),
     Case("GET services/orders/tags"),

@@ -1,4 +1,4 @@
-"""What pages say of the catalog: states, causes, ages, the map."""
+"""Health states, failure causes, check ages, recent changes and the network map."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pyconsul.ui.models.check_ages import CheckAges
 from pyconsul.ui.models.failure_causes import causes
 from pyconsul.ui.models.health import services, upstreams_by_service
 from pyconsul.ui.models.network_map import build_network_map
-from pyconsul.ui.pages.overview import collapse_changes
+from pyconsul.ui.models.recent_changes import fold_changes
 
 
 def check(node: str, name: str, status: str, service: str = "") -> HealthCheck:
@@ -86,12 +86,38 @@ def test_ages() -> None:
     assert CheckAges(None).show(0) == ""
 
 
-def test_a_hundred_keys_at_once_are_one_thing() -> None:
+def test_a_bulk_write_is_one_line() -> None:
     keys = [Change(at=100 - n, kind="key", state="written", name="k") for n in range(9)]
-    assert [more for _, more in collapse_changes([*keys, Change(kind="check")])] == [
-        8,
-        0,
+    lines = fold_changes([*keys, Change(kind="check")])
+    assert [line.count for line in lines] == [9, 1]
+
+
+def status_change(at_s: int, check_id: str, node: str = "a") -> Change:
+    return Change(at=at_s * 10**9, kind="check", name="w", node=node, check_id=check_id)
+
+
+def test_a_flapping_check_is_one_line_even_between_other_changes() -> None:
+    lines = fold_changes(
+        [
+            status_change(9000, "flaps"),
+            status_change(8990, "recovers"),
+            status_change(8980, "flaps"),
+            status_change(8970, "flaps", node="b"),
+            status_change(8960, "recovers"),
+            status_change(8950, "flaps"),
+            status_change(100, "flaps"),
+        ]
+    )
+    assert [(line.change.at // 10**9, line.count) for line in lines] == [
+        (9000, 3),
+        (8990, 1),
+        (8970, 1),
+        (8960, 1),
+        (100, 1),
     ]
+    assert lines[0].first_at == 8950 * 10**9
+    assert lines[0].is_flapping(9100)
+    assert not lines[0].is_flapping(9700)
 
 
 def test_the_map_keeps_distances_and_names_groups() -> None:

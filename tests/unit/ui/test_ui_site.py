@@ -1,4 +1,4 @@
-"""Pages over a fake cluster: addresses, what is escaped, forms, live answers."""
+"""UI pages over a fake cluster: URLs, escaping, forms and live updates."""
 
 from __future__ import annotations
 
@@ -21,10 +21,17 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
+from pyconsul.types.records import (
+    CheckServiceNode,
+    HealthCheck,
+    Locality,
+    Node,
+    NodeService,
+)
 from pyconsul.ui import page_cache
 from pyconsul.ui.rendering import Library
 from pyconsul.ui.routes import add_routes
+from pyconsul.ui.switcher import PARENT_PAGES
 
 pytestmark = pytest.mark.anyio
 
@@ -93,6 +100,42 @@ async def test_what_the_menu_leads_to_is_there(caller) -> None:
     site_map = Library()
     for link in links:
         assert site_map.find(unquote(link.removeprefix("dc1/"))), link
+
+
+async def test_the_switcher_appears_only_if_there_is_a_choice(caller) -> None:
+    app = site(caller)
+    assert b"switcher" not in (await ask(app, "GET /ui/dc1/services")).body
+    caller.answers["Catalog.ListDatacenters"] = Reply(["dc1", "dc2"])
+    page = await ask(app, "GET /ui/dc1/services?q=w&page=2")
+    assert b'href="../dc2/services?q=w"' in page.body
+    caller.answers["Catalog.ListDatacenters"] = NoServersError()
+    page = await ask(app, "GET /ui/dc1/services?q=x")
+    assert (page.status, b"switcher" in page.body) == (200, False)
+
+
+def test_the_switcher_refers_to_existing_pages() -> None:
+    paths = {page.path for page in Library().pages}
+    assert {*PARENT_PAGES, *PARENT_PAGES.values()} <= paths
+
+
+async def test_a_service_outside_the_mesh_links_to_its_routing(caller) -> None:
+    caller.answers |= {"Coordinate.ListNodes": [], "Intention.Match": [[]]}
+    page = await ask(site(caller), "GET /ui/dc1/services/web")
+    assert b'href="../../dc1/services/web/routing"' in page.body
+
+
+async def test_an_instance_page_escapes_text_and_inherits_locality(
+    caller,
+) -> None:
+    service = NodeService(id="a/b", service="web", port=80, meta={"<k>": "<script>"})
+    node = Node(node="N1", address="::1", locality=Locality(region="eu-west"))
+    row = Row(CheckServiceNode(node=node, service=service))
+    caller.answers |= {"Health.ServiceNodes": [row], "Internal.NodeInfo": []}
+    app = site(caller)
+    page = (await ask(app, "GET /ui/dc1/services/web/instances/n1/a%252Fb")).body
+    for text in (b"[::1]:80", b"eu-west", b"&lt;k&gt;", b"&lt;script&gt;"):
+        assert text in page
+    assert (await ask(app, "GET /ui/dc1/services/web/instances/n1/a")).status == 404
 
 
 async def test_text_stays_text(caller) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from pyconsul.types.messages import Row
-from pyconsul.types.records import CheckServiceNode, HealthCheck
-from pyconsul.ui.filters import rank
+from pyconsul.types.records import CheckServiceNode, HealthCheck, NodeService
+from pyconsul.ui.filters import host_port, rank
 
 PROXY = "connect-proxy"
 SERF = "serfHealth"
@@ -33,6 +33,13 @@ def failing_checks(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
     return sorted(found, key=lambda check: rank(check.status))
 
 
+def proxied_id(service: NodeService) -> str:
+    """Return the ID of the instance that a sidecar serves, or ``""`` for others."""
+    if service.kind != PROXY:
+        return ""
+    return str((service.proxy or {}).get("DestinationServiceID") or "")
+
+
 class Instance:
     """A service instance with its sidecar and all checks that affect it.
 
@@ -52,6 +59,13 @@ class Instance:
             own = [check for check in sidecar.checks if check.service_id]
             self.checks = [*row.checks, *own]
         self.state = state_of(self.checks)
+
+    @property
+    def address(self) -> str:
+        """The address at which clients reach the instance."""
+        service = self.row.service
+        host = service.address or self.row.node.address
+        return service.socket_path or host_port(host, service.default_port)
 
 
 class Service:
@@ -95,8 +109,7 @@ def services(rows: Sequence[Row]) -> dict[str, Service]:
     sidecars: dict[tuple[str, str], CheckServiceNode] = {}
     for one in records:
         if one.service.kind == PROXY:
-            proxied = str((one.service.proxy or {}).get("DestinationServiceID") or "")
-            sidecars[one.node.node, proxied] = one
+            sidecars[one.node.node, proxied_id(one.service)] = one
     found: dict[str, list[Instance]] = {}
     placed: set[int] = set()
     for one in records:

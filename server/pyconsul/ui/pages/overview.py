@@ -9,7 +9,7 @@ from pyconsul.acl.permissions import (
     BY_INSTANCE,
 )
 from pyconsul.types.coordinates import Coordinate
-from pyconsul.types.internal import Change, ServiceDump
+from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import ChecksInStateRequest, Row
 from pyconsul.types.operator import AutopilotHealth
 from pyconsul.types.records import HealthCheck, Node
@@ -17,6 +17,7 @@ from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.failure_causes import causes
 from pyconsul.ui.models.health import services, state_of
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
+from pyconsul.ui.models.recent_changes import fold_changes
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 from pyconsul.ui.pages.services import RULE
 
@@ -55,34 +56,13 @@ async def view(visit: PageRequest) -> Outcome:
             "causes": causes(failing, found),
             "shown": MAX_CAUSES,
             "ages": known,
-            "feed": collapse_changes(known.known.changes)[:MAX_RECENT_CHANGES],
+            "feed": fold_changes(known.known.changes)[:MAX_RECENT_CHANGES],
             "servers": servers,
             "nodes": len(listed),
             "map": _map(listed, every, coordinates),
         }
 
     return TemplateResponse("overview.html", make)
-
-
-def collapse_changes(changes: Sequence[Change]) -> list[tuple[Change, int]]:
-    """Merge bursts of similar cluster changes, so that a bulk write is shown as one
-    line.
-
-    Consecutive key, service or node changes are merged if they have the same kind and
-    state and are less than 5 seconds apart on average. Other changes are not merged.
-    Return a ``(change, count)`` pair for each line, where ``count`` is the number of
-    other changes that were merged into ``change``.
-    """
-    found: list[tuple[Change, int]] = []
-    for change in changes:
-        if found and change.kind in ("key", "service", "node"):
-            last, more = found[-1]
-            near = last.at - change.at < (more + 1) * 5_000_000_000
-            if near and (last.kind, last.state) == (change.kind, change.state):
-                found[-1] = (last, more + 1)
-                continue
-        found.append((change, 0))
-    return found
 
 
 def _map(

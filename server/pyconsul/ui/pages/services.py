@@ -35,7 +35,6 @@ from pyconsul.ui.models.health import (
 from pyconsul.ui.models.network_map import coordinates_by_node
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul.ui.urls import segment
 
 RULE = 'service_prefix "" { policy = "read" }'
 TABS = ("instances", "topology", "intentions", "tags")
@@ -120,35 +119,32 @@ async def one_service(visit: PageRequest) -> Outcome:
     def make() -> Mapping[str, Any]:
         found = services(rows)
         service = found.get(name)
-        # Return the first intention in ``rules`` whose source is ``source`` or the
-        # wildcard.
-        #
-        # Return ``None`` if there is no such intention.
         if service is None:
             own = [row.record for row in rows if row.record.service.service == name]
             service = Service(name, [Instance(one) for one in own])
         at = coordinates_by_node(coordinates)
-        here = at.get(visit.options.node_name)
+        is_local = visit.datacenter == visit.options.datacenter
+        here = at.get(visit.options.node_name) if is_local else None
         away = {
             one.row.node.node: estimate_rtt(here, at[one.row.node.node])
             for one in service.instances
             if here is not None and one.row.node.node in at
         }
         called = upstreams_by_service(found)
+        scope = "" if is_local else f"{visit.datacenter}."
         return {
             "service": service,
             "instances": sorted(
                 service.instances, key=lambda one: (rank(one.state), one.row.service.id)
             ),
             "bad": failing_checks,
-            "open": visit.query.get("open"),
             "away": away,
             "callers": [found[one] for one, some in called.items() if name in some],
             "called": [(one, found.get(one)) for one in called.get(name, ())],
             "rules": rules,
             "decide": partial(_decide, rules),
             "opens": visit.options.default_intention.allows,
-            "domain": visit.options.dns_domain,
+            "dns": f"{name}.service.{scope}{visit.options.dns_domain}",
             "ages": known,
         }
 
@@ -182,21 +178,8 @@ async def tab(visit: PageRequest) -> Outcome:
     return Redirect(f"{visit.link('services', name)}{anchor}")
 
 
-async def old_instance(visit: PageRequest) -> Outcome:
-    """Redirect an instance URL of Consul's UI to that instance on the service page.
-
-    Such a URL has the form ``services/NAME/instances/NODE/ID/...``.
-    """
-    name, node, one = visit.names[:3]
-    return Redirect(
-        f"{visit.link('services', name, open=one)}#{segment(f'i-{node}-{one}')}"
-    )
-
-
 PAGES = (
     Page("services", view, menu="Services", place=20, acl=BY_INSTANCE),
     Page("services/{}", one_service, acl=BY_INSTANCE),
-    Page("services/{}/instances/{}/{}", old_instance, acl=NO_DATA),
-    Page("services/{}/instances/{}/{}/*", old_instance, acl=NO_DATA),
     Page("services/{}/*", tab, acl=NO_DATA),
 )

@@ -1,0 +1,77 @@
+"""Folding of the change history into the lines that the overview page shows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from pyconsul.types.durations import SECOND
+from pyconsul.types.internal import Change
+
+BURST_INTERVAL_NS = 5 * SECOND
+FLAP_INTERVAL_NS = 600 * SECOND
+"""The longest time between two status changes of a flapping check."""
+FLAP_CHANGES_MIN = 3
+"""One failure and its recovery are not flapping."""
+
+
+@dataclass(slots=True)
+class Line:
+    """One line of the recent changes, which stands for ``count`` changes."""
+
+    change: Change
+    """The newest of the changes."""
+    first_at: int
+    """The time of the oldest of the changes, in Unix nanoseconds."""
+    count: int = 1
+
+    def is_flapping(self, now_s: float) -> bool:
+        """Return whether the line is a check that has not settled yet."""
+        is_recent = now_s * SECOND - self.change.at <= FLAP_INTERVAL_NS
+        return self.change.kind == "check" and self.count > 1 and is_recent
+
+
+def fold_changes(changes: Sequence[Change]) -> list[Line]:
+    """Fold each flapping check and each bulk write into one line, newest first."""
+    lines: list[Line] = []
+    for run in _runs(changes):
+        if len(run) >= FLAP_CHANGES_MIN:
+            lines.append(Line(run[0], run[-1].at, len(run)))
+        else:
+            lines += [Line(change, change.at) for change in run]
+    lines.sort(key=lambda line: -line.change.at)
+    folded: list[Line] = []
+    for line in lines:
+        if folded and _continues_burst(folded[-1], line.change):
+            folded[-1].count += 1
+            folded[-1].first_at = line.change.at
+        else:
+            folded.append(line)
+    return folded
+
+
+def _runs(changes: Sequence[Change]) -> list[list[Change]]:
+    """Group the closely spaced changes of each check; other changes stay single."""
+    runs: list[list[Change]] = []
+    by_check: dict[tuple[str, str], list[Change]] = {}
+    for change in changes:
+        if change.kind != "check":
+            runs.append([change])
+            continue
+        # Older servers do not report the check ID.
+        key = (change.node, change.check_id or change.name)
+        run = by_check.get(key)
+        if run is None or run[-1].at - change.at > FLAP_INTERVAL_NS:
+            run = by_check[key] = []
+            runs.append(run)
+        run.append(change)
+    return runs
+
+
+def _continues_burst(line: Line, change: Change) -> bool:
+    last = line.change
+    return (
+        change.kind in ("key", "service", "node")
+        and (last.kind, last.state) == (change.kind, change.state)
+        and last.at - change.at < line.count * BURST_INTERVAL_NS
+    )

@@ -1,0 +1,92 @@
+"""The page of one service instance: checks, addresses, tags, metadata and proxy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pyconsul.acl.permissions import BY_INSTANCE, NO_DATA
+from pyconsul.types.errors import NotFoundError
+from pyconsul.types.internal import NodeInfo
+from pyconsul.types.messages import NodeSpecificRequest, Row, ServiceSpecificRequest
+from pyconsul.types.records import CheckServiceNode
+from pyconsul.ui.filters import rank
+from pyconsul.ui.models.check_ages import ages
+from pyconsul.ui.models.health import Instance, proxied_id
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+
+_SECTIONS_BY_TAB = {
+    "health-checks": "checks",
+    "addresses": "addresses",
+    "meta-data": "meta",
+    "metadata": "meta",
+    "upstreams": "proxy",
+    "exposed-paths": "proxy",
+}
+
+
+async def view(visit: PageRequest) -> Outcome:
+    """Show a service instance with its sidecar proxy."""
+    name, node, service_id = visit.names
+    rows: Sequence[Row] = await visit.read(
+        "Health.ServiceNodes", ServiceSpecificRequest, service_name=name
+    )
+    record = _find(rows, node, service_id)
+    if record is None:
+        raise NotFoundError(
+            f'Instance "{service_id}" of "{name}" is not registered on node "{node}", '
+            "or you lack permission to see it"
+        )
+    infos: Sequence[NodeInfo] = await visit.read(
+        "Internal.NodeInfo", NodeSpecificRequest, node=record.node.node
+    )
+    known = await ages(visit)
+
+    def make() -> Mapping[str, Any]:
+        instance = Instance(record, _sidecar(record, infos))
+        return {
+            "instance": instance,
+            "checks": sorted(
+                instance.checks, key=lambda one: (rank(one.status), not one.service_id)
+            ),
+            "proxied": proxied_id(record.service),
+            "ages": known,
+        }
+
+    return TemplateResponse("instance.html", make)
+
+
+def _find(rows: Sequence[Row], node: str, service_id: str) -> CheckServiceNode | None:
+    """Return an instance's record. Node names are case-insensitive."""
+    for row in rows:
+        one: CheckServiceNode = row.record
+        if one.service.id == service_id and one.node.node.lower() == node.lower():
+            return one
+    return None
+
+
+def _sidecar(
+    record: CheckServiceNode, infos: Sequence[NodeInfo]
+) -> CheckServiceNode | None:
+    for info in infos:
+        for service in info.services:
+            if proxied_id(service) == record.service.id:
+                checks = [one for one in info.checks if one.service_id == service.id]
+                return CheckServiceNode(
+                    node=record.node, service=service, checks=checks
+                )
+    return None
+
+
+async def tab(visit: PageRequest) -> Outcome:
+    """Redirect the URL of an instance tab in Consul's UI to the matching section."""
+    name, node, service_id, rest = visit.names
+    section = _SECTIONS_BY_TAB.get(rest.split("/")[0])
+    address = visit.link("services", name, "instances", node, service_id)
+    return Redirect(f"{address}#{section}" if section else address)
+
+
+PAGES = (
+    Page("services/{}/instances/{}/{}", view, acl=BY_INSTANCE),
+    Page("services/{}/instances/{}/{}/*", tab, acl=NO_DATA),
+)

@@ -1,0 +1,49 @@
+"""The datacenter switcher in the header of every page."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import quote
+
+from pyconsul.types.messages import EmptyRequest
+from pyconsul.ui.page import Page, PageRequest
+from pyconsul.ui.urls import query, segment
+
+PARENT_PAGES = {
+    "nodes/{}": "nodes",
+    "services/{}/instances/{}/{}": "services/{}",
+    "sessions/{}": "sessions",
+}
+"""The page to open instead of a page whose subject exists in only one datacenter."""
+
+_KEPT_PARAMETERS = ("q", "state", "sort", "deep", "source", "destination")
+"""The filters of lists. Other parameters refer to one datacenter's data or reveal a
+secret.
+"""
+
+
+async def datacenters(visit: PageRequest) -> Sequence[str]:
+    """Return the sorted names of all datacenters, or nothing if no server responds.
+
+    The local servers are queried, so that users can leave an unreachable datacenter.
+    """
+    names = await visit.read_or(
+        list[str](),
+        "Catalog.ListDatacenters",
+        EmptyRequest,
+        datacenter=visit.options.datacenter,
+        follow=False,
+    )
+    return sorted(names)
+
+
+def switch_url(page: Page | None, visit: PageRequest, datacenter: str) -> str:
+    """Return the relative URL of the current page's counterpart in ``datacenter``."""
+    start = f"{visit.root}{segment(datacenter)}/"
+    own, _, rest = visit.path.partition("/")
+    if page is None or own != visit.datacenter:
+        return f"{start}overview"
+    if parent := PARENT_PAGES.get(page.path):
+        return start + parent.format(*map(segment, visit.names))
+    kept = query({name: visit.query.get(name) for name in _KEPT_PARAMETERS})
+    return start + quote(rest, errors="surrogateescape") + kept.removesuffix("?")
