@@ -1,7 +1,8 @@
 """Web UI demo: a cluster with a sample online shop and some failing services.
 
 The demo runs three servers in amsterdam and one in london on free ports of 127.0.0.1
-until you press Ctrl-C. A health check changes every few seconds to show live updates.
+until you press Ctrl-C. ACLs are enabled, and the anonymous token has read access. A
+health check changes every few seconds to show live updates.
 """
 
 from __future__ import annotations
@@ -9,42 +10,71 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
+from typing import Any
+from uuid import uuid4
 
-from ui_data import fill, toggle_check
+from ui_acls import fill_acls
+from ui_data import LONDON, Api, fill, fill_catalog, toggle_check
 
 from pyconsul.testing import run_agent, run_cluster
 
 STEP_S = 5.0
+REPLICATION_S = 60.0
+
+
+def _settings(datacenter: str, zone: str, token: str) -> dict[str, Any]:
+    # The test harness's short timeouts would fail healthy servers on a busy machine.
+    gossip = {"probe_interval": "2s", "probe_timeout": "1s"}
+    return {
+        "datacenter": datacenter,
+        "primary_datacenter": "amsterdam",
+        "node_meta": {"zone": zone},
+        "ui_config": {"enabled": True},
+        "connect": {"enabled": True},
+        "gossip_lan": gossip,
+        "gossip_wan": gossip,
+        "acl": {
+            "advice": {"enabled": True},
+            "enable_token_replication": True,
+            "tokens": {"replication": token},
+        },
+    }
 
 
 @contextlib.contextmanager
-def shop() -> Iterator[str]:
-    """Start both datacenters and yield the URL of the UI."""
-    settings = {
-        "datacenter": "amsterdam",
-        "ui_config": {"enabled": True},
-        "connect": {"enabled": True},
-    }
-    with (
-        run_cluster(
-            3, settings=settings, process=True, election_timeout=1.0
-        ) as cluster,
-        run_agent("-datacenter=london", name="london-1") as there,
-    ):
+def shop() -> Generator[Api]:
+    """Start both datacenters and yield amsterdam's API with the management token."""
+    token = str(uuid4())
+    settings = _settings("amsterdam", "ams-a", token)
+    with run_cluster(
+        3, settings=settings, token=token, process=True, election_timeout=1.0
+    ) as cluster:
         leader = cluster.leader
-        leader.join_datacenter(there)
-        fill(leader.url, "amsterdam")
-        yield f"{leader.url}/ui/"
+        with run_agent(
+            f"-retry-join-wan=127.0.0.1:{leader.ports['serf_wan']}",
+            name="london-1",
+            settings=_settings("london", "lon-a", token),
+            token=token,
+        ) as london:
+            api = Api(leader.url, token)
+            fill_catalog(Api(london.url, token), LONDON)
+            fill_acls(api)
+            fill(api)
+            for path in ("config/service-intentions/templates", "acl/roles"):
+                london.wait_for(f"/v1/{path}", seconds=REPLICATION_S)
+            yield api
 
 
 def main() -> None:
     """Run the demo until the user presses Ctrl-C."""
-    with contextlib.suppress(KeyboardInterrupt), shop() as address:
-        print(f"\n  The web UI is at {address}\n  Press Ctrl-C to stop.", flush=True)
+    with contextlib.suppress(KeyboardInterrupt), shop() as api:
+        print(f"\n  The web UI is at {api.url}/ui/")
+        print(f"  To make changes and see the ACLs, log in with {api.token}")
+        print("  Press Ctrl-C to stop.", flush=True)
         for step in itertools.count():
             time.sleep(STEP_S)
-            toggle_check(address.removesuffix("/ui/"), step)
+            toggle_check(api, step)
 
 
 if __name__ == "__main__":

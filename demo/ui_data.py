@@ -1,4 +1,4 @@
-"""Sample data for the web UI demo: an online shop in four zones, with some failures.
+"""Sample data for the web UI demo: an online shop with some failures.
 
 The nodes are registered directly in the catalog and have no agents. The random seed is
 fixed, so screenshots from two runs differ only in their timestamps.
@@ -8,18 +8,54 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.request import Request, urlopen
 
-ZONES = {
-    "ams-a": (0.0, 0.0),
-    "ams-b": (0.3, 0.1),
-    "fra-a": (2.6, 1.9),
-    "lon-a": (3.4, -0.9),
-}
-"""The network coordinates of each zone, in milliseconds."""
-NODES = {"app": 8, "db": 4, "queue": 3, "batch": 3, "edge": 2}
+
+class Node(NamedTuple):
+    """A machine of the shop."""
+
+    name: str
+    zone: str
+    address: str
+
+
+@dataclass(frozen=True)
+class Site:
+    """The nodes and services of one datacenter."""
+
+    region: str
+    network: int
+    """The second byte of the addresses in the first zone."""
+    zones: dict[str, tuple[float, float]]
+    """The network coordinates of each zone, in milliseconds."""
+    nodes: dict[str, int]
+    """The number of nodes of each role."""
+    services: dict[str, int]
+    """The number of instances of each service."""
+
+
+class Instance(NamedTuple):
+    """A service instance of the shop."""
+
+    service: str
+    number: int
+    node: Node
+    port: int
+
+    @property
+    def id(self) -> str:
+        """The service ID."""
+        return f"{self.service}-{self.number}"
+
+    @property
+    def address(self) -> str:
+        """The address that the instance's health check connects to."""
+        return f"{self.node.address}:{self.port}"
+
+
 CALLS = {
     "web": ["checkout", "catalogue", "search", "accounts"],
     "checkout": ["payments", "pricing", "accounts", "rabbitmq"],
@@ -32,53 +68,59 @@ CALLS = {
     "mailer": ["rabbitmq", "templates"],
     "legacy-soap": ["payments"],
 }
-"""The upstreams of each service that has a sidecar proxy."""
-OTHERS = {
-    "batch": ["invoices", "reports"],
-    "db": ["elasticsearch", "postgres", "redis", "vault"],
-    "queue": ["kafka", "rabbitmq"],
-    "edge": ["haproxy"],
-    "app": ["pricing", "fraud-check", "images", "templates", "sessions"],
+"""The upstreams of each service. Intentions allow them, except for ``DENIED``."""
+DENIED = ("legacy-soap", "payments")
+BACKENDS = {
+    "elasticsearch": ("db", 9200, "8.15.3"),
+    "postgres": ("db", 5432, "16.4"),
+    "redis": ("db", 6379, "7.4.1"),
+    "kafka": ("queue", 9092, "3.8.1"),
+    "rabbitmq": ("queue", 5672, "4.0.3"),
 }
-COUNTS = {"legacy-soap": 1, "payments": 3, "catalogue": 4, "search": 3, "web": 5}
-"""Instance counts. Services that are not listed have 2 to 4 instances."""
-TAGS = {"postgres": ["primary"], "web": ["http", "public"], "payments": ["http", "pci"]}
+"""The node role, port and version of each TCP service. The others use HTTP."""
+ROLES = {"web": "edge", "exports": "batch", "mailer": "batch", "templates": "batch"}
+TEAMS = {"payments": "billing", "subscriptions": "billing", "fraud-check": "billing"}
+TAGS = {"web": ["http", "public"], "payments": ["http", "pci"]}
+SERVICES = sorted({*CALLS, *(name for names in CALLS.values() for name in names)})
+
+AMSTERDAM = Site(
+    region="ams",
+    network=20,
+    zones={"ams-a": (0.0, 0.0), "ams-b": (0.9, 0.7), "ams-c": (1.5, -0.4)},
+    nodes={"app": 9, "db": 3, "queue": 3, "batch": 3, "edge": 3},
+    services=dict.fromkeys(SERVICES, 3) | {"legacy-soap": 1, "catalogue": 4, "web": 6},
+)
+LONDON = Site(
+    region="lon",
+    network=30,
+    zones={"lon-a": (0.0, 0.0), "lon-b": (0.8, 0.3)},
+    nodes={"app": 4, "db": 2},
+    services={"payments": 3} | dict.fromkeys([*CALLS["payments"], "redis"], 2),
+)
+"""The failover site of the payments service, with the services that it depends on."""
+
+_REFUSED = ("critical", "dial tcp {}: connect: connection refused")
+_THROTTLED = ("warning", "HTTP GET http://{}/health: 429 Too Many Requests")
 SERVICE_FAILURES = {
-    "payments-2": (
-        "critical",
-        "dial tcp 10.21.4.11:8083: connect: connection refused",
-    ),
-    "legacy-soap-1": (
-        "critical",
-        "dial tcp 10.20.4.10:8099: connect: connection refused",
-    ),
-    "catalogue-3": (
-        "warning",
-        "HTTP GET http://10.22.4.12:8085/health: 429 Too Many Requests",
-    ),
-    "search-2": (
-        "warning",
-        "HTTP GET http://10.23.4.12:8086/health: 429 Too Many Requests",
-    ),
+    "payments-2": _REFUSED,
+    "legacy-soap-1": _REFUSED,
+    "catalogue-3": _THROTTLED,
+    "search-2": _THROTTLED,
 }
 NODE_FAILURES = {
     "queue-ams-b-02": ("critical", "/ 100% used, 0 B free"),
-    "db-fra-a-03": ("warning", "/ 91% used, 8.6 GiB free"),
-}
-INTENTIONS = {
-    ("checkout", "payments"): "allow",
-    ("subscriptions", "payments"): "allow",
-    ("*", "payments"): "deny",
+    "db-ams-c-03": ("warning", "/ 91% used, 8.6 GiB free"),
 }
 ENTRIES = [
     {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
+    *({"Kind": "service-defaults", "Name": one, "Protocol": "tcp"} for one in BACKENDS),
     {
         "Kind": "service-resolver",
         "Name": "payments",
         "DefaultSubset": "v2",
         "Subsets": {
-            "v2": {"Filter": "Service.Meta.version matches `2[.][1-5].*`"},
-            "v3": {"Filter": "Service.Meta.version matches `2[.]6.*`"},
+            "v2": {"Filter": "Service.Meta.version matches `^2[.]`"},
+            "v3": {"Filter": "Service.Meta.version matches `^3[.]`"},
         },
         "Failover": {"v2": {"Datacenters": ["london"]}},
     },
@@ -105,7 +147,7 @@ ENTRIES = [
         ],
     },
 ]
-"""Config entries that route requests to the payments service."""
+"""Config entries that set the protocols and route requests to payments."""
 FLAPS = "images-2"
 """The instance that fails every few seconds."""
 KEYS = {
@@ -118,161 +160,194 @@ KEYS = {
     "config/prod/payments/api-token": "not-a-real-token\n",
     "config/prod/payments/retry.yaml": "attempts: 3\nwait: 250ms\n",
     "config/staging/checkout/limits/rps": "20\n",
-    "locks/postgres/primary": "",
-    "release/web": "2026.12.3\n",
-    "release/checkout": "2026.12.1\n",
 }
 
 
-def registrations() -> Iterator[dict[str, Any]]:
-    """Yield a healthy catalog registration for every node and service instance."""
-    nodes = list(_nodes())
-    for place, (node, zone, address) in enumerate(nodes):
-        yield {
-            "Node": node,
-            "Address": address,
-            "NodeMeta": {"zone": zone},
-            "Check": {
-                "CheckID": "disk",
-                "Name": "Disk space",
-                "Status": "passing",
-                "Output": f"/ {31 + place * 7 % 40}% used",
-            },
-        }
-    port = 8080
-    wanted = [(name, "app") for name in CALLS]
-    wanted += [(name, kind) for kind, names in OTHERS.items() for name in names]
-    for place, (name, kind) in enumerate(sorted(wanted)):
-        port += 1
-        hosts = [node for node in nodes if node[0].startswith(f"{kind}-")]
-        for number in range(1, 1 + COUNTS.get(name, 2 + place % 3)):
-            node, _, address = hosts[(place + number * 3) % len(hosts)]
-            yield from _instance(name, number, node, address, port)
+@dataclass(frozen=True)
+class Api:
+    """The HTTP API of an agent at ``http://HOST:PORT``."""
+
+    url: str
+    token: str = ""
+
+    def put(self, path: str, value: Any) -> Any:
+        """Send bytes or JSON to a path below ``/v1/`` and return the decoded result."""
+        body = value if isinstance(value, bytes) else json.dumps(value).encode()
+        headers = {"X-Consul-Token": self.token}
+        request = Request(f"{self.url}/v1/{path}", body, headers, method="PUT")
+        with urlopen(request) as response:
+            return json.loads(response.read() or b"null")
 
 
-def _nodes() -> Iterator[tuple[str, str, str]]:
-    zones = list(ZONES)
-    for kind, count in NODES.items():
+def fill(api: Api) -> None:
+    """Write the main datacenter's catalog, keys, config entries and locks."""
+    fill_catalog(api, AMSTERDAM)
+    for entry in ENTRIES:
+        api.put("config", entry)
+    for entry in _intentions():
+        api.put("config", entry)
+    for key, value in KEYS.items():
+        api.put(f"kv/{key}", value.encode())
+    instances = _instances(AMSTERDAM)
+    primary = instances["postgres-1"].node.name
+    _lock(api, "locks/postgres/primary", primary, "postgres primary", primary)
+    deployer = instances["checkout-1"].node.name
+    _lock(api, "config/prod/checkout/deploy.lock", deployer, "deployment", "ci-4711")
+    for node in _nodes(AMSTERDAM):
+        if node.name in NODE_FAILURES:
+            _register(api, node, Check=_disk_check(*NODE_FAILURES[node.name]))
+    for name, failure in SERVICE_FAILURES.items():
+        _register(api, instances[name].node, Check=_check(instances[name], failure))
+
+
+def fill_catalog(api: Api, site: Site) -> None:
+    """Register a site's nodes and service instances, all of them healthy."""
+    random = Random(3)
+    for node in _nodes(site):
+        _register(
+            api,
+            node,
+            SkipNodeUpdate=False,
+            NodeMeta={"zone": node.zone},
+            Locality={"Region": site.region, "Zone": node.zone},
+            Check=_disk_check("passing", f"/ {random.randint(30, 70)}% used"),
+        )
+        x, y = (place + random.gauss(0, 0.08) for place in site.zones[node.zone])
+        vector = [x / 1000, y / 1000] + [random.gauss(0, 2e-5) for _ in range(6)]
+        coordinate = {"Vec": vector, "Error": 0.1, "Adjustment": 0, "Height": 1e-4}
+        api.put("coordinate/update", {"Node": node.name, "Coord": coordinate})
+    for one in _instances(site).values():
+        service = _service(one, site)
+        _register(api, one.node, Service=service, Check=_check(one))
+        _register(api, one.node, **_sidecar(one))
+        if one.number == 1 and one.service in ("checkout", "payments", "web"):
+            version = service["Meta"]["version"]
+            api.put(f"kv/release/{one.service}", f"{version}\n".encode())
+
+
+def toggle_check(api: Api, step: int) -> None:
+    """Make the flapping instance fail on even steps and pass on odd steps."""
+    one = _instances(AMSTERDAM)[FLAPS]
+    _register(api, one.node, Check=_check(one, None if step % 2 else _REFUSED))
+
+
+def _register(api: Api, node: Node, **fields: Any) -> None:
+    own = {"Node": node.name, "Address": node.address, "SkipNodeUpdate": True}
+    api.put("catalog/register", own | fields)
+
+
+def _lock(api: Api, key: str, node: str, name: str, value: str) -> None:
+    holder = {"Node": node, "Name": name, "NodeChecks": ["disk"]}
+    session = api.put("session/create", holder)["ID"]
+    api.put(f"kv/{key}?acquire={session}", f"{value}\n".encode())
+
+
+def _nodes(site: Site) -> Iterator[Node]:
+    zones = list(site.zones)
+    for subnet, (role, count) in enumerate(site.nodes.items(), 1):
         for number in range(count):
-            zone = zones[number % len(zones)]
-            address = f"10.{20 + number % len(zones)}.{len(kind)}.{10 + number}"
-            yield f"{kind}-{zone}-{number + 1:02}", zone, address
+            zone = number % len(zones)
+            address = f"10.{site.network + zone}.{subnet}.{11 + number}"
+            yield Node(f"{role}-{zones[zone]}-{number + 1:02}", zones[zone], address)
 
 
-def _instance(
-    name: str, number: int, node: str, address: str, port: int
-) -> Iterator[dict[str, Any]]:
-    one = f"{name}-{number}"
-    own = {"Node": node, "Address": address, "SkipNodeUpdate": True}
-    yield own | {
-        "Service": {
-            "ID": one,
-            "Service": name,
-            "Port": port,
-            "Tags": TAGS.get(name, ["http"]),
-            "Meta": {"version": f"2.{number + 3}.{port % 17}"},
-        },
-        "Check": {
-            "CheckID": f"service:{one}",
-            "Name": "GET /health",
-            "ServiceID": one,
-            "Status": "passing",
-            "Output": f"HTTP GET http://{address}:{port}/health: 200 OK Output: ok",
-            "Type": "http",
-            "Interval": "10s",
-        },
-    }
-    if name not in CALLS:
-        return
+def _instances(site: Site) -> dict[str, Instance]:
+    """Spread each service over the nodes of its role, and return instances by ID."""
+    found: list[Instance] = []
+    for name, count in site.services.items():
+        place = SERVICES.index(name)
+        role, port = ROLES.get(name, "app"), 8080 + 10 * place
+        if name in BACKENDS:
+            role, port, _ = BACKENDS[name]
+        hosts = [node for node in _nodes(site) if node.name.startswith(f"{role}-")]
+        for number in range(count):
+            node = hosts[(place + number) % len(hosts)]
+            found.append(Instance(name, number + 1, node, port + number // len(hosts)))
+    return {one.id: one for one in found}
+
+
+def _service(one: Instance, site: Site) -> dict[str, Any]:
+    name = one.service
+    version, tags = f"2.{SERVICES.index(name)}.1", TAGS.get(name, ["http"])
+    team = TEAMS.get(name, "shop")
+    if name in BACKENDS:
+        version, tags, team = BACKENDS[name][2], ["tcp"], "platform"
+    if name == "postgres":
+        is_primary = one.number == 1 and site is AMSTERDAM
+        tags = ["primary" if is_primary else "replica"]
+    service: dict[str, Any] = {"ID": one.id, "Service": name, "Port": one.port}
+    if name == "payments":
+        version = "3.0.0" if one.number == 3 else version
+        wan = f"203.0.113.{site.network + one.number}"
+        service["TaggedAddresses"] = {"wan": {"Address": wan, "Port": 8443}}
+        service["Ports"] = [
+            {"Name": "http", "Port": service.pop("Port"), "Default": True},
+            {"Name": "metrics", "Port": 9102},
+        ]
+    return service | {"Tags": tags, "Meta": {"version": version, "team": team}}
+
+
+def _sidecar(one: Instance) -> dict[str, Any]:
+    proxy = f"{one.id}-sidecar-proxy"
+    port = 21000 + 10 * SERVICES.index(one.service) + one.number
     upstreams = [
-        {"DestinationName": called, "LocalBindPort": 9000 + place}
-        for place, called in enumerate(CALLS[name])
+        {"DestinationName": called, "LocalBindPort": port + 1000 * place}
+        for place, called in enumerate(CALLS.get(one.service, ()), 1)
     ]
-    proxy = f"{one}-sidecar-proxy"
-    yield own | {
+    return {
         "Service": {
             "Kind": "connect-proxy",
             "ID": proxy,
-            "Service": f"{name}-sidecar-proxy",
-            "Port": 21000 + port % 1000,
+            "Service": f"{one.service}-sidecar-proxy",
+            "Port": port,
             "Proxy": {
-                "DestinationServiceName": name,
-                "DestinationServiceID": one,
+                "DestinationServiceName": one.service,
+                "DestinationServiceID": one.id,
+                "LocalServicePort": one.port,
                 "Upstreams": upstreams,
             },
         },
-        "Check": {
-            "CheckID": f"service:{proxy}",
-            "Name": "Connect Sidecar Listening",
-            "ServiceID": proxy,
-            "Status": "passing",
-            "Output": "TCP connect: Success",
-            "Type": "tcp",
-            "Interval": "10s",
-        },
+        "Check": _tcp_check(proxy, f"{one.node.address}:{port}")
+        | {"Name": "Connect Sidecar Listening"},
     }
 
 
-def failures(known: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield the registrations that set some checks to warning or critical."""
-    for one in known:
-        check, service = one["Check"], one.get("Service", {}).get("ID", "")
-        found = SERVICE_FAILURES.get(service) or (
-            not service and NODE_FAILURES.get(one["Node"])
-        )
-        if found:
-            status, output = found
-            own = {"Node": one["Node"], "Address": one["Address"]}
-            check = check | {"Status": status, "Output": output}
-            yield own | {"SkipNodeUpdate": True, "Check": check}
+def _tcp_check(service_id: str, address: str) -> dict[str, str]:
+    return {
+        "CheckID": f"service:{service_id}",
+        "Name": "TCP connect",
+        "ServiceID": service_id,
+        "Status": "passing",
+        "Output": f"TCP connect {address}: Success",
+        "Type": "tcp",
+        "Interval": "5s",
+    }
 
 
-def coordinates() -> Iterator[dict[str, Any]]:
-    """Yield the body of a ``PUT /v1/coordinate/update`` for every node."""
-    random = Random(3)
-    for node, zone, _ in _nodes():
-        x, y = (place + random.gauss(0, 0.12) for place in ZONES[zone])
-        vector = [x / 1000, y / 1000] + [random.gauss(0, 2e-5) for _ in range(6)]
-        coordinate = {"Vec": vector, "Error": 0.1, "Adjustment": 0, "Height": 1e-4}
-        yield {"Node": node, "Coord": coordinate}
+def _check(one: Instance, failure: tuple[str, str] | None = None) -> dict[str, str]:
+    check = _tcp_check(one.id, one.address)
+    if one.service not in BACKENDS:
+        output = f"HTTP GET http://{one.address}/health: 200 OK Output: ok"
+        check |= {"Name": "GET /health", "Type": "http", "Output": output}
+    if failure:
+        check |= {"Status": failure[0], "Output": failure[1].format(one.address)}
+    return check
 
 
-def fill(address: str, datacenter: str = "dc1") -> None:
-    """Write all sample data to the agent at ``http://HOST:PORT``."""
-    known = list(registrations())
-    for one in (*known, *failures(known)):
-        _put(address, "catalog/register", one | {"Datacenter": datacenter})
-    for one in coordinates():
-        _put(address, "coordinate/update", one)
-    for key, value in KEYS.items():
-        _put(address, f"kv/{key}", value.encode())
-    for entry in ENTRIES:
-        _put(address, "config", entry)
-    for (source, destination), action in INTENTIONS.items():
-        path = f"connect/intentions/exact?source={source}&destination={destination}"
-        _put(address, path, {"Action": action})
-    holder = {"Node": "db-ams-b-02", "Name": "postgres primary", "NodeChecks": ["disk"]}
-    session = _put(address, "session/create", holder)["ID"]
-    _put(address, f"kv/locks/postgres/primary?acquire={session}", b"db-ams-b-02\n")
-    holder = {"Node": "app-ams-a-01", "Name": "deployment", "NodeChecks": ["disk"]}
-    session = _put(address, "session/create", holder)["ID"]
-    lock = f"kv/config/prod/checkout/deploy.lock?acquire={session}"
-    _put(address, lock, b"ci-4711: v43\n")
+def _disk_check(status: str, output: str) -> dict[str, str]:
+    check = {"CheckID": "disk", "Name": "Disk space", "Type": "script"}
+    return check | {"Interval": "1m0s", "Status": status, "Output": output}
 
 
-def toggle_check(address: str, step: int) -> None:
-    """Make the flapping instance fail on even steps and pass on odd steps."""
-    known = [
-        one for one in registrations() if one.get("Service", {}).get("ID") == FLAPS
-    ]
-    check = dict(known[0]["Check"])
-    if step % 2 == 0:
-        check |= {"Status": "critical", "Output": "read: connection reset by peer"}
-    own = {name: known[0][name] for name in ("Node", "Address")}
-    _put(address, "catalog/register", own | {"SkipNodeUpdate": True, "Check": check})
-
-
-def _put(address: str, path: str, value: Any) -> Any:
-    body = value if isinstance(value, bytes) else json.dumps(value).encode()
-    with urlopen(Request(f"{address}/v1/{path}", body, method="PUT")) as response:
-        return json.loads(response.read() or b"null")
+def _intentions() -> Iterator[dict[str, Any]]:
+    for name in SERVICES:
+        callers = [one for one, called in CALLS.items() if name in called]
+        if name == "fraud-check":
+            # The router of payments sends some of its requests here.
+            callers += ["checkout", "subscriptions"]
+        sources = [
+            {"Name": one, "Action": "deny" if (one, name) == DENIED else "allow"}
+            for one in callers
+        ]
+        if sources:
+            yield {"Kind": "service-intentions", "Name": name, "Sources": sources}

@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,13 @@ sys.path.insert(0, str(HERE.parent / "demo"))
 SHOTS = [
     ("overview", "overview", "light", 1280, 870),
     ("service", "services/payments", "dark", 1280, 640),
+    (
+        "instance",
+        "services/payments/instances/app-ams-c-03/payments-2",
+        "light",
+        1280,
+        800,
+    ),
     ("nodes", "nodes", "light", 1280, 800),
     ("keys", "kv/config/", "light", 1280, 560),
     ("routing", "services/payments/routing", "light", 1280, 640),
@@ -32,12 +40,14 @@ FONTS = """<?xml version="1.0"?><!DOCTYPE fontconfig SYSTEM "fonts.dtd">
 </fontconfig>"""
 
 
-def take(browser: Any, address: str) -> None:
+def take(browser: Any, address: str, token: str) -> None:
     """Save all screenshots."""
     for name, path, scheme, width, height in SHOTS:
         page = browser.new_page(
             viewport={"width": width, "height": height}, color_scheme=scheme
         )
+        cookie = {"name": "consul-ui-token", "value": token, "url": address}
+        page.context.add_cookies([cookie])
         page.goto(f"{address}amsterdam/{path}")
         page.get_by_text("Live", exact=True).wait_for()
         target = HERE / "images" / f"ui-{name}.png"
@@ -50,11 +60,12 @@ def main() -> None:
     """Start the demo cluster and take the screenshots."""
     from playwright.sync_api import sync_playwright
     from ui import shop
+    from ui_data import toggle_check
 
     chromium = shutil.which("chromium")
     if chromium is None:
         sys.exit("chromium is not installed: apt-get install chromium fonts-inter")
-    with tempfile.TemporaryDirectory() as folder, shop() as address:
+    with tempfile.TemporaryDirectory() as folder, shop() as api:
         fonts = Path(folder, "fonts.conf")
         fonts.write_text(FONTS.format(folder), "utf-8")
         with sync_playwright() as playwright:
@@ -63,7 +74,10 @@ def main() -> None:
                 args=["--no-sandbox", "--disable-gpu"],
                 env={**os.environ, "FONTCONFIG_FILE": str(fonts)},
             )
-            take(browser, address)
+            for step in range(4):
+                toggle_check(api, step)
+                time.sleep(1)
+            take(browser, f"{api.url}/ui/", api.token)
             browser.close()
 
 

@@ -6,7 +6,7 @@ share one browser and one agent with the demo data.
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import shutil
 import signal
 from collections.abc import Iterator
@@ -32,17 +32,14 @@ LOOKS: dict[tuple[str, int], dict[str, Any] | None] = {
 most findings are the same everywhere, so it runs only once."""
 HEADING = """text => new DOMParser().parseFromString(text, "text/html")
     .querySelector("h1").textContent.trim().replace(/\\s+/g, " ")"""
-_DEMO = Path(__file__).parents[2] / "demo/ui_data.py"
+DEMO = Path(__file__).parents[2] / "demo"
 
 
-def fill(address: str) -> None:
-    """Write the demo's data to the agent at ``http://HOST:PORT``."""
-    spec = importlib.util.spec_from_file_location("ui_data", _DEMO)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    module.fill(address)
+def demo_module(name: str) -> Any:
+    """Import a module of the demo, whose modules import each other by bare name."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(DEMO)
+        return importlib.import_module(name)
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +47,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The UI's address, ``http://.../ui/dc1/``, of an agent with the demo's data."""
     agent = RunningAgent(tmp_path_factory.mktemp("shop"), "-dev")
     address = f"http://127.0.0.1:{agent.ports['http']}"
-    fill(address)
+    data = demo_module("ui_data")
+    data.fill(data.Api(address))
     yield f"{address}/ui/dc1/"
     agent.stop(signal.SIGTERM)
 

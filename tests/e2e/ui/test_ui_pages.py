@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
-from ui_browser import browser, inspect, needs_chromium, shop
+from ui_browser import browser, demo_module, inspect, needs_chromium, shop
 
 __all__ = ["browser", "shop"]
 
 pytestmark = needs_chromium
+INSTANCE = "services/payments/instances/app-ams-c-03/payments-2"
 
 
 @pytest.mark.parametrize(
@@ -22,9 +24,9 @@ pytestmark = needs_chromium
         "services",
         "services?state=critical&q=tag:none",
         "services/payments",
-        "services/payments?open=payments-2",
+        INSTANCE,
         "nodes",
-        "nodes/db-fra-a-03",
+        "nodes/db-ams-c-03",
         "nowhere",
         "../log-in.html",
         "../colours.html",
@@ -62,6 +64,80 @@ def test_a_change_comes_by_itself_and_disturbs_nothing(browser: Any, shop: str) 
     page.get_by_role("heading", name=name, exact=True).wait_for()
     put(shop, "catalog/deregister", {"Node": "odd"})
     page.get_by_role("heading", name="Not found").wait_for()
+    page.close()
+
+
+def test_the_instance_page_shows_the_whole_registration(browser, shop):
+    page = browser.new_page()
+    page.goto(f"{shop}services/payments")
+    page.get_by_role("link", name="payments-2", exact=True).click()
+    assert page.url == shop + INSTANCE
+    for section, texts in {
+        "Health checks": ("dial tcp 10.22.1.13:8180", "Disk space", "Sidecar"),
+        "Addresses": ("10.22.1.13", "Port metrics 9102", "203.0.113.22:8443", "ams-c"),
+        "Service mesh": ("payments-2-sidecar-proxy", "Upstream postgres at"),
+        "Tags": ("pci",),
+        "Metadata": ("team billing",),
+    }.items():
+        shown = page.get_by_role("region", name=section, exact=True).inner_text()
+        assert [one for one in texts if one not in " ".join(shown.split())] == []
+    page.get_by_role("link", name="payments-2-sidecar-proxy").click()
+    page.get_by_role("link", name="payments-2", exact=True).click()
+    assert page.url == shop + INSTANCE
+    page.close()
+
+
+EDGES = """rows => Object.fromEntries(rows.map(row => [
+    row.firstElementChild.firstChild.textContent,
+    [row, row.firstElementChild].map(one => getComputedStyle(one).boxShadow)
+        .find(shadow => shadow !== "none")?.match(/rgb\\(.*\\)/)[0] ?? null]))"""
+RED, AMBER = "rgb(179, 38, 30)", "rgb(133, 84, 0)"
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_the_edge_of_a_row_has_the_colour_of_its_own_state(browser, shop, width):
+    page = browser.new_page(viewport={"width": width, "height": 900})
+    for address, expected in {
+        INSTANCE: {"GET /health": RED},
+        "services/search": {"search-2": AMBER, "GET /health": AMBER},
+        "services/pricing": {},
+    }.items():
+        page.goto(shop + address)
+        edges = page.locator("tbody tr").evaluate_all(EDGES)
+        assert len(edges) >= 3
+        assert {name: colour for name, colour in edges.items() if colour} == expected
+    page.close()
+
+
+RECORD_FLASHES = """() => {
+    window.flashes = []
+    document.addEventListener("animationstart", ({target}) => {
+        const [first] = target.getAnimations()[0].effect.getKeyframes()
+        flashes.push([target.id, first.backgroundColor])
+    })
+}"""
+
+
+def test_a_flapping_check_flashes_in_grey_and_is_one_recent_change(browser, shop):
+    data = demo_module("ui_data")
+    api = data.Api(shop.removesuffix("/ui/dc1/"))
+    page = browser.new_page()
+    page.goto(f"{shop}services/images")
+    page.get_by_text("Live", exact=True).wait_for()
+    page.evaluate(RECORD_FLASHES)
+    # Times differ in every update, which must not make the other rows flash.
+    page.locator("time").evaluate_all("all => all.forEach(one => one.append('0'))")
+    data.toggle_check(api, 0)
+    page.wait_for_function("() => flashes.length")
+    [(row, colour)] = page.evaluate("flashes")
+    assert row.endswith("images-2")
+    channels = [int(one) for one in re.findall(r"\d+", colour)]
+    assert max(channels) - min(channels) < 16
+    for step in range(1, 6):
+        data.toggle_check(api, step)
+    page.goto(f"{shop}overview")
+    [line] = page.locator(".feed li", has_text="images-2").all_inner_texts()
+    assert re.search(r"is flapping \(6 changes in .*, now passing\)", line)
     page.close()
 
 
@@ -124,6 +200,7 @@ def test_addresses_of_consuls_own_ui(browser: Any, shop: str) -> None:
     for old, new in [
         ("services/payments/topology", "services/payments#topology"),
         ("nodes/db-ams-b-02/lock-sessions", "nodes/db-ams-b-02#locks"),
+        (f"{INSTANCE}/meta-data", f"{INSTANCE}#meta"),
         ("", "overview"),
     ]:
         page.goto(shop + old)
