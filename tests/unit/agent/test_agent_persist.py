@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+from hashlib import md5
 
 from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
 from pyconsul.config.definitions import CheckDefinition
@@ -61,3 +63,35 @@ def test_a_file_without_a_name_is_neither_service_nor_check(tmp_path, caplog):
     assert [*files.services(), *files.checks()] == []
     assert str(tmp_path / "services" / "x") in caplog.text
     assert str(tmp_path / "checks" / "x") in caplog.text
+
+
+def consul_file(directory, key, body):
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / md5(key.encode(), usedforsecurity=False).hexdigest()
+    path.write_text(json.dumps(body))
+    return path
+
+
+def stored_service(port):
+    return {"Service": {"ID": "web", "Service": "web", "Port": port}}
+
+
+def test_a_deregistration_deletes_the_files_that_consul_wrote(tmp_path):
+    consul_file(tmp_path / "services", "web", stored_service(80))
+    consul_file(tmp_path / "checks", "ttl", {"Check": {"CheckID": "ttl"}})
+    result = {"CheckID": "ttl", "Status": "passing", "Expires": 10}
+    consul_file(tmp_path / "checks/state", "ttl", result)
+    files = Persistence(str(tmp_path))
+    assert len([*files.services(), *files.checks()]) == 2
+    assert files.state("ttl", 5).status == "passing"
+    files.drop_service("web")
+    files.drop_check("ttl")
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+def test_the_more_recent_of_two_files_is_kept(tmp_path):
+    for port, modified, expected in [(1, 100, 1), (2, 50, 1), (3, 200, 3)]:
+        path = consul_file(tmp_path / "services", "web", stored_service(port))
+        os.utime(path, (modified, modified))
+        [found] = Persistence(str(tmp_path)).services()
+        assert found.service.port == expected

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from hashlib import sha256
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -37,6 +38,7 @@ from pyconsul_client.system.atomic_files import (
 log = logging.getLogger("agent")
 T = TypeVar("T")
 MAX_FILE = 1 << 20
+_MD5_DIGITS = 32
 THREADS = 4
 """The number of threads that write files.
 
@@ -158,6 +160,7 @@ class Persistence:
 
     def services(self) -> Iterator[StoredService]:
         """Yield the persisted services."""
+        self._rename_consul_files("services", StoredService, lambda one: one.service.id)
         return self._load(
             "services",
             StoredService,
@@ -171,6 +174,8 @@ class Persistence:
 
     def checks(self) -> Iterator[StoredCheck]:
         """Yield the persisted checks."""
+        self._rename_consul_files("checks", StoredCheck, lambda one: one.check.check_id)
+        self._rename_consul_files("checks/state", StoredState, lambda one: one.check_id)
         return self._load("checks", StoredCheck, lambda one: one.check.check_id)
 
     def save_state(self, state: StoredState) -> None:
@@ -265,6 +270,26 @@ class Persistence:
         for flush in list(self._flushes):
             if path in flush.left and flush.ended(path, error):
                 self._flushes.remove(flush)
+
+    def _rename_consul_files(
+        self, kind: str, record: type[T], id_of: Callable[[T], str]
+    ) -> None:
+        """Rename the files that Consul 1.10 and older named by the MD5 of their ID.
+
+        Otherwise a deregistration would leave the file, and a restart would undo the
+        deregistration. If a record has both files, the more recent one is kept.
+        """
+        if not self._root:
+            return
+        for path in Path(self._root, kind).glob("[0-9a-f]" * _MD5_DIGITS):
+            # Loading reports a file that cannot be read.
+            with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
+                found = _record(self._read(str(path)), record)
+                target = Path(self._path(kind, id_of(found)))
+                if target.exists() and target.stat().st_mtime >= path.stat().st_mtime:
+                    path.unlink()
+                elif id_of(found):
+                    path.replace(target)
 
     def _load(
         self, kind: str, record: type[T], named: Callable[[T], str]
