@@ -183,16 +183,29 @@ def banner(config: AgentConfig) -> str:
 
 def validate_main(flags: ParsedFlags) -> int:
     """Check configuration files; return the exit status."""
-    from dataclasses import replace
-
-    from pyconsul.agent.preflight import validate_config, validate_join_entries
-
     kind = flags.options.get("config_format", "")
     if kind not in ("", "hcl", "json"):
         return _fail("-config-format must be either 'hcl' or 'json")
     flags.sources += flags.operands
     if not flags.sources:
         return _fail("Must specify at least one config file or directory")
+    try:
+        _, warning_texts = validated_config(flags)
+    except ConsulError as error:
+        return _fail(f"Config validation failed: {error}")
+    if not flags.options.get("quiet"):
+        for text in warning_texts:
+            print(text, file=sys.stderr)
+        print("Configuration is valid!")
+    return 0
+
+
+def validated_config(flags: ParsedFlags) -> tuple[AgentConfig, list[str]]:
+    """Return a configuration and its warnings; raises ``ConsulError`` if invalid."""
+    from dataclasses import replace
+
+    from pyconsul.agent.preflight import validate_config, validate_join_entries
+
     # Flags of the real agent might set the address and enable scripts, so be lenient.
     facts = host_facts()
     facts = HostFacts(
@@ -201,18 +214,11 @@ def validate_main(flags: ParsedFlags) -> int:
         lambda: ["::1"],
         facts.interfaces,
     )
-    try:
-        config = build(flags, facts)
-        warning_texts = list(config.warnings)
-        validate_config(replace(config, enable_local_script_checks=True), warning_texts)
-        validate_join_entries(config)
-    except ConsulError as error:
-        return _fail(f"Config validation failed: {error}")
-    if not flags.options.get("quiet"):
-        for text in warning_texts:
-            print(text, file=sys.stderr)
-        print("Configuration is valid!")
-    return 0
+    config = build(flags, facts)
+    warning_texts = list(config.warnings)
+    validate_config(replace(config, enable_local_script_checks=True), warning_texts)
+    validate_join_entries(config)
+    return config, warning_texts
 
 
 def _fail(text: str) -> int:

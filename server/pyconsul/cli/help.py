@@ -103,6 +103,8 @@ _SYNOPSES = {
     "logout": "Deletes a token created by login",
     "maint": "Controls maintenance mode for a node or service",
     "members": "Lists the members of the cluster",
+    "migrate": "Helps with a migration from Consul",
+    "migrate check": "Reports what a migration would not carry over",
     "monitor": "Streams the agent's log",
     "operator": "Manages Raft, autopilot and network areas",
     "operator area": "Manages network areas, which federate two datacenters",

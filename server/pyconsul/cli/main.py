@@ -108,6 +108,7 @@ COMMANDS = {
     "logout": "pyconsul.cli.commands.login:LOGOUT",
     "maint": "pyconsul.cli.commands.maint:MAINT",
     "members": "pyconsul.cli.commands.membership:MEMBERS",
+    "migrate check": "pyconsul.cli.commands.migrate.command:CHECK",
     "monitor": "pyconsul.cli.commands.monitor:MONITOR",
     "operator area create": "pyconsul.cli.commands.operator.area:CREATE",
     "operator area delete": "pyconsul.cli.commands.operator.area:DELETE",

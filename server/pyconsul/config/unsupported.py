@@ -31,6 +31,12 @@ def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
 
     There is no warning for a key whose value is false, empty or negative.
     """
+    if raw.get("connect", {}).get("ca_provider") == "aws-pca":
+        yield (
+            'connect.ca_provider = "aws-pca": pyconsul does not support the AWS '
+            'Private CA, so a new cluster cannot issue certificates; use "consul" or '
+            '"vault"'
+        )
     for path, value, support in sorted(
         _set_keys(raw, SCHEMA, ""), key=lambda one: one[0]
     ):

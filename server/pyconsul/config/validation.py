@@ -417,12 +417,6 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     """
     if fields.get("bootstrap") and not fields["dev_mode"]:
         yield "bootstrap = true: do not enable unless necessary"
-    if raw.get("connect", {}).get("ca_provider") == "aws-pca":
-        yield (
-            'connect.ca_provider = "aws-pca": pyconsul does not support the AWS '
-            'Private CA, so a new cluster cannot issue certificates; use "consul" or '
-            '"vault"'
-        )
     if expect > 1:
         yield f"bootstrap_expect > 0: expecting {expect} servers"
     if expect == 2:

@@ -64,6 +64,7 @@ UNRECORDED = {
     "acl token list",
     "connect proxy",
     "connect redirect-traffic",
+    "migrate check",
     "secure-init",
     "snapshot agent",
     "troubleshoot ports",
@@ -192,7 +193,15 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
     # All its values by command are in test_cli_formats.py.
     missing.discard("format")
     tool = command.split()[0]
-    if tool in {"acl", "connect", "intention", "rtt", "secure-init", "watch"}:
+    if tool in {
+        "acl",
+        "connect",
+        "intention",
+        "migrate",
+        "rtt",
+        "secure-init",
+        "watch",
+    }:
         # What Consul does not have, or no case shows, is tested by tests of their own.
         missing -= flags_in_tests_of(tool)
     if tool == "snapshot":

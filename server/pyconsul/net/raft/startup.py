@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -104,15 +105,20 @@ def _reject_consul_log(directory: Path) -> None:
     pyconsul cannot read that log. If it started with an empty log instead, all data
     would appear to be lost.
     """
-    if (directory / "log").exists():
-        return
-    for name in ("raft.db", "wal"):
-        if (directory / name).exists():
-            raise StartError(
-                f"{directory / name} is the log of a Consul server, which cannot be "
-                'read. Save a snapshot there ("consul snapshot save"), start with an '
-                'empty data_dir and restore it ("pyconsul snapshot restore")'
-            )
+    if log := find_consul_log(directory):
+        raise StartError(
+            f"{log} is the log of a Consul server, which cannot be "
+            'read. Save a snapshot there ("consul snapshot save"), start with an '
+            'empty data_dir and restore it ("pyconsul snapshot restore")'
+        )
+
+
+def find_consul_log(directory: Path) -> Path | None:
+    """Return the path of Consul's Raft log if it is the directory's only log."""
+    if os.path.exists(directory / "log"):
+        return None
+    paths = (directory / "raft.db", directory / "wal")
+    return next(filter(os.path.exists, paths), None)
 
 
 def make_core(

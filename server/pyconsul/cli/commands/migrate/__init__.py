@@ -1,0 +1,1 @@
+"""``pyconsul migrate``: report what a migration from Consul would not carry over."""

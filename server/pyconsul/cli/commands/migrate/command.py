@@ -1,0 +1,134 @@
+"""``pyconsul migrate check``: select the sources, and print the findings."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, BinaryIO, cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul.config.flags import AGENT_FLAGS, settings
+from pyconsul_client.commandline import FILE, Flag
+from pyconsul_client.system.terminal import printable
+
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+_CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
+_ALIVE, _FAILED = 1, 4
+_VERDICTS = {
+    Severity.NOTE: "Nothing that was checked would be lost.",
+    Severity.WARNING: "You can migrate, but review the warnings first.",
+    Severity.BLOCKER: "Fix the blockers before you migrate.",
+}
+
+
+def _check(flags: Flags) -> int:
+    if flags.operands:
+        raise CommandError("Use -snapshot, -config-dir or -config-file to check a path")
+    as_json = wants_json(flags)
+    results = {
+        source: sorted(findings, key=lambda one: -one.severity.value)
+        for source, findings in _sources(flags)
+    }
+    severities = [one.severity for found in results.values() for one in found]
+    worst = max(severities, key=lambda one: one.value, default=Severity.NOTE)
+    if as_json:
+        rows = [
+            {"Source": source, "Severity": _label(one), "Message": one.message}
+            for source, found in results.items()
+            for one in found
+        ]
+        print_json({"Sources": [*results], "Findings": rows})
+        return worst.value
+    for source, found in results.items():
+        line(f"Checked the {source}:" if found else f"Checked the {source}.")
+        for one in found:
+            line(f"  {_label(one):<7}  {printable(one.message, '')}")
+    line(_VERDICTS[worst])
+    return worst.value
+
+
+def _label(finding: Finding) -> str:
+    return finding.severity.name.lower()
+
+
+def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
+    """Yield the name and the findings of each source that the flags select."""
+    config = settings(flags, _CONFIG_FLAGS)
+    if config.sources:
+        from pyconsul.cli.commands.migrate.configuration import check_configuration
+
+        for path in config.sources:
+            os.stat(path)  # A mistyped path is an error and not a finding.
+        yield "configuration", check_configuration(config)
+    if "snapshot" in flags.given:
+        yield "snapshot", _check_file(flags.text("snapshot"))
+    elif not config.sources:
+        yield "cluster", _check_cluster(AgentClient(flags))
+
+
+def _check_file(path: str) -> Iterator[Finding]:
+    # The archive is read twice, and the path might be a pipe.
+    with open(path, "rb") as file, tempfile.TemporaryFile() as archive:
+        shutil.copyfileobj(file, archive)
+        yield from _check_archive(cast(BinaryIO, archive))
+
+
+def _check_archive(archive: BinaryIO) -> Iterator[Finding]:
+    from pyconsul.cli.commands.migrate.data import check_snapshot
+    from pyconsul.state.snapshot_archive import ArchiveError
+    from pyconsul.types.gomsgpack import MsgpackError
+
+    archive.seek(0)
+    try:
+        yield from check_snapshot(archive)
+    except (ArchiveError, MsgpackError) as error:
+        raise CommandError(f"Error reading snapshot: {error}") from None
+
+
+def _check_cluster(client: AgentClient) -> Iterator[Finding]:
+    from pyconsul.cli.commands.migrate.members import Tags, check_members
+
+    # The snapshot is first, because a token that can read it can also see all members.
+    failing = "Error reading the cluster's data, which needs a management token"
+    with tempfile.TemporaryFile() as archive:
+        with closing(client.stream("/v1/snapshot", {}, failing=failing)) as chunks:
+            archive.writelines(chunks)
+        yield from _check_archive(cast(BinaryIO, archive))
+    failing = "Error querying the agent"
+    members = client.get("/v1/agent/members", failing=failing).records()
+    tags = {
+        str(one.get("Name")): cast(Tags, one.get("Tags") or {})
+        for one in members
+        if one.get("Status") in (_ALIVE, _FAILED)
+    }
+    failed = [str(one.get("Name")) for one in members if one.get("Status") == _FAILED]
+    yield from check_members(tags, failed)
+    datacenters = client.get("/v1/catalog/datacenters", failing=failing).strings()
+    if len(datacenters) > 1:
+        yield Finding(
+            Severity.NOTE,
+            "Run this check against an agent in each datacenter, and migrate the "
+            f"primary last: {listed(datacenters)}",
+        )
+
+
+CHECK = Command(
+    "Usage: pyconsul migrate check [options]\n\n"
+    "  Reports what a migration from Consul would not carry over, and changes\n"
+    "  nothing. Without -snapshot, -config-dir or -config-file, it reads the agent's\n"
+    "  datacenter, which needs a management token.\n\n"
+    "  The exit status is 0 if nothing would be lost, 2 for warnings, 3 for blockers,\n"
+    "  and 1 if the check could not run.",
+    _check,
+    (Flag("snapshot", "Path to a Consul snapshot to check.", FILE), *_CONFIG_FLAGS),
+    listing=True,
+)

@@ -1,0 +1,110 @@
+"""Check the data in a Consul snapshot."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, BinaryIO, cast
+
+from pyconsul.acl import rules
+from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.endpoints.connect.config_entry import normalise
+from pyconsul.state.commands import KVS
+from pyconsul.state.snapshot_archive import read_archive_file
+from pyconsul.state.snapshot_records import split_state, unpack_for_display
+from pyconsul.state.snapshot_report import report_archive
+from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
+from pyconsul.state.tables.declared import AUTH_METHODS, INTENTIONS, POLICIES
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.state.unused_records import as_map, describe_unused
+from pyconsul.types.errors import ConsulError
+
+_CHUNK_BYTES = 1 << 20
+_RESERVED = HIDDEN_PREFIX.encode()
+_INSPECTED = (CONFIG_ENTRY, AUTH_METHODS.number, INTENTIONS.number, POLICIES.number)
+
+_RESERVED_KEYS = Finding(
+    Severity.WARNING,
+    f"The KV API cannot access keys under the reserved prefix {HIDDEN_PREFIX}. Rename "
+    "them unless pyconsul wrote them",
+)
+_JWT_ALGORITHMS = Finding(
+    Severity.WARNING,
+    "pyconsul enforces JWTSupportedAlgs, which Consul 1.10 ignores without "
+    "OIDCDiscoveryURL. Check that it lists the issuer's algorithm in these auth "
+    "methods",
+)
+_LEGACY_INTENTIONS = Finding(
+    Severity.NOTE,
+    "Legacy intentions become config entries when the last server older than Consul "
+    "1.9 leaves. After that, you can roll back only to Consul 1.9 or later, or to an "
+    "earlier snapshot. Destinations",
+)
+
+
+def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
+    """Check a snapshot archive; raises ``ArchiveError`` or ``MsgpackError``."""
+    report = report_archive(archive)
+    for reason in report.rejections:
+        yield Finding(Severity.BLOCKER, f"The restore would be rejected: {reason}")
+    for what, count in report.without_effect.items():
+        yield Finding(Severity.WARNING, f"Kept, but without effect: {what} ({count})")
+    if report.needs_newer_servers:
+        yield Finding(
+            Severity.NOTE,
+            "The data needs Consul 1.11 or later. Restore it into a cluster in which "
+            "every server runs pyconsul 0.2 or later",
+        )
+    archive.seek(0)
+    with tempfile.TemporaryFile() as temporary:
+        state = cast(BinaryIO, temporary)
+        read_archive_file(archive, state)
+        state.seek(0)
+        yield from _check_records(iter(partial(state.read, _CHUNK_BYTES), b""))
+
+
+def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
+    """Report the records that restore, but that pyconsul treats differently."""
+    names: dict[Finding, set[str]] = defaultdict(set)
+    for number, packed in split_state(chunks)[2]:
+        if number in _INSPECTED or (number == KVS and _RESERVED in packed):
+            for finding, name in _problems(number, unpack_for_display(packed)):
+                names[finding].add(name)
+    for finding, found in names.items():
+        yield Finding(finding.severity, f"{finding.message}: {listed([*found])}")
+
+
+def _problems(number: int, body: Any) -> Iterator[tuple[Finding, str]]:
+    """Yield each problem of a record, with the record's name."""
+    if number == CONFIG_ENTRY:
+        yield from _entry_problems(body)
+        return
+    fields = as_map(body)
+    if number == KVS:
+        if (key := str(fields.get("Key"))).startswith(HIDDEN_PREFIX):
+            yield _RESERVED_KEYS, key
+    elif number == INTENTIONS.number:
+        yield _LEGACY_INTENTIONS, str(fields.get("DestinationName"))
+    elif number == AUTH_METHODS.number:
+        config = as_map(fields.get("Config"))
+        if config.get("JWTSupportedAlgs") and not config.get("OIDCDiscoveryURL"):
+            yield _JWT_ALGORITHMS, str(fields.get("Name"))
+    else:
+        try:
+            rules.parse(str(fields.get("Rules") or ""))
+        except ConsulError as error:
+            text = f"pyconsul cannot read the rules of these ACL policies ({error})"
+            yield Finding(Severity.BLOCKER, text), str(fields.get("Name"))
+
+
+def _entry_problems(body: Any) -> Iterator[tuple[Finding, str]]:
+    if describe_unused(CONFIG_ENTRY, body):
+        return  # The snapshot report counts the entries of unsupported kinds.
+    entry = decode_record(body).entry
+    try:
+        normalise(entry)
+    except ConsulError as error:
+        text = f"These config entries are kept, but cannot be written again ({error})"
+        yield Finding(Severity.WARNING, text), f"{entry.kind}/{entry.name}"

@@ -1,0 +1,31 @@
+"""The result of one migration check."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+
+class Severity(enum.Enum):
+    """How a finding affects the migration. The value is the command's exit status."""
+
+    NOTE = 0
+    """Nothing is lost, but the finding affects the procedure."""
+    WARNING = 2
+    """The migration works, but something stops working or behaves differently."""
+    BLOCKER = 3
+    """The migration fails until the problem is fixed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One item of the report."""
+
+    severity: Severity
+    message: str
+
+
+def listed(names: list[str], shown: int = 5) -> str:
+    """Join the first names in alphabetical order, and count the others."""
+    more = len(names) - shown
+    return ", ".join(sorted(names)[:shown]) + (f" and {more} more" if more > 0 else "")

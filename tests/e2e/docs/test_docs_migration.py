@@ -1,0 +1,142 @@
+"""Run the commands of the migration guide against real Consul.
+
+Each machine of the guide is a directory with its own loopback address.
+"""
+
+import json
+import re
+
+import pytest
+from cluster import Namespaces
+from real_consul import needs_consul
+from typed_docs import blocks, typed
+
+pytestmark = [
+    pytest.mark.skipif(not Namespaces.possible(), reason="needs network namespaces"),
+    pytest.mark.interop,
+    needs_consul,
+]
+
+PAGE = "docs/how-to/operate/migrate-from-consul.md"
+ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
+APP = "0e2c0d8e-31a4-4d5c-8f5b-000000000002"
+SHELL = f"""
+    export CONSUL_HTTP_TOKEN={ROOT} CHECKPOINT_DISABLE=1
+    top=$PWD
+    on() {{ cd $top/$1; export CONSUL_HTTP_ADDR=127.0.0.$1:8500; }}
+    api() {{
+        curl -sf -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" $CONSUL_HTTP_ADDR/v1/"$@"
+    }}
+    shows() {{ api $1 | grep -q "$2"; }}
+    peers() {{ api operator/raft/configuration | grep -o '"Voter":[a-z]*'; }}
+    voters() {{ [ "$(peers)" = "$(yes '"Voter":true' | head -$1)" ]; }}
+    soon() {{ until_ok "$@" 2> /dev/null || until_ok "$@"; }}
+    stopped() {{ ! curl -s $CONSUL_HTTP_ADDR; }}
+    intact() {{
+        soon shows kv/app/key?raw value
+        CONSUL_HTTP_TOKEN={APP} api kv/app/other -X PUT -d x
+        if CONSUL_HTTP_TOKEN={APP} api kv/other -X PUT -d x; then return 1; fi
+        shows config/service-defaults/web http
+    }}
+    consul tls ca create
+    consul tls cert create -server
+"""
+RECORDS = {
+    "acl/policy": {"Name": "app", "Rules": 'key_prefix "app/" { policy = "write" }'},
+    "acl/token": {"SecretID": APP, "Policies": [{"Name": "app"}]},
+    "kv/app/key": "value",
+    "config": {"Kind": "service-defaults", "Name": "web", "Protocol": "http"},
+}
+FILL = "\n".join(
+    f"soon api {path} -X PUT -d '{json.dumps(body)}'" for path, body in RECORDS.items()
+)
+
+
+def steps(section):
+    """Return the section's commands, with relative paths and agents as shell jobs."""
+    found = []
+    for _, text in blocks(PAGE, section):
+        text = re.sub(r"/(etc|opt)/", "", text)
+        text = re.sub(r"(?m)^(\w+ agent .*)$", r"\1 >> agent.log 2>&1 &", text)
+        found.append(re.sub(r"(?m)^\w+ leave$", r"\g<0>\nsoon stopped", text))
+    return found
+
+
+def machine(top, number, **settings):
+    address = f"127.0.0.{number}"
+    directory = top / str(number) / "consul.d"
+    directory.mkdir(parents=True)
+    tokens = {"master": ROOT, "agent": ROOT}
+    settings = {
+        "server": True,
+        "node_name": f"n{number}",
+        "bind_addr": address,
+        "client_addr": address,
+        "data_dir": "consul",
+        "retry_join": [f"127.0.0.{other}" for other in range(1, 5) if other != number],
+        "retry_interval": "200ms",
+        "encrypt": "c2l4dGVlbiBieXRlIGtleQ==",
+        "ca_file": str(top / "consul-agent-ca.pem"),
+        "cert_file": str(top / "dc1-server-consul-0.pem"),
+        "key_file": str(top / "dc1-server-consul-0-key.pem"),
+        "verify_incoming": True,
+        "verify_outgoing": True,
+        "verify_server_hostname": True,
+        "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
+        "autopilot": {"server_stabilization_time": "100ms"},
+        "performance": {"raft_multiplier": 1, "leave_drain_time": "100ms"},
+        "leave_on_terminate": False,
+    } | settings
+    (directory / "agent.json").write_text(json.dumps(settings))
+
+
+def run(top, *parts):
+    done = typed(top, "\n".join([SHELL, *parts]))
+    logs = {log.parent.name: log.read_text()[-3000:] for log in top.glob("*/agent.log")}
+    assert done.returncode == 0, (done.stdout, done.stderr, logs)
+    return done.stdout
+
+
+def test_server_by_server_and_back(tmp_path):
+    machine(tmp_path, 1, bootstrap=True)
+    machine(tmp_path, 2)
+    machine(tmp_path, 3)
+    machine(tmp_path, 4, server=False)
+    start, list_peers, leave = steps("Migrate server by server")
+    start_consul, leave_pyconsul = steps("Roll back to Consul")
+    service = {"Name": "web", "Check": {"TTL": "1h"}, "Connect": {"SidecarService": {}}}
+    output = run(
+        tmp_path,
+        *("on 4", start_consul, "on 1", start_consul, FILL, "on 4"),
+        f"soon api agent/service/register -X PUT -d '{json.dumps(service)}'",
+        "api agent/check/pass/service:web -X PUT",
+        *("on 1", *steps("Check what carries over")),
+        *("on 2", start, "soon voters 2", list_peers, "on 1", leave),
+        *("on 2", "soon voters 1", "on 4", "intact"),
+        *steps("Replace the client agents"),
+        "soon shows health/service/web?passing n4",
+        "intact",
+        "soon shows catalog/service/web-sidecar-proxy consul-virtual",
+        *("on 3", start_consul, "soon voters 2", "on 2", leave_pyconsul),
+        *("on 3", "soon voters 1", "on 4", "intact"),
+        "shows health/service/web?passing n4",
+    )
+    assert "You can replace these servers one at a time: n1\n" in output
+    assert "Give the server an empty data_dir" in output
+    assert output.count("Nothing that was checked would be lost.") == 3
+
+
+def test_with_a_snapshot_and_back(tmp_path):
+    machine(tmp_path, 1, bootstrap=True, retry_join=[])
+    save, start, restore = steps("Migrate with a snapshot")
+    start_consul, _ = steps("Roll back to Consul")
+    stop, ready = "kill $!; wait $! || true", "soon shows acl/tokens AccessorID"
+    run(
+        tmp_path,
+        *("on 1", start_consul, FILL, save, stop, start, ready, restore, "intact"),
+        "soon shows connect/ca/roots RootCert",
+        "api kv/app/later -X PUT -d value",
+        *("pyconsul snapshot save back.snap", stop, "mv consul pyconsul", start_consul),
+        *(ready, "consul snapshot restore back.snap", "intact"),
+        "shows kv/app/later?raw value",
+    )

@@ -1,0 +1,112 @@
+"""``migrate check`` reports what a snapshot, configuration or cluster would lose."""
+
+import json
+
+import pytest
+from newer_snapshots import UNUSED, archive_of, entry, record
+
+
+def check(run, *flags):
+    status, out, error = run("migrate", "check", "-format=json", *flags)
+    assert not error
+    findings = json.loads(out)["Findings"]
+    return status, "\n".join(f"{one['Severity']}: {one['Message']}" for one in findings)
+
+
+def jwt_method(**config):
+    config |= {"JWTSupportedAlgs": ["RS256"]}
+    return record(27, {"Name": "login", "Type": "jwt", "Config": config})
+
+
+@pytest.mark.parametrize(
+    ("item", "status", "text"),
+    [
+        (UNUSED["cluster peerings"], 2, "without effect: cluster peerings (1)"),
+        (UNUSED["bound-api-gateway config entries"], 2, "bound-api-gateway"),
+        (record(65, {"Name": "team"}), 3, "would be rejected"),
+        (record(2, {"Key": ".pyconsul/x"}), 2, "wrote them: .pyconsul/x"),
+        (record(2, {"Key": "a", "Value": ".pyconsul/x"}), 0, ""),
+        (jwt_method(), 2, "these auth methods: login"),
+        (jwt_method(OIDCDiscoveryURL="https://127.0.0.1"), 0, ""),
+        (record(19, {"ID": "1", "Name": "p", "Rules": "key {"}), 3, "ACL policies"),
+        (record(12, {"ID": "1", "DestinationName": "db"}), 0, "Destinations: db"),
+        (entry("service-splitter", "web", Splits=[]), 2, "service-splitter/web"),
+        (entry("service-defaults", "web", Protocol="http"), 0, ""),
+    ],
+    ids=range(11),
+)
+def test_snapshot_findings(run, tmp_path, item, status, text):
+    path = tmp_path / "a.snap"
+    path.write_bytes(archive_of(item))
+    found = check(run, f"-snapshot={path}")
+    assert found[0] == status
+    assert text in found[1] if text else not found[1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "status", "text"),
+    [
+        ("peering { enabled = true }", 2, "does not implement cluster peering"),
+        ('connect { ca_provider = "aws-pca" }', 2, "AWS Private CA"),
+        ('retry_join = ["provider=linode"]', 3, "would not start"),
+        ("unknown = 1", 3, "invalid config key unknown"),
+        ("server = true bootstrap_expect = 3", 0, "note: bootstrap_expect"),
+    ],
+)
+def test_configuration_findings(run, tmp_path, settings, status, text):
+    path = tmp_path / "agent.conf"
+    path.write_text(settings)
+    found = check(run, f"-config-file={path}", "-config-format=hcl")
+    assert (found[0], text in found[1]) == (status, True), found
+
+
+def test_the_text_report_has_a_section_for_each_source(run, tmp_path):
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "a.snap").write_bytes(archive_of(record(2, {"Key": ".pyconsul/\x1b"})))
+    flags = f"-config-dir={tmp_path / 'etc'}", f"-snapshot={tmp_path / 'a.snap'}"
+    status, out, _ = run("migrate", "check", *flags)
+    lines = out.splitlines()
+    assert (status, "\x1b" in out) == (2, False)
+    assert lines[:2] == ["Checked the configuration.", "Checked the snapshot:"]
+    assert lines[2].startswith("  warning  The KV API")
+    assert lines[3:] == ["You can migrate, but review the warnings first."]
+
+
+def test_a_source_that_cannot_be_read_is_an_error(agent, run, tmp_path):
+    (tmp_path / "bad.snap").write_bytes(archive_of()[:-20])
+    agent.answer("GET /v1/snapshot", b"Permission denied", 403)
+    for flags, text in [
+        ([f"-snapshot={tmp_path / 'bad.snap'}"], "Error reading snapshot"),
+        ([f"-snapshot={tmp_path / 'missing'}"], "no such file"),
+        ([f"-config-dir={tmp_path / 'missing'}"], "no such file"),
+        (["a.snap"], "Use -snapshot"),
+        ([], "needs a management token"),
+    ]:
+        status, out, error = run("migrate", "check", *flags)
+        assert (status, out, text in error) == (1, "", True), error
+
+
+def member(name, build, status=1, **tags):
+    tags = {"role": "consul", "raft_vsn": "3", "build": f"{build}:abc"} | tags
+    return {"Name": name, "Status": status, "Tags": tags}
+
+
+@pytest.mark.parametrize(
+    ("other", "status", "text"),
+    [
+        (member("b", "1.22.0", pyconsul="0.2.0"), 0, "one at a time: a\n"),
+        (member("b", "1.6.0", status=3), 0, "one at a time: a\n"),
+        (member("b", "1.16.2+ent"), 0, "other than Consul 1.7 to 1.10: b (1.16.2)"),
+        (member("b", "1.7.3", raft_vsn="2"), 0, "raft_protocol = 3: b"),
+        (member("b", "1.7.3", acls="2"), 0, "legacy ACL system: b"),
+        (member("b", "1.7.3", status=4), 2, "failed servers first: b"),
+        (member("b", "1.20.0", role="node"), 2, "with the servers: b (1.20.0)"),
+    ],
+)
+def test_cluster_findings(agent, run, other, status, text):
+    agent.answer("GET /v1/snapshot", archive_of())
+    agent.answer("GET /v1/agent/members", [member("a", "1.10.11"), other])
+    agent.answer("GET /v1/catalog/datacenters", ["dc1", "dc2"])
+    found = check(run)
+    assert (found[0], text in found[1]) == (status, True), found
+    assert found[1].endswith("primary last: dc1, dc2")
