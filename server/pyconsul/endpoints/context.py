@@ -23,6 +23,7 @@ from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
+from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 from pyconsul.types.records import NodeService
 from pyconsul_client.mesh.intentions import DefaultPolicy
@@ -233,10 +234,14 @@ class ServerOptions:
 
 
 class VirtualIPSource(Protocol):
-    """What the catalog's write endpoints need from the virtual IP allocator."""
+    """What the write endpoints need from the virtual IP allocator."""
 
     def tag(self, service: NodeService, /) -> NodeService:
         """Return an authorized registration with its virtual IP, if it needs one."""
+        ...
+
+    def assign(self, entry: ConfigEntry, /) -> None:
+        """Propose addresses for the services of a config entry that will be written."""
         ...
 
 

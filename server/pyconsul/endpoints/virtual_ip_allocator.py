@@ -2,9 +2,10 @@
 
 The leader chooses an address before it proposes a registration, and puts it into the
 registration as the tagged address ``consul-virtual``. Applying a registration therefore
-has the same effect on every server of every version. A background task covers the rest:
-services that only have config entries, instances that an older leader registered, and
-addresses that are no longer needed.
+has the same effect on every server of every version. A config entry's services also get
+their addresses before the entry is proposed. A background task covers the rest:
+replicated config entries, instances that an older leader registered, and addresses that
+are no longer needed.
 
 Addresses are counted upwards and are not reused, so a cached DNS response never leads
 to another service.
@@ -26,12 +27,15 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.config_entries import configured_services
 from pyconsul.state.tables.virtual_ips import (
+    ADDRESSED_KINDS,
     NETWORK,
     OFFSET_MAX,
     encode_change,
     offset_of,
 )
+from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import TxnOp, TxnRequest, TxnServiceOp
 from pyconsul.types.records import NodeService, ServiceAddress
@@ -109,6 +113,24 @@ class VirtualIPAllocator:
             if offset := self._next_offset(name):
                 self._propose({name: offset})
         return _tagged(service, offset) if offset else service
+
+    def assign(self, entry: ConfigEntry) -> None:
+        """Propose addresses for the services of a config entry that will be written.
+
+        If the scan did this later, it would wake the queries of their discovery chains
+        a second time.
+        """
+        if entry.kind not in ADDRESSED_KINDS or self._manual is None:
+            return
+        if self._older_servers.find():
+            return
+        assign = {
+            name: offset
+            for name in configured_services(entry)
+            if not self._offset(name) and (offset := self._next_offset(name))
+        }
+        if assign:
+            self._propose(assign)
 
     def start(self) -> None:
         """Start or restart the background task."""

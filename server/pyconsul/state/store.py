@@ -29,7 +29,11 @@ from pyconsul.state.tables import autopilot
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.case_conflicts import CaseConflict, DroppedRecord
 from pyconsul.state.tables.declared import SCHEMAS
-from pyconsul.state.tables.virtual_ips import VirtualIPTable
+from pyconsul.state.tables.virtual_ips import (
+    ADDRESSED_KINDS,
+    ROUTING_KINDS,
+    VirtualIPTable,
+)
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -50,12 +54,6 @@ Meta = Mapping[str, str] | None
 DeferredWork = Generator[None, None, None]
 Handler = Callable[[int, memoryview], object]
 R = TypeVar("R")
-_VIRTUAL_KINDS = (
-    "service-resolver",
-    "service-router",
-    "service-splitter",
-    "terminating-gateway",
-)
 _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 
 
@@ -552,7 +550,7 @@ class StateStore:
 
         The result also watches the catalog's services, which are the other users.
         """
-        read = self._config.service_names((*_VIRTUAL_KINDS, "service-defaults"))
+        read = self._config.service_names(ADDRESSED_KINDS)
         read.cells += self._journal.table_cells("services")
         return read
 
@@ -561,7 +559,7 @@ class StateStore:
 
         They have a virtual IP, and routing config entries or a terminating gateway.
         """
-        read, names = self._config.service_names(_VIRTUAL_KINDS), list[str]()
+        read, names = self._config.service_names(ROUTING_KINDS), list[str]()
         for name in read.value:
             address = self.virtual_ips.read(name)
             read.cells += address.cells if not address.value else ()

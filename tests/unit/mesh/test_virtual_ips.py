@@ -127,6 +127,26 @@ def test_a_service_with_only_a_resolver_can_be_dialed():
     run(main)
 
 
+def test_a_config_entry_is_written_after_the_addresses_of_its_services():
+    async def main():
+        mesh = await Mesh().start()
+        links = [{"Name": name} for name in ("API", "db", "*")]
+        for kind, wire, op in (
+            ("service-defaults", {"Name": "api"}, "upsert"),
+            ("service-resolver", {"Name": "stale", "ModifyIndex": 9}, "upsert-cas"),
+            ("terminating-gateway", {"Name": "gateway", "Services": links}, "upsert"),
+        ):
+            request = ConfigEntryRequest(op=op, entry=entry_from_wire(kind, wire))
+            await mesh.ask("ConfigEntry.Apply", request)
+        assert [*mesh.state.virtual_ips.by_name] == ["api", "db"]
+        last = mesh.log.commands[-1]
+        await mesh.settle()
+        assert mesh.log.commands[-1] is last
+        assert b"terminating-gateway" in last
+
+    run(main)
+
+
 def test_addresses_are_assigned_when_the_last_older_server_is_gone():
     async def main():
         mesh = Mesh()

@@ -168,6 +168,7 @@ def apply(
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
         server.state.check_change(request.entry, server.options.datacenter)
+        server.virtual_ips.assign(request.entry)
     return _propose(server, request, claims)
 
 

@@ -255,17 +255,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(value, index, cells, cacheable=False)
 
     def service_names(self, kinds: Collection[str]) -> Read:
-        """Read the names of the services that have config entries of these kinds.
-
-        For a terminating gateway, these are the services that it links by name.
-        """
+        """Read the ``configured_services`` of all config entries of these kinds."""
         names: dict[str, None] = {}
         for (kind, _), row in self.rows.items():
-            if kind == "terminating-gateway" and kind in kinds:
-                names |= {one.service: None for one in _declared_links(row.record)}
-            elif kind in kinds:
-                names[row.record.name] = None
-        names.pop(WILDCARD, None)
+            if kind in kinds:
+                names |= dict.fromkeys(configured_services(row.record))
         return self.as_read([*names])
 
     def gateway_services(self, gateway: str) -> Read:
@@ -364,6 +358,14 @@ class ConfigEntryTable(Table[ConfigEntry]):
                     create_index=index,
                     modify_index=index,
                 )
+
+
+def configured_services(entry: ConfigEntry) -> list[str]:
+    """Return the service of an entry, or those that a terminating gateway links."""
+    names = [entry.name]
+    if entry.kind == "terminating-gateway":
+        names = [one.service for one in _declared_links(entry)]
+    return [name for name in names if name != WILDCARD]
 
 
 def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:

@@ -27,6 +27,15 @@ SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
 HEADER_FIELD = "VirtualIPs"
 NETWORK = IPv4Network("240.0.0.0/4")
 OFFSET_MAX = NETWORK.num_addresses - 2
+ROUTING_KINDS = (
+    "service-resolver",
+    "service-router",
+    "service-splitter",
+    "terminating-gateway",
+)
+"""The kinds of config entries that make a service reachable without its own proxy."""
+ADDRESSED_KINDS = (*ROUTING_KINDS, "service-defaults")
+"""The kinds of config entries whose services get a virtual IP."""
 
 _TABLE = TRANSIENT_INDEX_PREFIX + "virtual-ips"
 _IPV4_IN_16_BYTES = bytes(10) + b"\xff\xff"
