@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
-from types import SimpleNamespace
 
 import msgspec
 import pytest
 from endpoints_fakes import run, settle
 from endpoints_pool import FakePool, Fleet, client, node_id, peers, server
 from newer_snapshots import older_server, state_of, virtual_ip
+from slice_clock import limit_slices
 
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types import gomsgpack
@@ -344,9 +343,7 @@ def test_segments_are_one_datacenter() -> None:
 
 @pytest.fixture
 def one_step_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    ticks = itertools.count()
-    clock = SimpleNamespace(perf_counter=lambda: next(ticks))
-    monkeypatch.setattr("pyconsul.lib.timeslice.time", clock)
+    limit_slices(monkeypatch)
 
 
 @pytest.mark.usefixtures("one_step_per_slice")

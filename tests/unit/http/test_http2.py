@@ -23,6 +23,7 @@ from h2.events import (
     StreamReset,
 )
 from http_fakes import FakeCaller
+from slice_clock import limit_slices
 
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
@@ -420,7 +421,7 @@ def test_unfinished_headers_time_out(files):
 
 def test_a_read_continues_in_time_slices(files, monkeypatch):
     monkeypatch.setattr(http2, "_INLINE_S", 0.0)
-    monkeypatch.setattr("pyconsul.lib.timeslice.SLICE_S", 1e-9)
+    limit_slices(monkeypatch)
 
     async def work(room):
         client = Streams()

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from net_rpc_fakes import FakeCaller
+from slice_clock import limit_slices
 
 from pyconsul.calls.cache import Signal
-from pyconsul.lib import timeslice
 from pyconsul.net.rpc import reply_decoder, reply_encoder
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.pool import RpcPool
@@ -154,7 +154,7 @@ def test_a_malformed_list_is_reported(plain: Any, message: str) -> None:
 
 
 def test_equal_lists_share_one_encoding_until_their_data_changes(monkeypatch) -> None:
-    monkeypatch.setattr(timeslice, "SLICE_S", 1e-6)
+    limit_slices(monkeypatch)
     rows = [instance(number) for number in range(100)]
     encoder, changed = ReplyEncoder(), Signal()
 

@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 from jumping_time import run
+from slice_clock import limit_slices
 from subscription_fakes import READ_ALL, ROOT, idle, streaming_server
 
 from pyconsul.endpoints.acl.resolver import TokenResolver
-from pyconsul.lib import timeslice
 from pyconsul.lib.grpc import Status
 from pyconsul.net.rpc.streaming import feed, messages, subscribe
 from pyconsul.state import commands
@@ -108,7 +108,7 @@ def random_write(server, random):
 @with_server
 async def test_views_equal_health_queries_after_any_writes(server, seed, monkeypatch):
     # Tiny slices and writes let commands interleave with every step of the delivery.
-    monkeypatch.setattr(timeslice, "SLICE_S", 2e-5)
+    limit_slices(monkeypatch, 1 + seed % 3)
     monkeypatch.setattr(subscribe, "WRITE_BYTES", 300)
     monkeypatch.setattr(subscribe, "_SNAPSHOT_STEP", 1)
     random, client, tokens = Random(seed), server.connect(), [ROOT]
@@ -159,7 +159,7 @@ async def test_subscribers_are_served_over_several_iterations(server, monkeypatc
     server.add_instance("n1")
     views = [server.subscribe() for _ in range(20)]
     await idle()
-    monkeypatch.setattr(timeslice, "SLICE_S", 2e-5)
+    limit_slices(monkeypatch)
     server.set_check("n1", "critical")
     served = [0]
     while served[-1] < len(views):
