@@ -1,1 +1,1 @@
-"""``pyconsul migrate``: report what a migration from Consul would not carry over."""
+"""``pyconsul migrate``: report the losses of a migration from Consul."""
