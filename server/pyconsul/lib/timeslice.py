@@ -15,6 +15,8 @@ from collections.abc import Callable, Generator
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from pyconsul.lib.futures import fail, succeed
+
 SLICE_S = 0.003
 
 T = TypeVar("T")
@@ -174,9 +176,9 @@ class _Scheduler:
             try:
                 self._advance(work)
             except StopIteration as end:
-                future.set_result(end.value)
+                succeed(future, end.value)  # A step can cancel its own future.
             except Exception as error:
-                future.set_exception(error)
+                fail(future, error)
             else:
                 waiting.append((work, future))
         if waiting:

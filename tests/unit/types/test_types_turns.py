@@ -81,3 +81,23 @@ def test_cancelled_work_ends_and_an_error_is_told() -> None:
 
 def test_without_a_loop_nobody_waits() -> None:
     assert run_sliced(steps(100, [])) == "done"
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("error", [None, ValueError()])
+def test_work_that_is_cancelled_in_its_last_step_does_not_stop_other_work(error):
+    async def main():
+        def cancels_itself():
+            yield from steps(10, [])
+            first.cancel()
+            if error is not None:
+                raise error
+
+        first = run_sliced(cancels_itself())
+        second = run_sliced(steps(30, []))
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert first.cancelled()
+        assert second.result() == "done"
+
+    asyncio.run(main())
