@@ -251,9 +251,10 @@ class BlockingQueries:
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = _Group(self, key, evaluate, reply, role)
-        else:
+        elif not group.is_outdated:
             # An index can grow without a cell firing (a missing key reports the table's
-            # index), and a timeout must not return the older index.
+            # index), and a timeout must not return the older index. An outdated group
+            # keeps its reply, because its next run compares with that reply.
             group.reply = reply
         loop = self.loop
         # The callbacks run immediately. Requests that joined later can then share the

@@ -118,6 +118,7 @@ from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
     UNKNOWN_METHOD_PREFIX,
     ConsulError,
+    NoLeaderError,
     NoPathToDatacenterError,
     PermissionDeniedError,
 )
@@ -495,8 +496,14 @@ class Server:
         One confirmation releases many reads, so they pass the request queue again. A
         later evaluation only makes the result more recent.
         """
-        requests = request_queue(asyncio.get_running_loop())
-        return requests.call(lambda: self._serve_read(method, args))
+
+        def serve() -> Reply | Future[Reply]:
+            if args.min_query_index and not self.log.is_leader:
+                # The other blocking queries have been forwarded; retry this one too.
+                raise NoLeaderError
+            return self._serve_read(method, args)
+
+        return request_queue(asyncio.get_running_loop()).call(serve)
 
     def _serve_read(self, method: str, args: QueryOptions) -> Reply | Future[Reply]:
         read = READS.get(method)

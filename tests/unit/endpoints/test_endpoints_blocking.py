@@ -7,12 +7,15 @@ import tracemalloc
 from asyncio import Future
 from collections.abc import Callable
 from itertools import pairwise
+from random import Random
 
 import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
 
 from pyconsul.acl import authorizer
 from pyconsul.acl.resolver import AllowAllResolver
+from pyconsul.calls.blocking import BlockingQueries
+from pyconsul.calls.cache import Signal
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import DCSpecificRequest, KeyRequest, Reply
@@ -235,5 +238,38 @@ def test_a_failing_evaluation_fails_its_waiters_and_not_later_ones() -> None:
         assert (await later[0]).value.record.value == b"3"
         assert now() == start
         assert cluster.waiting() == 0
+
+    run(main)
+
+
+def test_a_joining_query_does_not_hide_a_permission_change_from_earlier_ones():
+    async def main():
+        queries, changed = BlockingQueries(Random(1)), Signal()
+        old, new = Reply("everything", 5, (changed,)), Reply("less", 5)
+        old.authorizer, new.authorizer = object(), object()
+        first = queries.wait(b"key", lambda: new, old, 5, 0)
+        changed.fire()  # An overloaded server evaluates the query much later.
+        queries.wait(b"key", lambda: new, new, 5, 0)
+        await settle()
+        assert first.result().value == "less"
+
+    run(main)
+
+
+def test_a_delayed_blocking_query_follows_a_change_of_the_leader():
+    async def main():
+        cluster, loop = Cluster(), asyncio.get_running_loop()
+        await cluster.put("a")
+        cluster.log.lease = False
+        queue = request_queue(loop)
+        queue.limit(0)  # One request per iteration.
+        for _ in range(10):
+            queue.run(int)
+        queue.run(cluster.log.lead, False)
+        query = waits(cluster.call("KVS.Get", blocked("a", cluster.log.index)))
+        await asyncio.sleep(1)
+        assert cluster.server.blocking.waiters == 0
+        assert len(cluster.server.forwarded_calls.parked) == 1
+        query.cancel()
 
     run(main)
