@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -12,6 +13,7 @@ import msgpack
 import pytest
 
 from pyconsul.net.rpc.codec.methods import METHODS
+from pyconsul.net.rpc.framing import FramingError, MessageReader
 from pyconsul.net.rpc.reply_encoder import ReplyEncoder
 from pyconsul.types import (
     gomsgpack,
@@ -179,3 +181,16 @@ def test_junk_inside_the_raws_of_config_entries_is_refused():
             except BadRequestError:
                 refused += 1
     assert refused > 100
+
+
+@pytest.mark.parametrize("array", [b"\xdc\xe0\x00", b"\xdd\x00\x00\xe0\x00"])
+def test_declared_lengths_in_a_header_allocate_no_memory(array):
+    truncated = b"\x81\xa3Seq" + array * 50 + bytes(60_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(FramingError):
+            MessageReader(1 << 20).feed(truncated)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 << 20

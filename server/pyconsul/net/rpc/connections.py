@@ -12,11 +12,11 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from pyconsul.net.rpc.codec.bodies import MALFORMED
+from pyconsul.net.rpc.codec.bodies import MALFORMED, decode_value
 from pyconsul.net.rpc.dispatch import RpcDispatcher, Service
 from pyconsul.net.rpc.framing import FramingError, new_unpacker
 from pyconsul.net.rpc.yamux import YamuxLink
-from pyconsul.types.gomsgpack import msgpack
+from pyconsul.types.gomsgpack import MsgpackError, msgpack
 from pyconsul.yamux import (
     Event,
     StreamData,
@@ -257,12 +257,13 @@ class SnapshotStart(asyncio.Protocol):
         unpacker = new_unpacker(2 * READER_LIMIT + _MAX_SNAPSHOT_REQUEST)
         try:
             unpacker.feed(self._data)
-            request = unpacker.unpack()
+            unpacker.skip()  # Unlike decoding, this does not trust any length.
+            request = decode_value(self._data[: unpacker.tell()])
         except msgpack.OutOfData:
             if len(self._data) > _MAX_SNAPSHOT_REQUEST:
                 self._transport.abort()
             return
-        except MALFORMED:
+        except (*MALFORMED, MsgpackError):
             self._transport.abort()
             return
         self._timer.cancel()

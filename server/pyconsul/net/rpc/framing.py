@@ -77,11 +77,14 @@ def known_methods() -> Methods:
     return METHODS
 
 
-def new_unpacker(limit: int, source: object = None) -> Any:
+def new_unpacker(
+    limit: int, source: object = None, array_items: int = MAX_ITEMS
+) -> Any:
     """Return a streaming decoder for Go's msgpack format.
 
     The decoder accepts values of at most ``limit`` bytes. It reads from the file-like
-    object ``source`` if that is given, and must otherwise be fed.
+    object ``source`` if that is given, and must otherwise be fed. ``array_items``
+    limits the arrays that are decoded, but not those that are skipped.
     """
     return msgpack.Unpacker(
         source,
@@ -90,7 +93,7 @@ def new_unpacker(limit: int, source: object = None) -> Any:
         strict_map_key=False,
         max_buffer_size=limit,
         read_size=min(limit, 4096 if source is None else _SMALL),
-        max_array_len=MAX_ITEMS,
+        max_array_len=array_items,
         max_map_len=MAX_ITEMS,
     )
 
@@ -98,7 +101,8 @@ def new_unpacker(limit: int, source: object = None) -> Any:
 _OutOfData: type[Exception] = msgpack.OutOfData
 
 
-_split_pair = msgspec.msgpack.Decoder(tuple[dict[str, Any], msgspec.Raw]).decode
+# A header has no arrays. Decoding one would allocate memory for its declared length.
+_split_pair = msgspec.msgpack.Decoder(tuple[dict[str, str | int], msgspec.Raw]).decode
 
 
 class MessageReader:
@@ -139,7 +143,7 @@ class MessageReader:
                     return header, bytes(body)
                 except (ValueError, RecursionError, msgspec.MsgspecError):
                     pass
-            self._unpacker, self._offset = new_unpacker(self._limit), 0
+            self._unpacker, self._offset = new_unpacker(self._limit, array_items=0), 0
         try:
             self._unpacker.feed(data)
         except MALFORMED as error:
