@@ -431,3 +431,16 @@ def test_a_read_continues_in_time_slices(files, monkeypatch):
             assert {(await client.until(StreamEnded)).stream_id for _ in sent} == sent
 
     run(files, work)
+
+
+def test_plain_http2_can_start_with_a_large_read(files):
+    async def work(room):
+        client = Streams()
+        await client.connect_plain(room)
+        headers = {":method": "PUT", ":path": "/v1/kv/a", ":scheme": "http"}
+        client.http.send_headers(1, [*headers.items(), (":authority", "localhost")])
+        client.http.send_data(1, bytes(10_000), end_stream=True)
+        client.flush()
+        assert (await client.response())[2] == b"true"
+
+    run(files, work)

@@ -34,6 +34,7 @@ from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.metrics.telemetry import Telemetry, limit
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.config.model import AgentConfig
+from pyconsul.http.routes.agent.members import member_view
 from pyconsul.mesh.intentions import Decision
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Member
@@ -126,14 +127,14 @@ class FullAgent(Agent):
             )
         return self._remote_resolvers[datacenter].get_authorizer(token)
 
-    def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
+    def members(self, wan: bool, token: str, segment: str = "") -> list[Member]:
         """Return the LAN or WAN members; on a client agent, the WAN list is empty."""
         pools = self._process.pools
         if wan:
             members = pools.wan.members() if pools.wan else []
         else:
             members = pools.segments.members_of(segment)
-        return [_member_view(one) for one in members]
+        return members
 
     def self_view(self, token: str) -> dict[str, Any]:
         """Return the response body of ``/v1/agent/self``."""
@@ -159,7 +160,7 @@ class FullAgent(Agent):
                 "Adjustment": coordinate.adjustment,
                 "Height": coordinate.height,
             },
-            "Member": _member_view(lan.local_member()),
+            "Member": member_view(lan.local_member()),
             "Stats": self.stats(),
             "Meta": dict(self.local.options.meta),
             **self.xds_info,
@@ -373,19 +374,3 @@ def _done() -> Done:
 
 def _text(value: bool) -> str:
     return "true" if value else "false"
-
-
-def _member_view(member: Member) -> dict[str, Any]:
-    return {
-        "Name": member.name,
-        "Addr": member.host,
-        "Port": member.port,
-        "Tags": dict(sorted(member.tags.items())),
-        "Status": int(member.status),
-        "ProtocolMin": member.protocol_min,
-        "ProtocolMax": member.protocol_max,
-        "ProtocolCur": member.protocol_cur,
-        "DelegateMin": member.delegate_min,
-        "DelegateMax": member.delegate_max,
-        "DelegateCur": member.delegate_cur,
-    }

@@ -177,6 +177,7 @@ class Connection(asyncio.Protocol):
         "_final",
         "_flight",
         "_flights",
+        "_half_closed",
         "_head_bytes",
         "_head_done",
         "_headers",
@@ -241,6 +242,7 @@ class Connection(asyncio.Protocol):
         self._requests = request_queue(server.loop)
         self._unparsed = b""  # input that waits in ``_requests``
         self._delayed = False  # the first queued request waits in ``_requests``
+        self._half_closed = False
         self._stream: Stream | None = None
         self._paused = False
         self._written = b""  # the body that is currently being written
@@ -296,6 +298,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep a half-closed connection open if its requests are only delayed."""
+        self._half_closed = True
         self._final |= self._delayed
         return self._delayed
 
@@ -346,6 +349,8 @@ class Connection(asyncio.Protocol):
             if not self._paused and self._handle_without_parser(data):
                 return
         elif len(data) > MAX_REQUEST:
+            if idle and self._stream is None and self._start_http2(data):
+                return
             self._unparsed = data
             self._feed_unparsed()
             return
@@ -432,7 +437,7 @@ class Connection(asyncio.Protocol):
         else:
             self._raw_bytes = self._head_bytes = len(data)
         if self.parser is None:
-            if idle and data.startswith(_HTTP2_PREFACE) and self._start_http2(data):
+            if idle and self._start_http2(data):
                 return
             self.parser = httptools.HttpRequestParser(self)
         try:
@@ -466,11 +471,13 @@ class Connection(asyncio.Protocol):
         self._pump()
 
     def _start_http2(self, data: bytes) -> bool:
-        """Switch a plain-text connection to HTTP/2; return whether it was switched.
+        """Switch to HTTP/2 if ``data`` starts with its preface; return whether it did.
 
         A TLS connection is never switched here, because it must negotiate HTTP/2 with
         ALPN.
         """
+        if self.parser is not None or not data.startswith(_HTTP2_PREFACE):
+            return False
         if self._paused or self._transport.get_extra_info("ssl_object") is not None:
             return False
         self.connection_lost(None)
@@ -780,6 +787,13 @@ class Connection(asyncio.Protocol):
     def _run_delayed(self) -> None:
         self._delayed = False
         self._pump(is_admitted=True)
+        if self._half_closed and not self._delayed:
+            self._server.loop.call_later(LINGER_SECONDS, self._close_unless_delayed)
+
+    def _close_unless_delayed(self) -> None:
+        """End the blocking query of a client that has probably gone."""
+        if not self._delayed:
+            self._transport.close()
 
     def _dispatch(
         self, request: Request, keep_alive: bool, is_http10: bool, key: bytes | None

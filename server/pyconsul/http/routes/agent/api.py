@@ -31,6 +31,7 @@ from pyconsul.http.routing import (
 from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
 from pyconsul.serf.diagnostics import AgentReport
+from pyconsul.serf.member import Member
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
@@ -199,7 +200,7 @@ class AgentApi(Protocol):
         """Return the response body of ``/v1/agent/self``."""
         ...
 
-    def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
+    def members(self, wan: bool, token: str, segment: str = "") -> list[Member]:
         """Return the members of the WAN pool or of a LAN network segment.
 
         An empty ``segment`` selects the agent's own segment. ``_all`` selects every

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.permissions import (
@@ -16,7 +14,6 @@ from pyconsul.acl.permissions import (
     OPERATOR_WRITE,
     public,
 )
-from pyconsul.filter import MEMBER, compile_filter
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import bool_parameter
@@ -27,6 +24,7 @@ from pyconsul.http.routes.agent.api import (
     with_authorizer,
 )
 from pyconsul.http.routes.agent.guarded_stream import guarded_stream
+from pyconsul.http.routes.agent.members import list_members
 from pyconsul.http.routes.agent.schemas import TOKEN
 from pyconsul.http.routing import (
     HandlerResult,
@@ -51,19 +49,6 @@ class _Info:
         """Return the agent's configuration, membership, coordinate and statistics."""
         require(authz.agent_read(self._agent.node_name))
         return json_response(request, self._agent.self_view(token_of(request)))
-
-    def members(self, request: Request, authz: Authorizer) -> HandlerResult:
-        """List the members of a LAN segment, or of the WAN pool with ``?wan``."""
-        wan = bool(request.query.get("wan"))
-        segment = request.query.get("segment")
-        if segment and wan and segment != "_all":
-            raise BadRequestError("Cannot provide a segment with wan=true")
-        members = self._agent.members(wan, token_of(request), segment)
-        visible = [one for one in members if authz.node_read(_node_of(one, wan))]
-        if expression := request.query.get("filter"):
-            visible = list(filter(compile_filter(expression, MEMBER), visible))
-        # The result is null without a WAN pool, as on client agents.
-        return json_response(request, visible if members else None)
 
     def metrics(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the agent's metrics as JSON or in Prometheus format."""
@@ -158,12 +143,6 @@ class _Info:
         return empty_response_after(self._agent.reload(token_of(request)))
 
 
-def _node_of(member: Mapping[str, Any], wan: bool) -> str:
-    """Return a member's node name; in the WAN pool, members are named ``NODE.DC``."""
-    name: str = member["Name"]
-    return name.removesuffix(f".{member['Tags'].get('dc', '')}") if wan else name
-
-
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes for agent status and control."""
     handlers = _Info(agent)
@@ -175,7 +154,9 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     statistics.
     Example: /v1/agent/self
     """
-    routes.add("agent/members", GET=authorized(handlers.members), acl=BY_NODE)
+    routes.add(
+        "agent/members", GET=authorized(partial(list_members, agent)), acl=BY_NODE
+    )
     """
     GET /v1/agent/members
     Lists the members of the LAN gossip pool, as this agent sees them.
