@@ -68,6 +68,11 @@ class Rule:
 @lru_cache(maxsize=4096)
 def parse(text: str) -> tuple[Rule, ...]:
     """Parse a policy's rules; raises ``ConsulError`` with Consul's error text."""
+    return parse_uncached(text)
+
+
+def parse_uncached(text: str) -> tuple[Rule, ...]:
+    """Parse rules like ``parse``, for a text that is not a stored policy."""
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError as error:

@@ -69,6 +69,7 @@ def generalize(
     for kind, name, use in uses:
         one = _as_proposal(kind, name, use, use.days_until(today, window))
         groups.setdefault((kind.resource, kind.level), []).append(one)
+        yield
     rules: list[Proposal] = []
     for (resource, level), group in sorted(groups.items()):
         # A name that the token writes is not opened by a rule that lets it read.
@@ -141,9 +142,10 @@ class _Tree:
         rules = [self._merged(path, False, "", own)] if own else []
         for _, child in sorted(directory.children.items()):
             rules += yield from self._rules_of(child)
+            if len(directory.children) > 1:
+                yield
         if not path or len(directory.children) < 2:
             return rules
-        yield
         if _keeps_growing(directory):
             reason = "new names keep appearing"
         elif len(rules) >= 3 and (

@@ -284,6 +284,9 @@ NEEDS: Final[dict[str, Derive]] = {
     "Catalog.Register": _register,
     "Catalog.ServiceList": _fixed(_SERVICES),
     "Catalog.ServiceNodes": _instances,
+    "Catalog.VirtualIPForService": lambda args, _: (
+        ("service:read", args.service_name),
+    ),
     "ConfigEntry.List": _entries,
     "ConfigEntry.ListAll": _entries,
     "ConfigEntry.ResolveServiceConfig": lambda args, _: (("service:read", args.name),),

@@ -18,18 +18,21 @@ from pyconsul.acl.rules import (
     NAMED_RESOURCES,
     UNNAMED_RESOURCES,
     Level,
-    parse,
+    Rule,
+    parse_uncached,
 )
 from pyconsul.advice.generalize import OPENS_MAX, Proposal
 from pyconsul.advice.uses import Fold, Kind, Use, format_day
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.advice import Evidence, RecordedUse
+from pyconsul_client.system.terminal import printable
 
 WIDE_OPENS: Final = 10
 """A prefix rule is marked ``wide`` if it allows this many unused names."""
 _BEYOND: Final = "\U0010ffff"
 """Appended to a prefix, this gives a name that only prefix rules match."""
 _MARKS: Final = ("secret", "wide", "once")
+_LINES_PER_SLICE: Final = 25
 _DENY = Level.DENY
 
 
@@ -219,9 +222,20 @@ def quote(name: str) -> str:
 def render(header: Sequence[str], rules: Sequence[Evidence]) -> str:
     """Return a policy's text, with the evidence for each rule in a comment."""
     width = min(max((len(one.rule) for one in rules), default=0), 56)
-    lines = [f"# {line}" for line in header]
+    # The header can contain a node name, and a newline in it would start a rule.
+    lines = [f"# {printable(line)}" for line in header]
     lines += (f"{one.rule:<{width}}  # {describe(one)}" for one in rules)
     return "\n".join(lines) + "\n"
+
+
+def parse_rendered(text: str) -> SlicedWork[list[Rule]]:
+    """Parse the result of ``render``, which has one rule per line, in time slices."""
+    lines = text.split("\n")
+    rules: list[Rule] = []
+    for at in range(0, len(lines), _LINES_PER_SLICE):
+        rules += parse_uncached("\n".join(lines[at : at + _LINES_PER_SLICE]))
+        yield
+    return rules
 
 
 def describe(rule: Evidence) -> str:
@@ -238,14 +252,13 @@ def describe(rule: Evidence) -> str:
 
 
 def failing_uses(
-    rules: str, uses: Iterable[tuple[Kind, str, Use]], current: Authorizer
+    rules: Iterable[Rule], uses: Iterable[tuple[Kind, str, Use]], current: Authorizer
 ) -> SlicedWork[list[RecordedUse]]:
     """Return the uses that a policy would not allow under a default of ``deny``.
 
     A use counts only as far as ``current``, the token's authorizer, allows it today.
-    Raises ``ConsulError`` if the rules are invalid.
     """
-    candidate = Authorizer(parse(rules), default_allow=False)
+    candidate = Authorizer(rules, default_allow=False)
     failing: list[RecordedUse] = []
     for kind, name, use in uses:
         yield

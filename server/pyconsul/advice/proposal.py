@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.rules import Rule
 from pyconsul.advice.generalize import Existing, Proposal, generalize
-from pyconsul.advice.policy import as_recorded_use, build_rules, failing_uses, render
+from pyconsul.advice.policy import (
+    as_recorded_use,
+    build_rules,
+    failing_uses,
+    parse_rendered,
+    render,
+)
 from pyconsul.advice.uses import Kind, Subject, Use, format_day
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.advice import (
@@ -78,8 +86,9 @@ class Advisor:
             f"{self.servers.asked} servers"
         )
         text = render([title, *warnings], rules) if rules else ""
-        required = [one for one in allowed if not _is_below(one[0], one[1], omitted)]
-        if failed := (yield from failing_uses(text, required, current or ALLOW_ALL)):
+        required = yield from _not_below(allowed, omitted)
+        parsed = yield from parse_rendered(text)
+        if failed := (yield from failing_uses(parsed, required, current or ALLOW_ALL)):
             raise ConsulError(
                 f"The advice for {subject.id} is withheld, because it would not allow "
                 f"{failed[0].resource}:{failed[0].access} on {failed[0].segment!r}. "
@@ -99,11 +108,11 @@ class Advisor:
         )
 
     def check(
-        self, subject: Subject, current: Authorizer | None
+        self, subject: Subject, current: Authorizer | None, rules: Sequence[Rule]
     ) -> SlicedWork[list[RecordedUse]]:
-        """Return the subject's uses that the request's rules would not allow."""
+        """Return the subject's uses that ``rules`` would not allow."""
         allowed, _ = self._recent_uses(subject)
-        return failing_uses(self.request.rules, allowed, current or ALLOW_ALL)
+        return failing_uses(rules, allowed, current or ALLOW_ALL)
 
     def _uses(self, subject: Subject) -> tuple[_Uses, _Uses]:
         uses = list(subject.uses(self.today, self.request.window_days))
@@ -165,12 +174,20 @@ class Advisor:
         return [one for one in warnings if isinstance(one, str)]
 
 
-def _is_below(kind: Kind, name: str, rules: list[Proposal]) -> bool:
-    return any(
-        (one.resource, one.level) == (kind.resource, kind.level)
-        and (name.startswith(one.name) if one.prefix else name == one.name)
-        for one in rules
-    )
+def _not_below(uses: _Uses, rules: list[Proposal]) -> SlicedWork[_Uses]:
+    """Return the uses that none of the rules covers."""
+    exact = {(one.resource, one.level, one.name) for one in rules if not one.prefix}
+    prefixes = [one for one in rules if one.prefix]
+    found: _Uses = []
+    for kind, name, use in uses:
+        if (kind.resource, kind.level, name) not in exact and not any(
+            (one.resource, one.level) == (kind.resource, kind.level)
+            and name.startswith(one.name)
+            for one in prefixes
+        ):
+            found.append((kind, name, use))
+        yield
+    return found
 
 
 def _last_seen(subject: Subject) -> str:

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from datetime import date, timedelta
 from functools import cache
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -27,6 +28,10 @@ DAYS_MAX: Final = 63
 """The days that a use remembers, which is as many bits as a msgpack integer holds."""
 NAME_MAX: Final = 256
 """A longer name is recorded as a prefix of this length."""
+DEPTH_MAX: Final = 12
+"""The segments of a name that can become a prefix. The rest is one last segment."""
+_COUNT_MAX: Final = 1 << 40
+"""Counters stop here, so that reported counts cannot overflow a msgpack integer."""
 DAY_S: Final = 86_400
 EXAMPLES: Final = 3
 
@@ -73,7 +78,10 @@ def parse_kind(text: str) -> Kind:
 
 def segments(resource: str, name: str) -> list[str]:
     """Split a key after each ``/``, and another name after each of ``-._:``."""
-    return (_KEY_SEGMENT if resource == "key" else _NAME_SEGMENT).findall(name)
+    pattern = _KEY_SEGMENT if resource == "key" else _NAME_SEGMENT
+    found = [one[0] for one in islice(pattern.finditer(name), DEPTH_MAX)]
+    rest = name[sum(map(len, found)) :]
+    return [*found, rest] if rest else found
 
 
 def format_day(day: int) -> str:
@@ -96,7 +104,7 @@ class Use(msgspec.Struct, array_like=True, gc=False):
         last = max(self.last_day, other.last_day)
         self.days = self.days_until(last) | other.days_until(last)
         self.last_day = last
-        self.count += other.count
+        self.count = min(self.count + other.count, _COUNT_MAX)
 
     def days_until(self, day: int, window: int = DAYS_MAX) -> int:
         """Return the bits of the ``window`` days that end on ``day``."""
@@ -114,7 +122,7 @@ class Fold(Use, array_like=True, gc=False):
         """Replace the entry of one name or of a longer prefix."""
         self.merge(use)
         is_fold = isinstance(use, Fold)
-        self.names += use.names if is_fold else 1
+        self.names = min(self.names + (use.names if is_fold else 1), _COUNT_MAX)
         self.examples = (*self.examples, *(use.examples if is_fold else (name,)))[
             :EXAMPLES
         ]
@@ -236,5 +244,8 @@ def decode_subject(data: bytes) -> Subject:
         for _, use in table.entries():
             if not (0 <= use.last_day < 1 << 20 and 0 < use.days < 1 << DAYS_MAX):
                 raise ValueError("a use has an invalid day")
-            use.count = min(max(use.count, 0), 1 << 48)
+            use.count = min(max(use.count, 0), _COUNT_MAX)
+        for fold in table.folds.values():
+            fold.names = min(max(fold.names, 0), _COUNT_MAX)
+            fold.examples = tuple(one[:NAME_MAX] for one in fold.examples[:EXAMPLES])
     return subject

@@ -8,6 +8,7 @@ from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import (
     DAY_S,
+    Fold,
     Subject,
     Table,
     Use,
@@ -16,7 +17,9 @@ from pyconsul.advice.uses import (
 )
 from pyconsul.agent.advice.saving import UseFile
 from pyconsul.calls.cache import Cache, CacheEntry
+from pyconsul.endpoints.advice.collect import mesh_page
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.types.advice import RecordedUsesRequest
 from pyconsul.types.messages import KeyRequest
 
 START = 20_000
@@ -112,3 +115,31 @@ def test_a_damaged_file_is_kept_and_does_not_stop_the_server(tmp_path, caplog):
     UseFile(Recording().recorder, str(tmp_path)).load()
     assert [path.name for path in tmp_path.iterdir()] == ["acl-advice.damaged"]
     assert "advice starts again" in caplog.text
+
+
+def test_a_report_with_huge_values_leaves_the_records_small_and_encodable():
+    one = Recording()
+    folds = {
+        prefix: Fold(2**63, START, 1, 2**63, ("x" * 10_000,))
+        for prefix in ("ab", "ac", "a")
+    }
+    report = encode_subject(Subject("", tables={"key:read": Table(folds=folds)}))
+    subject = one.store.subject("t", Subject("t"))
+    for name, use in decode_subject(report).tables["key:read"].entries():
+        one.store.add(subject, "key:read", name, use)
+    (encoded,) = run_to_end(one.recorder.prune_and_encode())
+    assert len(encoded) < 1000
+
+
+def test_mesh_records_omit_the_examples_of_a_prefix():
+    one = Recording()
+    fold = Fold(1, START, 1, 600, ("web-hidden",))
+    one.store.add(one.store.subject("t", Subject("t")), "service:write", "web-", fold)
+    rules = """
+        service_prefix "web-" { policy = "read" }
+        service "web-hidden" { policy = "deny" }
+    """
+    authz = Authorizer(parse(rules), default_allow=False)
+    (encoded,) = run_to_end(mesh_page(one, RecordedUsesRequest(), authz)).value.subjects
+    assert b"web-" in encoded
+    assert b"hidden" not in encoded

@@ -9,7 +9,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import parse
 from pyconsul.advice.proposal import Advisor
 from pyconsul.advice.store import UseStore
-from pyconsul.advice.uses import Subject, Use
+from pyconsul.advice.uses import DEPTH_MAX, Subject, Use, segments
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.types.advice import AdviceRequest
 from pyconsul.types.errors import NotFoundError
@@ -141,7 +141,7 @@ def test_check_tells_refused_requests_from_filtered_lists():
     key_prefix "" { policy = "read" }
     key "b/x" { policy = "deny" }
     """
-    found = run_to_end(advisor(rules=candidate).check(subject, None))
+    found = run_to_end(advisor().check(subject, None, parse(candidate)))
     assert [(one.segment, one.effect) for one in found] == [
         ("a", "refused"),
         ("b/", "filtered"),
@@ -188,3 +188,22 @@ def test_advice_for_a_sample_of_each_workload_is_precise_and_complete(workload):
     found = score(workload, seed=1, days=28, programs_max=15)
     assert found.precision >= 0.97
     assert found.recall >= 0.97
+
+
+def test_a_node_name_cannot_add_a_rule_through_the_header():
+    subject = subject_with(("key:read", "a"))
+    subject.id = 'anonymous@x\nacl = "write"\n#'
+    advice = run_to_end(advisor().advise(subject, None))
+    assert [(one.resource, one.name) for one in parse(advice.rules)] == [("key", "a")]
+
+
+def test_a_deep_name_has_few_segments_and_keeps_its_rule():
+    name = "a/" * 100 + "b"
+    assert len(segments("key", name)) == DEPTH_MAX + 1
+    uses = ("key:read", name), ("key_prefix:read", "c/" * 50)
+    assert rules(advise(*uses)) == {f"key {name} read", f"key* {'c/' * 50} read"}
+
+
+def test_a_policy_that_is_parsed_in_several_slices_is_verified_whole():
+    uses = [("key:read", f"k{number}", [0, number % 2]) for number in range(120)]
+    assert len(parse(advise(*uses, min_days=2).rules)) == 60

@@ -19,6 +19,7 @@ from pyconsul.advice.intentions import SERVICE_WRITE
 from pyconsul.advice.uses import (
     CONNECTION,
     MESH_KINDS,
+    Fold,
     Subject,
     Table,
     decode_subject,
@@ -81,7 +82,9 @@ def mesh_page(
             for name, use in subject.tables[kind].entries():
                 services = name.split("/", 1) if kind == CONNECTION else [name]
                 if any(authz.decide("intention", one).level for one in services):
-                    table.add(name, use)
+                    # The token might not be allowed to read a prefix's examples.
+                    is_fold = isinstance(use, Fold)
+                    table.add(name, replace(use, examples=()) if is_fold else use)
         return Subject(opaque_id, tables={k: t for k, t in tables.items() if t.size()})
 
     subjects: dict[str, Subject] = {}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_anonymous
-from pyconsul.acl.rules import parse
+from pyconsul.acl.rules import Rule, parse_uncached
 from pyconsul.advice.intentions import propose_intentions
 from pyconsul.advice.proposal import Advisor
 from pyconsul.advice.uses import DAYS_MAX, Subject, decode_subject
@@ -51,6 +52,7 @@ REPORT_BYTES_MAX = Limit(1 << 20, "advice_report_bytes")
 """Bytes in an agent's report of one token's uses; a larger report is discarded."""
 
 _Work = Callable[[Advisor, list[list[bytes]]], SlicedWork[Any]]
+_Preparation = Callable[[], Awaitable[None]] | None
 
 
 def list_advice(
@@ -84,11 +86,16 @@ def check_rules(
 ) -> Future[Reply]:
     """``ACL.AdviceCheck``: return the recorded uses that a policy would not allow."""
     _require_acl_read(authz)
-    try:
-        parse(args.rules)
-    except ConsulError as error:
-        raise _invalid(f"Rules: {error}") from None
-    return _for_one_subject(server, args, Advisor.check)
+    rules: list[Rule] = []
+
+    async def parse() -> None:
+        try:
+            # A large policy would block the event loop.
+            rules.extend(await asyncio.to_thread(parse_uncached, args.rules))
+        except ConsulError as error:
+            raise _invalid(f"Rules: {error}") from None
+
+    return _for_one_subject(server, args, partial(Advisor.check, rules=rules), parse)
 
 
 def intention_advice(
@@ -124,6 +131,7 @@ def _for_one_subject(
     server: AdviceContext,
     args: AdviceRequest,
     answer: Callable[[Advisor, Subject, Authorizer | None], SlicedWork[Any]],
+    prepare: _Preparation = None,
 ) -> Future[Reply]:
     if not args.accessor_id:
         raise _invalid("AccessorID must be set")
@@ -137,11 +145,16 @@ def _for_one_subject(
         subject.accessor = token.accessor_id if token else subject.accessor
         return (yield from answer(advisor, subject, _current(server, subject)))
 
-    return _start(server, args, "ACL.AdviceUses", wanted, work)
+    return _start(server, args, "ACL.AdviceUses", wanted, work, prepare)
 
 
 def _start(
-    server: AdviceContext, args: AdviceRequest, method: str, subject: str, work: _Work
+    server: AdviceContext,
+    args: AdviceRequest,
+    method: str,
+    subject: str,
+    work: _Work,
+    prepare: _Preparation = None,
 ) -> Future[Reply]:
     recording = recording_of(server)
     if not 1 <= args.window_days <= DAYS_MAX:
@@ -152,6 +165,8 @@ def _start(
         raise TooManyRequestsError("Advice rate limit exceeded, try again later")
 
     async def run() -> Reply:
+        if prepare is not None:
+            await prepare()
         datacenter = server.options.datacenter
         request = RecordedUsesRequest(
             datacenter=datacenter, token=args.token, subject=subject
