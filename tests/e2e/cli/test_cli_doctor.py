@@ -232,6 +232,9 @@ def test_old_failing_and_recent_backups(plain, tmp_path):
     register(3.5 * 3600, "critical")
     assert until_found(plain, "backup", "is 3 hours old") == ("warning", [])
     assert until_found(plain, "backup", "is failing") == ("warning", ["c1"])
+    huge = {"backup_interval_seconds": "9" * 400, "last_backup": "2020-01-01T00:00:00Z"}
+    client.put("/v1/agent/service/register", {"Name": "backups", "Meta": huge})
+    assert until_found(plain, "backup", "invalid backup metadata") == ("unknown", [])
     client.put("/v1/agent/service/deregister/backups")
     address = f"{client.address}:8500"
     words = f"-m pyconsul.cli.main snapshot agent -http-addr={address} -local-path=."

@@ -319,7 +319,7 @@ def _backup(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
         for service in found:
             meta = service.meta or {}
             try:
-                intervals.append(int(meta[_INTERVAL_META]))
+                intervals.append(float(int(meta[_INTERVAL_META])))
                 if "last_backup" in meta:
                     times.append(
                         datetime.fromisoformat(meta["last_backup"]).timestamp()

@@ -12,7 +12,7 @@ from pyconsul.acl.permissions import requires
 from pyconsul.acl.rules import Level
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.routes.agent.api import AgentApi, require, with_authorizer
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.lib.futures import then
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.types.errors import BadRequestError
@@ -22,6 +22,28 @@ _PERMISSION = requires(
     filters="agent:read",
     note="`Entries` is null unless the token can read the node and all services",
 )
+_FILTERS = tuple((f"{one}_prefix:read?", "") for one in ("agent", "node", "service"))
+
+
+def visible_reports(
+    reports: Mapping[str, AgentReport], authz: Authorizer
+) -> dict[str, AgentReport]:
+    """Return the reports that a token may read, without the names that it may not."""
+    # Fingerprints would let a caller confirm guesses of IDs that it cannot read.
+    sees_ids = authz.decide_prefix("service", "").level >= Level.READ
+    return {
+        node: msgspec.structs.replace(
+            report,
+            entries=report.entries if sees_ids and authz.node_read(node) else None,
+            suspected=[
+                one
+                for one in report.suspected
+                if authz.agent_read(one) or authz.node_read(one)
+            ],
+        )
+        for node, report in reports.items()
+        if authz.agent_read(node)
+    }
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
@@ -32,17 +54,12 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         require(authz.operator_read())
         if request.query.get("dc") not in ("", agent.datacenter):
             raise BadRequestError("dc: send the request to an agent in that datacenter")
-        # Fingerprints would let a caller confirm guesses of IDs that it cannot read.
-        sees_ids = authz.decide_prefix("service", "").level >= Level.READ
+        if (recorder := request.app.recorder) is not None:
+            # The reports are filtered later, when advice no longer traces the checks.
+            recorder.record(token_of(request), _FILTERS, authz)
 
         def respond(reports: Mapping[str, AgentReport]) -> Response:
-            visible = {
-                node: report
-                if sees_ids and authz.node_read(node)
-                else msgspec.structs.replace(report, entries=None)
-                for node, report in reports.items()
-                if authz.agent_read(node)
-            }
+            visible = visible_reports(reports, authz)
             return json_response(request, msgspec.to_builtins(visible))
 
         return then(asyncio.ensure_future(agent.diagnostics()), respond)
