@@ -9,7 +9,17 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
-from pyconsul.config.key_types import BYTES, DURATION, LS, B, I, MapOf, S, obj
+from pyconsul.config.key_types import (
+    BYTES,
+    DURATION,
+    LS,
+    B,
+    I,
+    MapOf,
+    S,
+    no_effect,
+    obj,
+)
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
 from pyconsul.types.errors import ConfigError
 
@@ -21,8 +31,10 @@ AUDIT = obj(
     filter=MapOf(obj(type=S, endpoints=LS, stages=LS, operations=LS))(
         "Named [filters](audit-log.md#filters) that exclude events from the audit log."
     ),
+    rpc_enabled=B("", no_effect("only HTTP requests are audited")),
     sink=MapOf(
         obj(
+            name=S,
             type=S,
             format=S,
             path=S,

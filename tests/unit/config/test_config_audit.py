@@ -83,3 +83,8 @@ def test_auditing_without_acls_warns():
 def test_invalid_settings_are_rejected_by_name(body, text):
     with pytest.raises(ConfigError, match=re.escape(text)):
         config(body)
+
+
+def test_the_other_keys_of_consul_enterprise_are_accepted():
+    made = config('rpc_enabled = false sink "a" { name = "b" path = "a.json" }')
+    assert [one.name for one in made.audit.sink] == ["a"]
