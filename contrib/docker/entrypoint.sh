@@ -32,7 +32,8 @@ if [ -n "${CONSUL_CLIENT_INTERFACE:-}" ]; then
 fi
 
 # These files are not in the configuration directory, which can be read-only.
-generated=$(mktemp -d)
+# With a read-only root file system, only /dev/shm is writable.
+generated=$(mktemp -d 2>/dev/null || mktemp -d -p /dev/shm)
 if [ -n "${CONSUL_LOCAL_CONFIG:-}" ]; then
     # A file keeps secrets out of the command line and the environment of checks.
     (umask 077 && printf '%s\n' "$CONSUL_LOCAL_CONFIG" >"$generated/CONSUL_LOCAL_CONFIG.json")
@@ -45,7 +46,7 @@ has_config_dir=false is_dev=false previous=
 for word; do
     case "$previous $word" in
         *-config-dir[=\ ]"$config_dir" | *-config-dir[=\ ]"$config_dir/") has_config_dir=true ;;
-        *" -dev" | *" --dev") is_dev=true ;;
+        *" -dev" | *" --dev" | *-dev=true) is_dev=true ;;
     esac
     previous=$word
 done

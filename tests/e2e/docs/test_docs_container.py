@@ -69,6 +69,19 @@ def test_a_configured_data_directory_wins_and_no_file_is_read_twice(tmp_path):
     assert (tmp_path / "log").read_text().count("skipping file") == 1
 
 
+def test_the_agent_starts_without_a_writable_temporary_directory(tmp_path):
+    done = typed(
+        tmp_path,
+        f"""{DIRECTORIES}
+        TMPDIR=$PWD/missing {ENTRYPOINT} agent -server -bootstrap -bind=127.0.0.1 \
+            -data-dir=$PWD/data > log 2>&1 &
+        until_ok {HEALTH}
+        rm -r "$(grep -zo '/dev/shm/tmp[^/]*' /proc/$!/cmdline | tr -d '\\0')"
+        """,
+    )
+    assert done.returncode == 0, (done.stderr, (tmp_path / "log").read_text())
+
+
 @pytest.mark.parametrize(
     ("variable", "error"),
     [
