@@ -72,7 +72,7 @@ def parse(text: str) -> tuple[Rule, ...]:
 
 
 def parse_uncached(text: str) -> tuple[Rule, ...]:
-    """Parse rules like ``parse``, for a text that is not a stored policy."""
+    """Parse rules like ``parse``, but keep them out of the cache of policies."""
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError as error:
