@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from endpoints_fakes import run, settle
@@ -285,3 +286,19 @@ async def test_an_idle_view_is_closed_unless_a_query_waits(world):
     assert world.subscribed == [watched]
     await asyncio.sleep(registry.IDLE_S + registry.SWEEP_S)
     assert (world.subscribed, world.registry.size_bytes) == ([], 0)
+
+
+@in_world
+async def test_a_large_event_does_not_update_every_selection(world):
+    view = await world.open(change("a"))
+    queries = [replace(STALE, filter=f'Node.Node != "n{at}"') for at in range(32)]
+    for args in queries:
+        await world.read(args)
+    update = selection.Selection.update
+    with patch.object(selection.Selection, "update", autospec=True) as counted:
+        counted.side_effect = update
+        view.apply(11, [change(f"n{at}") for at in range(200)])
+    assert counted.call_count <= 2048
+    everything = {"a", *(f"n{at}" for at in range(200))}
+    for at, args in enumerate(queries):
+        assert names(await world.read(args)) == sorted(everything - {f"n{at}"})

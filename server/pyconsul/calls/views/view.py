@@ -22,6 +22,11 @@ SELECTIONS_MAX = Limit(32, "view_selections")
 """Combinations of tags and filters whose results a client agent keeps for one service;
 the oldest result is dropped and computed again on its next use.
 """
+_UPDATES_PER_EVENT = 2048
+"""Selection updates that one event can cause without stalling the event loop.
+
+After a larger event, each selection is computed again by its next query.
+"""
 _INSTANCE_BYTES = 1024
 _BYTES_PER_WIRE_BYTE = 12
 """Estimated memory per encoded byte of an instance, for its records and its JSON."""
@@ -177,9 +182,11 @@ class ServiceView:
     def apply(self, index: int, changes: Iterable[Change]) -> None:
         """Apply the changes of one event atomically."""
         target = self._snapshot or self._instances
-        for change in changes:
+        for count, change in enumerate(changes, 1):
             key = target.apply(change)
             if target is self._instances:
+                if count * len(self._selections) > _UPDATES_PER_EVENT:
+                    self._selections.clear()
                 self._update_selections(key, target.rows.get(key))
         if target is self._instances:
             self.index, self.is_live = max(index, 1), True
