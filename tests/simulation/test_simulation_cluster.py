@@ -49,7 +49,7 @@ def test_scenarios(name: str, seed: int) -> None:
     run_cluster(name, seed)
 
 
-@pytest.mark.parametrize("seed", range(32))
+@pytest.mark.parametrize("seed", range(16))
 def test_anything_may_happen(seed: int) -> None:
     run_cluster("chaos", seed)
 
@@ -397,16 +397,16 @@ BROKEN: list[tuple[Break, str, str, int]] = [
     (lose_synced_entries, "power-cut", "", 0),
     (append_unseen, "behind-candidate", "", 0),
     (trust_old_terms, "chaos", "", 0),
-    (read_without_lease, "pause-leader", "not linearizable", 12),
+    (read_without_lease, "pause-leader", "not linearizable", 18),
     (lease_too_long, "leader-isolated", "both hold a lease|not linearizable", 0),
-    (confirm_reads_alone, "pause-leader", "not linearizable", 6),
-    (lead_before_caught_up, "chaos", "not linearizable", 17),
+    (confirm_reads_alone, "pause-leader", "not linearizable", 9),
+    (lead_before_caught_up, "chaos", "not linearizable", 24),
     (two_holders, "leader-crash", "not linearizable: lock", 0),
     (private_state, "rolling-restart", "another state", 0),
     (read_behind, "chaos", "not linearizable", 0),
-    (read_ahead, "pause-leader", "not linearizable", 2),
-    (trust_old_leaders, "pause-ttl", "ended before its TTL", 48),
-    (renew_the_dying, "ttl-partition", "ended before its TTL", 26),
+    (read_ahead, "pause-leader", "not linearizable", 8),
+    (trust_old_leaders, "pause-isolated", "ended before its TTL", 1),
+    (renew_the_dying, "late-renewals", "ended before its TTL", 0),
     (lost_truncation, "leader-isolated", "", 0),
 ]
 

@@ -181,13 +181,7 @@ def _linearizable(ops: list[Op], state: Hashable) -> bool:
             if entry is not None or not must:
                 continue
         # A return whose call was not taken (or the end): go back.
-        if not done:
-            return False
-        entry, state = done.pop()
-        taken ^= 1 << entry.op
-        must += ops[entry.op].back != math.inf
-        _unlift(entry)
-        entry = entry.after
+        entry = None
         while entry is None:  # nothing follows: go back further
             if not done:
                 return False
@@ -195,8 +189,16 @@ def _linearizable(ops: list[Op], state: Hashable) -> bool:
             taken ^= 1 << entry.op
             must += ops[entry.op].back != math.inf
             _unlift(entry)
-            entry = entry.after
+            # A read that fits can always go first, so no other choice does better.
+            entry = None if _is_read_only(ops[entry.op]) else entry.after
     return True
+
+
+def _is_read_only(op: Op) -> bool:
+    """Return whether ``op`` changes no state in which its result fits."""
+    return op.kind == "get" or (
+        op.kind in ("cas", "acquire", "release") and op.result is False
+    )
 
 
 def _events(ops: list[Op]) -> _Event:
