@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import ssl
 import time
@@ -61,7 +62,9 @@ class Handler(BaseHTTPRequestHandler):
         self.server.asked.append((self.path, secret, json.loads(body or "null")))
         page = self.server.pages.get(self.path)
         if page == "late":
-            time.sleep(1.5)
+            with contextlib.suppress(ConnectionError):
+                self.rfile.read()  # This returns when the client gives up.
+            return
         moved = isinstance(page, str) and page.startswith(("/", "http:"))
         usual = 302 if moved else 404 if page is None else 200
         self.send_response(self.server.statuses.get(self.path, usual))
@@ -186,22 +189,25 @@ def test_an_issuer_with_https_names_no_keys_by_http(
         (b"<html>", "/keys did not return a JSON object"),
         ({}, "/keys: invalid JSON Web Key Set"),
         (b" " * 3000, "/keys returned more than 2000 bytes"),
-        ("late", "/keys did not respond within 1.0s"),
+        ("late", "/keys did not respond within 0.05s"),
     ],
 )
 def test_an_error_says_who_does_not_answer_and_why(
     stub: Stub, page: Any, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def serve(keys: Any) -> None:
+        stub.pages[KEYS] = keys
+        monkeypatch.setattr(http_client, "TIME_LIMIT_S", 0.05 if keys == "late" else 60)
+
     async def main() -> None:
         monkeypatch.setattr(http_client, "SIZE_MAX", 2000)
-        monkeypatch.setattr(http_client, "TIME_LIMIT_S", 1.0)
-        stub.pages[KEYS] = page
+        serve(page)
         config = claims(JWKSURL=stub.url + KEYS)
         with pytest.raises(ConsulError, match=f"error checking JWKSURL: .*{error}"):
             await cluster_with("jwt", "${value.who}", config)
-        stub.pages[KEYS] = published(OLD)
+        serve(published(OLD))
         cluster = await cluster_with("jwt", "${value.who}", config)
-        stub.pages[KEYS] = page
+        serve(page)
         cluster.server.jwks_cache = jwks.JwksCache()
         with pytest.raises(ConsulError, match=error):
             await login(cluster, signed(OLD))
