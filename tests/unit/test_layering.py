@@ -184,16 +184,16 @@ def imports(source: str, module: str) -> list[tuple[str, bool]]:
 
 def _imports(source: str, module: str) -> Iterator[tuple[str, bool]]:
     package = module.split(".")[:-1]
-    tree = ast.parse(source)
+    statements = list(_statements(ast.parse(source)))
     guarded = {
         inner
-        for node in ast.walk(tree)
+        for node in statements
         if isinstance(node, ast.If)
         if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
         for child in node.body
-        for inner in ast.walk(child)
+        for inner in _statements(child)
     }
-    for node in ast.walk(tree):
+    for node in statements:
         if isinstance(node, ast.Import):
             yield from ((alias.name, node in guarded) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -201,6 +201,14 @@ def _imports(source: str, module: str) -> Iterator[tuple[str, bool]]:
             prefix = ".".join([*base, *([node.module] if node.module else [])])
             for alias in node.names:
                 yield f"{prefix}.{alias.name}", node in guarded
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a node and the statements in it, without walking their expressions."""
+    yield node
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield from _statements(child)
 
 
 def room_of(name: str) -> str | None:
