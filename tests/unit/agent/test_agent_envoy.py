@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import json
 import re
 import ssl
 import threading
@@ -22,6 +24,7 @@ from pyconsul.testing.settings import free_ports
 
 SCENARIOS = scenarios()
 PATIENCE_S = 15.0
+MANUAL_IPS = {"10.0.0.1": "api", "10.0.0.2": "db", "10.0.0.3": "cache"}
 Resources = dict[str, dict[str, Any]]
 
 
@@ -58,6 +61,36 @@ def mended(expected: Resources) -> Resources:
         )
     ]
     return found
+
+
+def with_virtual_ips(expected: Resources, proxy: str, agent: Agent) -> Resources:
+    """Return the recorded resources with the virtual IPs that Consul 1.11 introduced.
+
+    A transparent proxy matches a service's assigned address after its manual one.
+    """
+
+    def assigned(service: str) -> dict[str, Any]:
+        path = f"/v1/discovery-chain/{service}"
+        found = agent.wait_for(path, lambda found: found["Chain"].get("AutoVirtualIPs"))
+        (address,) = found["Chain"]["AutoVirtualIPs"]
+        return {"address_prefix": address, "prefix_len": 32}
+
+    expected = copy.deepcopy(expected)
+    listeners = expected["listeners"]
+    for name in (one for one in listeners if one.startswith("outbound_listener")):
+        chains = listeners[name]["filter_chains"]
+        for chain in chains:
+            ranges = chain.get("filter_chain_match", {}).get("prefix_ranges")
+            if ranges and (service := MANUAL_IPS.get(ranges[0]["address_prefix"])):
+                ranges.append(assigned(service))
+        if proxy == "db-sidecar-proxy":
+            # The upstream web has no manual address, so it had no filter chain.
+            web = json.loads(
+                json.dumps(chains[0]).replace("api.default", "web.default")
+            )
+            web["filter_chain_match"]["prefix_ranges"] = [assigned("web")]
+            chains.insert(-1, web)
+    return expected
 
 
 def steered(
@@ -122,6 +155,8 @@ def test_a_proxy_is_told_what_consul_tells_it(name: str) -> None:
         for proxy, expected in scenario["resources"].items():
             if name == "terminating":
                 expected = mended(expected)
+            elif name.startswith("transparent"):
+                expected = with_virtual_ips(expected, proxy, agent)
             compared = Compared(expected, domain)
             steered(port, proxy, compared.is_right, token=token)
             assert compared.differences == [], proxy
