@@ -54,13 +54,24 @@ FORMATS: dict[str, Callable[[str], object]] = {
     "toml": tomllib.loads,
     "yaml": yaml.safe_load,
 }
+
+
+def sections_run_by(source: str) -> list[tuple[str, str]]:
+    """Return the pages and sections whose examples a test module runs.
+
+    A module passes them to ``blocks``, or passes sections of its ``PAGE`` to ``steps``.
+    """
+    found = re.findall(r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
+    if page := re.search(r'^PAGE = "(.+)"$', source, re.M):
+        found += [(page[1], name) for name in re.findall(r'steps\("([^"]+)"', source)]
+    return found
+
+
 RUN = {
     *(
         found
         for path in (ROOT / "tests/e2e").rglob("*.py")
-        for found in re.findall(
-            r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', path.read_text("utf-8")
-        )
+        for found in sections_run_by(path.read_text("utf-8"))
     ),
     # test_api_reference.py runs the commands from which these pages are generated.
     *((page, "") for page in PAGES if "/http-api/" in page),
