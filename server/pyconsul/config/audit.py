@@ -75,7 +75,11 @@ class AuditSink:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditFilter:
-    """Excludes the events that match a glob pattern in each of the three lists."""
+    """A rule that excludes events from the audit log.
+
+    An event is excluded if its path, HTTP method and stage each match an item of the
+    corresponding list. ``endpoints`` holds glob patterns, and ``*`` matches anything.
+    """
 
     endpoints: tuple[str, ...] = ("*",)
     operations: tuple[str, ...] = ("*",)

@@ -29,7 +29,10 @@ META_VALUE_LENGTH = 512
 CHECK_STATES = ("passing", "warning", "critical")
 MIN_INTERVAL = SECOND
 SCOPE_KEYS = {"namespace": "namespaces", "partition": "admin partitions"}
-"""The Enterprise keys of services and checks, which can only select the default."""
+"""The Consul Enterprise keys of services and checks, mapped to their feature's name.
+
+pyconsul accepts these keys only with an empty value or ``default``.
+"""
 
 _SnakeText = Annotated[str, Trait.SNAKE_CASE]
 _SnakeFlag = Annotated[bool, Trait.SNAKE_CASE]
@@ -260,9 +263,10 @@ def service_from_config(
 def _from_config(
     struct: type[msgspec.Struct], raw: Mapping[str, Any], path: str, problems: list[str]
 ) -> dict[str, Any]:
-    """Convert configuration keys to the values of the fields of ``struct``.
+    """Convert the configuration keys in ``raw`` to values for the fields of ``struct``.
 
-    The result is keyed by attribute name for a record, and by wire name for a block.
+    The result is keyed by attribute name if ``struct`` is a ``Record``, and otherwise
+    by wire name. Error messages are appended to ``problems``.
     """
     is_record = issubclass(struct, Record)
     values: dict[str, Any] = {}

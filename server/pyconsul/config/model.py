@@ -118,7 +118,7 @@ class Performance:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AclAdvice:
-    """The keys of the ``acl.advice`` section that need a restart."""
+    """The ``acl.advice`` settings that take effect only when the agent restarts."""
 
     enabled: bool = False
     max_names: int = 100_000

@@ -96,7 +96,10 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
 
 
 def grpc_accepts_tls(raw: Mapping[str, Any]) -> bool:
-    """Return whether ``ports.grpc`` accepts TLS connections, as in Consul 1.10."""
+    """Return whether ``ports.grpc`` accepts TLS connections, as in Consul 1.10.
+
+    It does if ``ports.https`` is enabled and ``ports.grpc_tls`` is not.
+    """
     ports: Mapping[str, int] = raw.get("ports", {})
     return ports.get("https", -1) > 0 and ports.get("grpc_tls", -1) <= 0
 

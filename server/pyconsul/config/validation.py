@@ -31,7 +31,10 @@ SPARE_FILES = 20
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _VERSION = re.compile(r"([0-9]{1,9}\.){2}[0-9]{1,9}([-+][0-9A-Za-z.+-]{1,32})?")
-"""Other agents ignore a server whose ``build`` tag has no version in this form."""
+"""Matches a valid ``version`` setting, such as ``1.22.0``.
+
+Other agents ignore a server whose ``build`` gossip tag has no version in this form.
+"""
 _DOMAIN = re.compile(r"(?=.{1,230}$)[!-\-/-~]{1,63}(\.[!-\-/-~]{1,63})*")
 """Matches a valid DNS domain. Labels can contain any printable ASCII character except a
 space (see RFC 2181, section 11). The length limit leaves room for prefixes such as

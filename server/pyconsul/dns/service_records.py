@@ -43,7 +43,10 @@ def usable(rows: list[Row], only_passing: bool) -> SlicedWork[list[CheckServiceN
 def at_port(
     instances: list[CheckServiceNode], name: str
 ) -> SlicedWork[list[CheckServiceNode]]:
-    """Return the instances that have a port called ``name``, set to that port."""
+    """Return the instances that have a port called ``name``.
+
+    In each returned copy, the service's ``port`` is the number of that named port.
+    """
     found: list[CheckServiceNode] = []
     for instance in instances:
         yield

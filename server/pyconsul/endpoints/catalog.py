@@ -283,7 +283,10 @@ def _reject_peer(args: RegisterRequest | DeregisterRequest) -> None:
 
 
 def _storable(older: OlderServers, args: RegisterRequest) -> RegisterRequest:
-    """Return a registration that all servers can store."""
+    """Return the registration without the check fields that some server would drop.
+
+    Only servers that run Consul 1.10 or older, or pyconsul 0.1, drop fields.
+    """
     if older.find() is None:
         return args
     return replace(

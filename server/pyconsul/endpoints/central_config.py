@@ -22,7 +22,10 @@ from pyconsul.types.records import NodeService
 
 
 class CentralConfig:
-    """Merges proxies for one read, and makes that read watch the config entries."""
+    """Merges ``proxy-defaults`` and ``service-defaults`` into the proxies of a query.
+
+    It also updates ``read``, so that a blocking query wakes when those entries change.
+    """
 
     def __init__(self, server: Context, read: Read) -> None:
         self._server = server
@@ -30,12 +33,18 @@ class CentralConfig:
         self._resolved: dict[bytes, ServiceConfig] = {}
 
     def merged(self, service: NodeService) -> NodeService:
-        """Return a proxy or gateway with its central config, and others unchanged."""
+        """Return a proxy or gateway with the defaults from config entries merged in.
+
+        Any other service is returned unchanged.
+        """
         config = self.settings(service)
         return service if config is None else configured(service, config)
 
     def settings(self, service: NodeService) -> ServiceConfig | None:
-        """Return the central config of a proxy or gateway, and ``None`` for others."""
+        """Return the settings that config entries give to a proxy or gateway.
+
+        Return ``None`` for any other service.
+        """
         request = service_config_request(service)
         if request is None:
             return None
@@ -51,9 +60,10 @@ class CentralConfig:
 
 
 def merge_instances(server: Context, read: Read) -> Iterator[Row]:
-    """Return the instance rows of ``read``, merged as the iterator is consumed.
+    """Return the instance rows of ``read`` with config entry defaults merged in.
 
-    The config entries are read now, because they determine the index of ``read``.
+    Each row is merged as the iterator is consumed. The config entries are read
+    immediately, because they determine the index of ``read``.
     """
     rows: list[Row] = read.value
     settings = CentralConfig(server, read).settings

@@ -237,11 +237,14 @@ class VirtualIPSource(Protocol):
     """What the write endpoints need from the virtual IP allocator."""
 
     def tag(self, service: NodeService, /) -> NodeService:
-        """Return an authorized registration with its virtual IP, if it needs one."""
+        """Return the service with its virtual IP as a tagged address, if it needs one.
+
+        The caller must already have authorized the service's registration.
+        """
         ...
 
     def assign(self, entry: ConfigEntry, /) -> None:
-        """Propose addresses for the services of a config entry that will be written."""
+        """Assign virtual IPs to the services of a config entry before it is written."""
         ...
 
 

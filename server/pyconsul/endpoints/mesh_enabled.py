@@ -13,7 +13,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.state.tables.declared import CA_CONFIG
 
 POLL_S = 1.0
-"""Seconds between checks of whether the last older server has left."""
+"""Seconds between checks for remaining Consul 1.10 and pyconsul 0.1 servers."""
 
 
 def is_mesh_enabled(server: Context) -> bool:

@@ -1,8 +1,9 @@
-"""Keep the fields of later Consul versions away from servers that would drop them.
+"""Keep the fields of Consul 1.11 and later away from servers that would drop them.
 
-``check_call`` rejects a call with such a field while an older server is a member. The
-leader runs it before each write. Every agent also runs it before it forwards a call,
-because an older server drops the field without an error when it decodes the request.
+An *older server* runs Consul 1.10 or earlier, or pyconsul 0.1. ``check_call`` rejects a
+call with such a field while an older server is a member. The leader runs it before each
+write. Every agent also runs it before it forwards a call, because an older server drops
+the field without an error when it decodes the request.
 
 Where earlier releases accepted and dropped a field, or where a rejection would stop an
 agent from syncing health checks, the field is removed instead.
@@ -41,7 +42,7 @@ _NEWER_IN_PROXY = tuple(field.name for field in newer_fields(Proxy))
 
 
 def newer_names(record: msgspec.Struct) -> list[str]:
-    """Return the wire names of the newer fields that ``record`` sets."""
+    """Return the wire names of the set fields of ``record`` that Consul 1.10 lacks."""
     names = [
         field.name
         for field in newer_fields(type(record))
@@ -56,9 +57,10 @@ def newer_names(record: msgspec.Struct) -> list[str]:
 
 
 def check_call(older: OlderServers, method: str, args: Any, remote: str = "") -> None:
-    """Raise ``BadRequestError`` if an older server would drop a field of an RPC call.
+    """Raise ``BadRequestError`` if a server is too old to store a field of an RPC call.
 
-    ``remote`` is the other datacenter to which a server is about to forward the call.
+    If a server is about to forward the call to another datacenter, ``remote`` is that
+    datacenter's name.
     """
     find_fields = _NEWER_FIELDS.get(method)
     if find_fields is not None:
@@ -67,7 +69,7 @@ def check_call(older: OlderServers, method: str, args: Any, remote: str = "") ->
 
 
 def without_newer(record: S) -> S:
-    """Return ``record`` as an older server would store it."""
+    """Return ``record`` without the fields that were added after Consul 1.10."""
     if not newer_names(record):
         return record
     zero = type(record)()
@@ -82,7 +84,11 @@ def without_newer(record: S) -> S:
 
 
 def storable_check(older: OlderServers, check: HealthCheck) -> HealthCheck:
-    """Return ``check`` without the definition fields that older servers drop."""
+    """Return ``check`` in a form that every server of the datacenter can store.
+
+    If a server would drop the definition fields that were added after Consul 1.10, they
+    are removed and a warning is logged.
+    """
     server = older.find()
     if server is None or not (names := newer_names(check.definition)):
         return check
@@ -98,7 +104,7 @@ def storable_check(older: OlderServers, check: HealthCheck) -> HealthCheck:
 
 
 class _Field(NamedTuple):
-    """A newer field that a request sets."""
+    """A field that a request sets and that was added after Consul 1.10."""
 
     name: str
     replicated: bool = False

@@ -269,7 +269,10 @@ class Server:
             self._applied_index,
         )
         self.advice: Recording | None = None
-        """Records what ACL tokens use. The agent assigns it if advice is enabled."""
+        """Records the permissions that ACL tokens use.
+
+        The agent sets this attribute if least-privilege advice is enabled.
+        """
         self.pending = PendingWrites(state)
         self.lock_delays = LockDelays(self.now)
         self.jwks_cache = JwksCache()
@@ -493,8 +496,9 @@ class Server:
     ) -> Reply | Future[Reply]:
         """Serve a read that has waited for the leader or a quorum.
 
-        One confirmation releases many reads, so they pass the request queue again. A
-        later evaluation only makes the result more recent.
+        One leadership confirmation releases many reads, so each read goes through the
+        request queue again to keep the event loop responsive. The delay is safe,
+        because it only makes the result more recent.
         """
 
         def serve() -> Reply | Future[Reply]:

@@ -25,10 +25,14 @@ class OlderServers:
         self._wan_members = wan_members
         # The LAN pool can have thousands of members, so it is not scanned per write.
         self.local: dict[str, ServerInfo] = {}
-        """The older servers of this datacenter, by name."""
+        """This datacenter's servers that would drop the fields of Consul 1.11 and
+        later.
+
+        The keys are server names.
+        """
 
     def on_members(self, event: MemberEvent) -> None:
-        """Update the list of older servers from a LAN membership event."""
+        """Update ``local`` from a LAN membership event."""
         for member in event.members:
             server = None if event.kind == "reap" else _as_older_server(member)
             if server is None:
@@ -37,10 +41,11 @@ class OlderServers:
                 self.local[member.name] = server
 
     def find(self, *, replicated: bool = False, remote: str = "") -> ServerInfo | None:
-        """Return an older server of this datacenter, or ``None`` if there is none.
+        """Return a server that would drop the fields of Consul 1.11 and later, or
+        ``None``.
 
-        ``remote`` names another datacenter to search instead. With ``replicated``, the
-        servers of all datacenters count.
+        By default, only this datacenter is searched. ``remote`` names another
+        datacenter to search instead. With ``replicated``, all datacenters are searched.
         """
         if self.local and (replicated or not remote):
             return next(iter(self.local.values()))
@@ -51,7 +56,7 @@ class OlderServers:
         return None
 
     def check(self, field: str, *, replicated: bool = False, remote: str = "") -> None:
-        """Raise ``BadRequestError`` if an older server would drop ``field``.
+        """Raise ``BadRequestError`` if a server is too old to store ``field``.
 
         Pass ``replicated`` for a record that secondary datacenters replicate, such as
         an ACL token or a config entry.

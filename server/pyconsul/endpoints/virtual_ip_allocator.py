@@ -68,17 +68,23 @@ class _Survey:
     wanted: dict[str, str] = field(default_factory=dict[str, str])
     """The services that need an address, with their names as registered."""
     tagged: dict[str, int] = field(default_factory=dict[str, int])
-    """The offset that the instances of a service are tagged with."""
+    """The virtual IP that each service's instances have as a tagged address.
+
+    Each IP is stored as its offset from 240.0.0.0.
+    """
     manual: dict[int, str] = field(default_factory=dict[int, str])
-    """The offsets that users chose as the tagged address ``virtual`` of a service."""
+    """Maps each IP that a user set as the tagged address ``virtual`` to its service.
+
+    Each IP is stored as its offset from 240.0.0.0.
+    """
     instances: int = 0
 
 
 class VirtualIPAllocator:
     """The leader routine that assigns and releases virtual IPs.
 
-    Nothing is assigned while an older server is a member, because that server could not
-    resolve the addresses.
+    Nothing is assigned while a server runs Consul 1.10 or older, or pyconsul 0.1,
+    because that server could not resolve the addresses.
     """
 
     def __init__(
@@ -100,9 +106,11 @@ class VirtualIPAllocator:
         self._unused_since: dict[str, float] = {}
 
     def tag(self, service: NodeService) -> NodeService:
-        """Return an authorized registration with its virtual IP, if it is in the mesh.
+        """Return the service with its virtual IP as a tagged address, if it is in the
+        mesh.
 
-        A new address is proposed immediately, so it is applied before the registration.
+        The caller must already have authorized the registration. A new address is
+        proposed to Raft immediately, so it is applied before the registration.
         """
         name = mesh_name(service)
         if not name:
@@ -115,10 +123,10 @@ class VirtualIPAllocator:
         return _tagged(service, offset) if offset else service
 
     def assign(self, entry: ConfigEntry) -> None:
-        """Propose addresses for the services of a config entry that will be written.
+        """Assign virtual IPs to the services of a config entry before it is written.
 
-        If the scan did this later, it would wake the queries of their discovery chains
-        a second time.
+        If the background scan assigned them later, the blocking queries for these
+        services' discovery chains would wake a second time.
         """
         if entry.kind not in ADDRESSED_KINDS or self._manual is None:
             return
@@ -155,7 +163,11 @@ class VirtualIPAllocator:
         return self._proposed.get(name.lower()) or (found.offset if found else 0)
 
     def _next_offset(self, name: str) -> int:
-        """Reserve a new offset for a service, or return 0 if there is none left."""
+        """Reserve the next virtual IP for a service, and return its offset from
+        240.0.0.0.
+
+        Return 0 if no address is left.
+        """
         table = self._state.virtual_ips
         offset = max(self._last, table.last) + 1
         while offset in (self._manual or ()):
@@ -212,12 +224,19 @@ class VirtualIPAllocator:
                     cell.unsubscribe(self)
 
     async def _repeat_assignments(self) -> None:
-        """Send the table to the servers that got a snapshot from an older leader."""
+        """Write all virtual IP assignments to the Raft log again.
+
+        A server lacks them if it got a snapshot from a leader without virtual IP
+        support.
+        """
         for batch in _batches([*self._state.virtual_ips.by_name.values()]):
             await self._propose({row.name: row.offset for row in batch})
 
     async def _reconcile(self) -> int:
-        """Update the addresses and tags, and return the number of mesh instances."""
+        """Update the virtual IPs and the instances' tagged addresses to match the mesh.
+
+        Return the number of mesh instances.
+        """
         survey = await await_sliced(self._survey())
         self._last = max(self._last, *survey.tagged.values(), 0)
         self._manual = survey.manual
@@ -257,10 +276,12 @@ class VirtualIPAllocator:
         return found
 
     def _choose(self, name: str, survey: _Survey) -> int:
-        """Return the offset to assign to a service, or 0 to leave the service as it is.
+        """Return the virtual IP to assign to a service, as an offset from 240.0.0.0.
 
-        An address that only the catalog still has is kept. This happens after an older
-        server was the leader, because its snapshots lack the table.
+        Return 0 to leave the service as it is. An address that is missing from the
+        virtual IP table but still tagged on the service's instances is kept. This
+        happens after a server without virtual IP support was the leader, because its
+        snapshots lack the table.
         """
         if _is_usable(self._offset(name), name, survey):
             return 0  # A registration assigned it after the scan.
@@ -299,7 +320,11 @@ class VirtualIPAllocator:
 
 
 def mesh_name(service: NodeService) -> str:
-    """Return the service whose virtual IP an instance serves, or ``""``."""
+    """Return the name of the service whose virtual IP an instance should carry.
+
+    That is a proxy's destination service, or a Connect-native instance's own service.
+    For other instances, return ``""``.
+    """
     if service.kind == "connect-proxy" and service.proxy:
         name = service.proxy.get("DestinationServiceName")
         if isinstance(name, str) and name:
@@ -308,7 +333,10 @@ def mesh_name(service: NodeService) -> str:
 
 
 def _is_usable(offset: int, name: str, survey: _Survey) -> bool:
-    """Return whether ``offset`` is set and no user chose it for another service."""
+    """Return whether the service ``name`` can have the virtual IP at ``offset``.
+
+    It cannot if ``offset`` is 0, or if a user chose that address for another service.
+    """
     return bool(offset) and survey.manual.get(offset, name.lower()) == name.lower()
 
 
@@ -319,7 +347,10 @@ def _manual_offsets(service: NodeService, name: str) -> dict[int, str]:
 
 
 def _tagged(service: NodeService, offset: int) -> NodeService:
-    """Return ``service`` with its virtual IP, or the same object if it has that."""
+    """Return ``service`` with the virtual IP at ``offset`` as a tagged address.
+
+    If it already has that tagged address, return the same object.
+    """
     tags = service.tagged_addresses or {}
     tag = ServiceAddress(address=str(NETWORK[offset]), port=service.port)
     if tags.get(ASSIGNED_VIRTUAL) == tag:

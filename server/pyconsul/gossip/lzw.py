@@ -115,8 +115,10 @@ def _unpack(data: bytes, position: int, width: int, count: int) -> list[int]:
 
 
 def _expand(codes: list[int], table: list[bytes], last: bytes, out: bytearray) -> bytes:
-    """Append the strings of ``codes`` to ``out``, extend ``table``, and return the last
-    string. ``last`` is the string of the previous code.
+    """Append the byte strings of ``codes`` to ``out``, and extend the LZW ``table``.
+
+    ``last`` is the string of the code before ``codes``. Return the string of the final
+    code.
     """
     for code in codes:
         try:

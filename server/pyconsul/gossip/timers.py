@@ -9,8 +9,10 @@ from heapq import heappop, heappush
 
 Action = Callable[[float], None]
 ACTIONS_PER_RUN = 64
-"""Timers that one ``Timers.run`` executes. After a partition, thousands of suspicions
-expire together.
+"""The maximum number of timers that one ``Timers.run`` call executes.
+
+The limit matters after a network partition, when thousands of suspicion timers expire
+together.
 """
 
 

@@ -98,7 +98,10 @@ class HttpApp:
         self.agent_cache = QueryCache(caller, self.resolver)
         self.agent_cache.limit(options.cache_fetch_rate, options.cache_fetch_burst)
         self.recorder: Recorder | None = None
-        """Records the ACL uses of agent API requests, if advice is enabled."""
+        """Records the ACL permissions that agent API requests use.
+
+        It is ``None`` unless least-privilege advice is enabled.
+        """
         self.has_lease: Callable[[], bool] = lambda: False
         """A function that returns whether this agent's server holds the leader lease.
 

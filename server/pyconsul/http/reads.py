@@ -129,7 +129,10 @@ def _check_scope(request: Request) -> None:
 
 @cache
 def _warn_of_scope(problem: str) -> None:
-    """Log a problem of ``_foreign_scope`` once."""
+    """Warn that a request's peer, partition or sameness group is being ignored.
+
+    Each distinct ``problem`` is logged once.
+    """
     _log.warning(
         "a write or KV read is applied to local data despite this: %s", problem
     )

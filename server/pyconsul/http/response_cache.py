@@ -22,7 +22,10 @@ RequestCounter = HitCounter
 """A metric that counts one kind of request and its duration."""
 
 AuditFields = tuple[bytes, bytes]
-"""The text of a request's two audit events; empty for an event that is filtered out."""
+"""The text for a request's start and completion events in the audit log.
+
+An item is empty if a filter excludes that event.
+"""
 NO_AUDIT: AuditFields = (b"", b"")
 
 MAX_REQUEST = 2048

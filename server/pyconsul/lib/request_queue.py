@@ -62,9 +62,11 @@ class RequestQueue:
         self._slice_s, self._until = slice_s, 0.0
 
     def has_time(self) -> bool:
-        """Return whether a request can start now. If not, pass it to ``delay``.
+        """Return whether a request can start now. If not, the caller must use
+        ``delay``.
 
-        This usually costs one clock read. The loop is involved once per slice.
+        This usually costs one clock read. Only the first call in each time slice
+        schedules work on the event loop.
         """
         if perf_counter() < self._until:
             return True

@@ -201,7 +201,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._read()
 
     def _continue_handshake(self, step: Callable[[], None]) -> bool:
-        """Run ``step``, a step of the handshake, and return whether it is complete."""
+        """Run ``step``, and return whether the TLS handshake has completed."""
         try:
             step()
         except ssl.SSLWantReadError:

@@ -60,7 +60,10 @@ With more splits, some weights would round to zero.
 """
 _WILDCARD = "*"
 _NOT_LOCAL = "not_local"
-"""The subset for a redirect to a peer. Users' subset names cannot contain ``_``."""
+"""The name of an empty subset that stands in for a redirect to a cluster peer.
+
+It cannot clash with a user's subset, because those names cannot contain ``_``.
+"""
 _NO_INSTANCES = {"Filter": 'Service.ID == "" and Service.ID != ""'}
 
 

@@ -312,7 +312,10 @@ class _Loader:
             )
 
     def _adopt_index(self, prefixed: str, value: int) -> None:
-        """Move a ``peer.~:`` index to its name in pyconsul, if pyconsul has one."""
+        """Rename a restored Raft index entry by removing Consul's ``peer.~:`` prefix.
+
+        The entry is left unchanged if pyconsul does not use an index with that name.
+        """
         name = prefixed.removeprefix(_LOCAL_PEER)
         if name.startswith("service."):
             name = name.lower()

@@ -53,10 +53,13 @@ _PROTOBUF_FIELD_1 = 0x0A
 
 @dataclass(frozen=True, slots=True)
 class SnapshotReport:
-    """The outcome of restoring a snapshot, as far as it differs from Consul's."""
+    """Describes the data in a snapshot that pyconsul would reject or leave unused."""
 
     without_effect: dict[str, int]
-    """Maps a plural noun phrase, such as ``cluster peerings``, to a record count."""
+    """The number of records that would have no effect, by description.
+
+    Each description is a plural noun phrase, such as ``cluster peerings``.
+    """
     rejections: list[str]
     """The reasons why a server rejects the snapshot. It is empty for most snapshots."""
     needs_newer_servers: bool

@@ -496,7 +496,12 @@ class StateStore:
         return read
 
     def instance_groups(self, name: str, connect: bool) -> Read:
-        """Read the ``WatchedGroup`` list from which ``check_service_nodes`` reads."""
+        """Read the groups of instances that ``check_service_nodes`` returns for a
+        service.
+
+        With ``connect``, the groups include those of the service's gateways. Each
+        ``WatchedGroup`` also says where to watch for writes to its instances.
+        """
         reads = self._reads.instance_groups
         read = reads(name, connect)
         if connect:
@@ -546,9 +551,11 @@ class StateStore:
         return self._tables.virtual_ips
 
     def virtual_ip_users(self) -> Read:
-        """Read the names of the services that need a virtual IP for a config entry.
+        """Read the names of the services that need a virtual IP because of a config
+        entry.
 
-        The result also watches the catalog's services, which are the other users.
+        The result also watches the catalog's services, because registered mesh services
+        need virtual IPs as well.
         """
         read = self._config.service_names(ADDRESSED_KINDS)
         read.cells += self._journal.table_cells("services")

@@ -25,9 +25,10 @@ class AdviceRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class RecordedUsesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``ACL.AdviceUses`` and ``Intention.AdviceUses``, which return pages.
+    """Request for a page of recorded permission uses, which are grouped by token.
 
-    The page starts after the subject ``after``. ``subject`` selects one subject.
+    ``ACL.AdviceUses`` and ``Intention.AdviceUses`` accept it. ``after`` is the ID of
+    the group after which the page starts, and ``subject`` selects one group by its ID.
     """
 
     subject: str = ""
@@ -35,14 +36,17 @@ class RecordedUsesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class RecordedUses(Record, frozen=True, kw_only=True):
-    """A page of encoded subjects; ``next`` is empty on the last page."""
+    """A page of recorded permission uses, with one encoded item per token.
+
+    ``next`` is the cursor of the next page, and is empty on the last page.
+    """
 
     subjects: list[bytes] = msgspec.field(default_factory=list[bytes])
     next: str = ""
 
 
 class UseReport(WriteOptions, frozen=True, kw_only=True):
-    """Request for ``ACL.AdviceReport``: the uses of ``token`` that an agent served."""
+    """Request for ``ACL.AdviceReport``: the permissions ``token`` used on an agent."""
 
     node: str = ""
     uses: bytes = b""
@@ -56,10 +60,11 @@ class ServerCoverage(Record, frozen=True, kw_only=True):
 
 
 class Evidence(Record, frozen=True, kw_only=True):
-    """One proposed rule and the observations that support it.
+    """One proposed ACL rule and the recorded requests that justify it.
 
-    ``names`` counts the used names that the rule covers, and ``opens`` counts the
-    existing names that it would allow although they were not used.
+    ``names`` counts the resource names that the token used and the rule covers.
+    ``opens`` counts the existing names that the rule would allow although the token did
+    not use them.
     """
 
     resource: str = ""
@@ -80,7 +85,11 @@ class Evidence(Record, frozen=True, kw_only=True):
 
 
 class RecordedUse(Record, frozen=True, kw_only=True):
-    """A use that is not allowed; ``effect`` is ``refused`` or ``filtered``."""
+    """A permission that a request needed and that a policy does not allow.
+
+    ``effect`` is ``refused`` if the request fails without the permission, and
+    ``filtered`` if it only loses results.
+    """
 
     resource: str = ""
     segment: str = ""
@@ -107,7 +116,11 @@ class Advice(Record, frozen=True, kw_only=True):
 
 
 class AdviceSummary(Record, frozen=True, kw_only=True):
-    """One row of ``ACL.AdviceList``; ``once`` and ``wide`` count marked rules."""
+    """The summary of one token's proposed policy in the reply of ``ACL.AdviceList``.
+
+    ``once`` counts the rules that were needed on only one day. ``wide`` counts the
+    prefix rules that have an empty prefix or allow many unused names.
+    """
 
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     description: str = ""

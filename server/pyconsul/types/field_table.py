@@ -43,7 +43,9 @@ class Trait(Flag):
 
 @dataclass(frozen=True, slots=True)
 class Details:
-    """The properties of a field that need a value."""
+    """A field annotation for properties that have a value, unlike the ``Trait``
+    flags.
+    """
 
     go_type: str = ""
     """The type name in a request's decoding errors, if it is not the default."""
@@ -52,7 +54,10 @@ class Details:
     block: type[msgspec.Struct] | None = None
     """The struct that declares the keys of a field that is stored as a dict."""
     unsupported: str = ""
-    """The missing feature because of which only the zero value is accepted."""
+    """The name of the unsupported feature that the field configures, if any.
+
+    Such a field accepts only its zero value.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +71,7 @@ class ValueType:
 
 @dataclass(frozen=True, slots=True)
 class FieldSpec:
-    """One row of the field table."""
+    """The description of one struct field, derived from its declaration."""
 
     attribute: str
     name: str

@@ -214,9 +214,10 @@ def decode(data: bytes | memoryview, kind: type[T]) -> T:
 
 
 def try_decode(data: bytes | memoryview, kind: type[T]) -> T | None:
-    """Decode ``data`` like ``decode``, but only if the fast decoder accepts it.
+    """Decode ``data`` like ``decode``, but only with the fast msgspec decoder.
 
-    Return ``None`` for unusual or invalid data, which needs ``from_plain``.
+    Return ``None`` for unusual or invalid data, which the caller must pass to the
+    general decoder (``unpack`` and ``from_plain``).
     """
     return _typed_decoders[kind](data)
 

@@ -208,7 +208,7 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
     @property
     def version_text(self) -> str:
-        """The server's version for display, which names pyconsul if it runs that."""
+        """The Consul version for display, followed by the pyconsul version if any."""
         if self.pyconsul:
             return f"{self.version} (pyconsul {self.pyconsul})"
         return self.version

@@ -1,4 +1,4 @@
-"""The field table of a service's ``Proxy`` and ``Connect`` blocks.
+"""The field declarations of a service's ``Proxy`` and ``Connect`` blocks.
 
 These structs only declare the fields, in the order of API responses. A record stores a
 block as a dict, so that it keeps the fields that a newer agent added.

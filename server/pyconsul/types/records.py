@@ -20,7 +20,7 @@ from pyconsul.types.proxy_fields import Connect, Proxy
 
 EMPTY: Mapping[str, str] = {}
 SESSION_CHECK = "session"
-"""The type of a check that follows the session named in its definition."""
+"""The type of a check that passes while its node has a session with a given name."""
 
 Duration = Annotated[int, Trait.DURATION]
 CheckId = Annotated[str, Details(go_type="types.CheckID")]
@@ -190,7 +190,10 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     modify_index: _RaftIndex = 0
 
     def follows(self, session: Session) -> bool:
-        """Return whether this is a session check for a session on the check's node."""
+        """Return whether this is a check of type ``session`` that names ``session``.
+
+        The caller must pass a session of the check's node.
+        """
         return (
             self.type == SESSION_CHECK
             and self.definition.session_name == session.name != ""

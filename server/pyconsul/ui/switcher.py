@@ -14,11 +14,15 @@ PARENT_PAGES = {
     "services/{}/instances/{}/{}": "services/{}",
     "sessions/{}": "sessions",
 }
-"""The page to open instead of a page whose subject exists in only one datacenter."""
+"""Maps a page about one node, instance or session to the page to open instead.
+
+That object exists in only one datacenter, so a switch opens its parent page.
+"""
 
 _KEPT_PARAMETERS = ("q", "state", "sort", "deep", "source", "destination")
-"""The filters of lists. Other parameters refer to one datacenter's data or reveal a
-secret.
+"""The query parameters that a datacenter switch keeps, which are the list filters.
+
+Other parameters refer to one datacenter's data or reveal a secret.
 """
 
 

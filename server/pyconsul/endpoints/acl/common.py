@@ -121,7 +121,7 @@ def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
 
 
 def stub_of(record: msgspec.Struct, stub: type[R], **more: object) -> R:
-    """Return the list entry of an ACL record, with the fields that ``stub`` has."""
+    """Convert an ACL record to ``stub``, the shorter type that list responses use."""
     names = (name for name in stub.__struct_fields__ if name not in more)
     return stub(**{name: getattr(record, name) for name in names}, **more)
 

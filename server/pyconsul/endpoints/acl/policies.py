@@ -139,7 +139,7 @@ def write_policy(
 
 
 def check_policy_name(policy: ACLPolicy) -> None:
-    """Raise ``ConsulError`` unless the policy may have its name."""
+    """Raise ``ConsulError`` if the policy's name is missing, malformed or reserved."""
     if not policy.name:
         raise ConsulError("Invalid Policy: no Name is set")
     if not POLICY_NAME.fullmatch(policy.name):

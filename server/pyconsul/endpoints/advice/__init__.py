@@ -1,1 +1,5 @@
-"""The server side of least-privilege advice: recording, collecting and answering."""
+"""The server side of least-privilege advice.
+
+Servers record the permissions that requests need, and propose minimal ACL policies and
+intentions from those records.
+"""

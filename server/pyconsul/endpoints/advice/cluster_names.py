@@ -1,4 +1,4 @@
-"""What advice needs to know from the state store: existing names and upstreams."""
+"""Read the existing resource names and upstreams for least-privilege advice."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from pyconsul.types.records import NodeService
 
 
 class ExistingNames:
-    """Lists the existing names below a prefix, for the duration of one request."""
+    """Lists the keys, nodes, services or prepared queries whose names have a prefix.
+
+    An instance caches the names, so it must serve only one advice request.
+    """
 
     def __init__(self, state: StateStore) -> None:
         self._state = state

@@ -1,7 +1,9 @@
-"""Collect the recorded uses from all servers of the datacenter.
+"""Collect the recorded permission uses from all servers of the datacenter.
 
-Uses are not in the Raft log, because Consul servers could not store them and reads must
-not cause writes. Each server has the uses that it served, and the results are merged.
+A *use* is a permission that a request needed, and a ``Subject`` holds the uses of one
+token. Uses are not in the Raft log, because Consul servers could not store them and
+reads must not cause writes. Each server has the uses of the requests that it served,
+and the results are merged.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ _TIMEOUT_S: Final = 10.0
 
 
 class AdviceContext(ClusterContext, Protocol):
-    """A server context with the recorder, which is ``None`` while advice is off."""
+    """A server context that also has ``advice``, the recorder of used permissions.
+
+    ``advice`` is ``None`` if least-privilege advice is disabled.
+    """
 
     advice: Recording | None
 
@@ -59,7 +64,7 @@ def recording_of(server: AdviceContext) -> Recording:
 
 
 def token_page(recording: Recording, args: RecordedUsesRequest) -> SlicedWork[Reply]:
-    """Return one page of this server's subjects."""
+    """Return one page of the permission uses that this server recorded, by token."""
     subjects = recording.store.subjects
     if args.subject:
         found = subjects.get(args.subject)
@@ -70,9 +75,10 @@ def token_page(recording: Recording, args: RecordedUsesRequest) -> SlicedWork[Re
 def mesh_page(
     recording: Recording, args: RecordedUsesRequest, authz: Authorizer
 ) -> SlicedWork[Reply]:
-    """Return one page of mesh uses, without anything that the token may not read.
+    """Return one page of the service mesh activity that this server recorded.
 
-    Subjects get an opaque ID, because the token need not have ``acl:read``.
+    The page omits the services whose intentions the caller cannot read. Token IDs are
+    replaced by hashes, because the caller need not have ``acl:read``.
     """
 
     def readable(opaque_id: str, subject: Subject) -> Subject:
@@ -117,7 +123,11 @@ def _page(
 async def collect(
     server: AdviceContext, method: str, args: RecordedUsesRequest
 ) -> tuple[list[bytes], ServerCoverage]:
-    """Return the encoded subjects of all servers that answer, and how many did."""
+    """Fetch the recorded permission uses from every server with the RPC ``method``.
+
+    Return the encoded ``Subject`` records, each with one token's uses on one server,
+    and the numbers of servers that were queried and that responded.
+    """
     remote = server.cluster.autopilot.remote
     own = server.options.node_id
     others = [one.address for one in server.log.configuration.servers if one.id != own]
@@ -150,7 +160,10 @@ async def collect(
 
 
 def group_by_subject(encoded: list[bytes]) -> SlicedWork[list[list[bytes]]]:
-    """Group encoded subjects by ID, so that only one is decoded at a time."""
+    """Group encoded ``Subject`` records (one token's permission uses) by their ID.
+
+    The groups stay encoded, so that only one record is decoded at a time.
+    """
     groups: dict[str, list[bytes]] = defaultdict(list)
     for data in encoded:
         groups[_decode(data).id].append(data)
@@ -159,7 +172,7 @@ def group_by_subject(encoded: list[bytes]) -> SlicedWork[list[list[bytes]]]:
 
 
 def merge(group: list[bytes]) -> SlicedWork[Subject]:
-    """Decode and merge the records that several servers have of one subject."""
+    """Decode and merge several servers' records of the permissions a token used."""
     subject = _decode(group[0])
     for data in group[1:]:
         yield

@@ -1,4 +1,7 @@
-"""The ``ACL.Advice*`` and ``Intention.Advice*`` endpoints, which apply nothing."""
+"""The ``ACL.Advice*`` and ``Intention.Advice*`` RPC endpoints.
+
+They propose least-privilege policies and intentions, but never change any.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ _Preparation = Callable[[], Awaitable[None]] | None
 def list_advice(
     server: AdviceContext, args: AdviceRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``ACL.AdviceList``: summarize the advice for every token that was seen."""
+    """``ACL.AdviceList``: summarize the proposed policy of each recorded token."""
     _require_acl_read(authz)
 
     def work(advisor: Advisor, groups: list[list[bytes]]) -> SlicedWork[Any]:
@@ -84,7 +87,10 @@ def read_advice(
 def check_rules(
     server: AdviceContext, args: AdviceRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``ACL.AdviceCheck``: return the recorded uses that a policy would not allow."""
+    """``ACL.AdviceCheck``: test ``args.rules`` against the permissions a token used.
+
+    The reply lists the used permissions that those rules would not allow.
+    """
     _require_acl_read(authz)
     rules: list[Rule] = []
 
@@ -192,7 +198,10 @@ def _start(
 
 
 def _current(server: AdviceContext, subject: Subject) -> Authorizer | None:
-    """Return the authorizer of a subject's token, if this server stores the token."""
+    """Return the current authorizer of the token whose usage ``subject`` records.
+
+    Return ``None`` if this server does not store that token.
+    """
     token = subject.accessor and server.state.table(TOKENS).find(subject.accessor)
     if not token:
         return None
@@ -212,7 +221,7 @@ def _require_acl_read(authz: Authorizer) -> None:
 def token_uses(
     server: AdviceContext, args: RecordedUsesRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.AdviceUses``: return a page of the uses that this server recorded."""
+    """``ACL.AdviceUses``: return a page of the permissions that tokens used here."""
     _require_acl_read(authz)
     return run_sliced(token_page(recording_of(server), args))
 
@@ -220,17 +229,17 @@ def token_uses(
 def mesh_uses(
     server: AdviceContext, args: RecordedUsesRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Intention.AdviceUses``: return a page of this server's mesh observations."""
+    """``Intention.AdviceUses``: return a page of the mesh activity recorded here."""
     return run_sliced(mesh_page(recording_of(server), args, authz))
 
 
 def report(
     server: AdviceContext, args: UseReport, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.AdviceReport``: add the uses that an agent served for the request's token.
+    """``ACL.AdviceReport``: record the permissions that a token used on an agent.
 
-    Each use is tested against the token, so a report cannot claim more than the token
-    could have done.
+    The request is sent with that token. Each reported permission is tested against the
+    token, so a report cannot claim more than the token could have done.
     """
     recording = recording_of(server)
     if REPORT_BYTES_MAX.is_below(len(args.uses)):

@@ -1,4 +1,4 @@
-"""A server's recorder, with the subjects of tokens and the shadow policy."""
+"""Record the permissions that each token uses on a server, for policy advice."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ class _Shadow(CacheEntry):
 
 
 class Recording:
-    """Records the uses of all tokens on one server.
+    """Records the ACL permissions that each token uses on one server.
 
-    ``shadow`` is the name of the policy that each new use is tested against. It can
-    contain ``${accessor}``.
+    ``shadow`` is the name of a trial policy, and can contain ``${accessor}``. A warning
+    is logged if a token uses a new permission that the trial policy would not allow.
     """
 
     def __init__(self, server: Context, max_names: int, shadow: str = "") -> None:
@@ -56,10 +56,10 @@ class Recording:
         self._shadows = Cache[_Shadow](max_entries=_SHADOWS_MAX)
 
     def subject_of(self, secret: str, node: str = "") -> Subject | None:
-        """Return the subject of a token, or ``None`` if its uses are not recorded.
+        """Return the record of a token's used permissions, or ``None`` if none is kept.
 
-        A request without a usable accessor ID has a second subject for its ``node``, so
-        that an operator can find the program that sent it.
+        A request without a usable accessor ID is also recorded in a second record for
+        its ``node``, so that an operator can find the program that sent it.
         """
         server = self._server
         if server.options.acl.enabled and not node:
@@ -115,10 +115,10 @@ class Recording:
 
 
 def subject_id(token: ACLToken) -> str:
-    """Return the ID under which a token's uses are recorded.
+    """Return the ID under which the permissions that a token uses are recorded.
 
-    Login tokens are short-lived, so those with the same auth method and identities
-    share one subject.
+    This is normally the accessor ID. Login tokens are short-lived, so those with the
+    same auth method and identities share one ID.
     """
     if not token.auth_method:
         return token.accessor_id

@@ -25,7 +25,11 @@ _LIST_INDEX = re.compile(r"\[[0-9]+\]")
 
 
 def check_newer_fields(server: Context, entry: ConfigEntry) -> None:
-    """Raise ``ConsulError`` if a newer field of ``entry`` cannot take effect."""
+    """Validate the fields of ``entry`` that were added after Consul 1.10.
+
+    Raise ``ConsulError`` if the write gives an unsupported field a new value, or turns
+    on permissive mTLS although the ``mesh`` entry does not allow it.
+    """
     stored = _stored_fields(server, entry.kind, entry.name)
     newer = list(newer_fields(KINDS[entry.kind], entry.fields))
     _check_supported(newer, list(newer_fields(KINDS[entry.kind], stored)))
@@ -57,9 +61,10 @@ def _check_supported(wanted: list[NewerField], stored: list[NewerField]) -> None
 
 
 def _comparable(field: NewerField) -> tuple[str, object]:
-    """Return a key that is equal for a stored field and for its copy in a write.
+    """Return a key for comparing a stored field with the same field in a write.
 
-    The write might reorder list items, and clients omit zero values.
+    The key ignores list positions and zero values, because the write might reorder list
+    items, and clients omit zero values.
     """
     return _LIST_INDEX.sub("", field.path), _without_zero_values(field.value)
 

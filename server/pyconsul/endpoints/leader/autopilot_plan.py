@@ -43,7 +43,7 @@ class ServerView(msgspec.Struct, frozen=True, kw_only=True):
     read_replica: bool = False
     zone: str = ""
     version: Version | None = None
-    """A server without a version takes no part in an upgrade migration."""
+    """The server's version. If it is ``None``, upgrade migrations ignore the server."""
     bootstrap_expect: int = 0
 
     @property
@@ -59,9 +59,13 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     extra_voters: frozenset[str] = frozenset()
     """The voters that are not the first voter of their redundancy zone."""
     needed: int = 0
-    """The number of new servers that an upgrade migration requires."""
+    """The number of servers with the newest version that an upgrade migration
+    requires.
+    """
     waiting_zones: tuple[str, ...] = ()
-    """The redundancy zones that have old servers but no stable new server."""
+    """The redundancy zones that have servers with an older version, but no stable
+    server with the newest version.
+    """
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,7 +123,10 @@ def _select(
     old: frozenset[str],
     min_quorum: int,
 ) -> Selection:
-    """Choose the voters of a cluster without redundancy zones."""
+    """Choose the voters of a cluster without redundancy zones.
+
+    ``old`` holds the IDs of the servers that an upgrade to version ``newest`` replaces.
+    """
     usable = [one for one in servers if one.can_vote]
     new = [one for one in servers if one.version == newest]
     # The Raft configuration does not record how many voters the cluster had before a
@@ -152,7 +159,10 @@ def _select_by_zone(
     old: frozenset[str],
     min_quorum: int,
 ) -> Selection:
-    """Choose one voter per redundancy zone, and extra voters for missing zones."""
+    """Choose one voter per redundancy zone, and more if that gives too few voters.
+
+    ``old`` holds the IDs of the servers that an upgrade to version ``newest`` replaces.
+    """
     usable = [one for one in servers if one.can_vote]
     needed = max(len({_zone_key(one) for one in servers}), min_quorum, MIN_VOTERS)
     waiting_zones = {one.zone for one in usable if one.zone and one.id in old}
@@ -249,9 +259,10 @@ def _status(
 
 
 def missing_successors(servers: Sequence[ServerView]) -> Counter[str]:
-    """Count the old standbys and read replicas that have no new counterpart yet.
+    """Count the outdated servers that lack a healthy replacement of the newest version.
 
-    The keys are zone names, and the empty string for read replicas.
+    Only read replicas and servers in redundancy zones are counted. The keys are zone
+    names, and the empty string for read replicas.
     """
     target = target_version(servers)
     old, new = Counter[str](), Counter[str]()

@@ -35,7 +35,10 @@ def report(
     config: AutopilotConfig,
     planned: Plan,
 ) -> AutopilotHealth:
-    """Return the health report; ``health`` and ``servers`` have the same order."""
+    """Build autopilot's health report from each server's health and the current plan.
+
+    ``health`` and ``servers`` must list the same servers in the same order.
+    """
     target = target_version(servers)
     return AutopilotHealth(
         healthy=bool(health) and all(one.healthy for one in health),

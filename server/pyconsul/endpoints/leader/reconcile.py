@@ -51,7 +51,10 @@ class MemberReconciler:
         self._autopilot = autopilot
         self._timer: TimerHandle | None = None
         self._queue: OrderedDict[tuple[str, str], Callable[[], None]] = OrderedDict()
-        """The pending step for each node name and node ID; a later step replaces it."""
+        """The pending reconciliation of each member, keyed by node name and node ID.
+
+        A later change to the same member replaces its pending reconciliation.
+        """
         self._is_draining = False
         self._alive_ids: set[str] | None = None  # Built on demand, once per change.
 

@@ -33,10 +33,11 @@ class AuditFile(RotatingFile):
         self._prune()  # Every start creates a file.
 
     def append(self, data: bytes, start: int) -> int:
-        """Write the whole lines from offset ``start`` that fit the current file.
+        """Write as many whole lines of ``data``, from offset ``start``, as fit the
+        file.
 
-        Return the offset of the first line that is left. After an ``OSError``, the file
-        has none of the lines.
+        Return the offset of the first unwritten line. If ``OSError`` is raised, the
+        file contains none of the lines of this call.
         """
         self._rotate_if_due(data.index(b"\n", start) + 1 - start)
         before = os.fstat(self._fd)
@@ -96,7 +97,10 @@ def open_output(settings: AuditSink) -> AuditFile | AuditStream:
 
 
 def _end_of_lines(data: bytes, start: int, space: int) -> int:
-    """Return the end of the lines that fit in ``space`` bytes, or of the first line."""
+    """Return the offset after the last whole line within ``space`` bytes of ``start``.
+
+    If not even one line fits, return the offset after the first line.
+    """
     last = data.rfind(b"\n", start, start + max(space, 0))
     return (last if last >= 0 else data.index(b"\n", start)) + 1
 

@@ -105,7 +105,7 @@ class AuditLog:
         return AuditedRequest(self, request, peer)
 
     def record_hit(self, fields: AuditFields, peer: bytes, status: int) -> None:
-        """Record both events of a request that the response cache serves.
+        """Record the start and completion events of a request served from the cache.
 
         This is the hot path that ``make bench-audit`` measures.
         """
@@ -237,7 +237,7 @@ class AuditedRequest:
         self.on_token()
 
     def on_token(self) -> None:
-        """Queue the events so far, now that the token lookup is over."""
+        """Queue the request's pending audit events after its token lookup."""
         if self.fields is not None:
             return
         log, (has_start, has_end) = self._log, self._stages

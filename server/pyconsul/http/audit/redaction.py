@@ -100,7 +100,10 @@ def _parameter(name: str, secret: str) -> tuple[str, bool]:
 def _redact(
     text: str, secret: str, is_secret: Callable[[str], bool] | None = None
 ) -> str:
-    """Hide ``secret``, and shorten the UUIDs that ``is_secret`` selects, or all."""
+    """Return ``text`` with ``secret`` hidden and with secret UUIDs shortened.
+
+    ``is_secret`` decides which UUIDs are secret. If it is ``None``, all are shortened.
+    """
     if len(secret) >= _MIN_SECRET_CHARS and secret != "anonymous":
         text = text.replace(secret, HIDDEN)
     if "=" in text:

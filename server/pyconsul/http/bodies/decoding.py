@@ -304,9 +304,10 @@ _SCOPE_FIELDS: Mapping[str, tuple[tuple[str | None, ...], str]] = {
     "peername": ((None, ""), " - Cluster peerings are not supported"),
     "samenessgroup": ((None, ""), " - Sameness groups are not supported"),
 }
-"""The fields that newer clients put into any object, by lowercase name.
+"""The namespace, partition and peering fields that clients can put into any object.
 
-Each has the values that select local data, and the reason why others are rejected.
+Each lowercase field name maps to the accepted values, which select local data, and to
+the error text for any other value.
 """
 
 

@@ -1,4 +1,4 @@
-"""Derive the schemas of request bodies from the field table."""
+"""Derive the schemas of request bodies from the field annotations of record types."""
 
 from __future__ import annotations
 
@@ -40,8 +40,9 @@ def shape_of(
 ) -> Shape:
     """Return the schema of a JSON object that has the fields of ``struct``.
 
-    ``without`` lists wire names to leave out. If ``snake_case`` is false, attribute
-    names are not accepted as spellings. ``options`` are passed to ``Shape``.
+    ``without`` lists wire names to leave out. If ``snake_case`` is false, the schema
+    does not accept a field's snake_case attribute name as an alias. ``options`` are
+    passed to ``Shape``.
     """
     fields: dict[str, Kind] = {}
     aliases: dict[str, str] = {}

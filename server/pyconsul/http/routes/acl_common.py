@@ -98,7 +98,7 @@ def read_one(
 def with_acl_access(
     request: Request, level: Level, respond: Callable[[], HandlerResult]
 ) -> HandlerResult:
-    """Call ``respond`` if the request's token has this level of the ``acl`` rule."""
+    """Call ``respond`` if the request's token has ``acl`` permission at ``level``."""
     resolver, token = request.app.resolver, token_of(request)
 
     def on_resolved(_: object) -> HandlerResult:

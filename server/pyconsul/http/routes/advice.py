@@ -52,7 +52,7 @@ Shared parameters: advice
 
 
 def list_advice(request: Request) -> HandlerResult:
-    """Summarize the advice for every token that has recorded uses."""
+    """Summarize the least-privilege advice for every token with recorded activity."""
     return _call(request, "ACL.AdviceList")
 
 
@@ -62,7 +62,7 @@ def read_advice(request: Request) -> HandlerResult:
 
 
 def check_rules(request: Request) -> HandlerResult:
-    """Return the recorded uses of a token that the given rules would not allow."""
+    """Return the permissions that a token used and the given rules would not allow."""
     fields = decode(request.body, _CHECK, "Request decode failed: ")
     return _call(
         request,
@@ -78,7 +78,10 @@ def intention_advice(request: Request) -> HandlerResult:
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the advice routes. They also work without ACLs, to prepare for them."""
+    """Add the routes for least-privilege advice.
+
+    They also work while ACLs are disabled, so that operators can prepare policies.
+    """
     routes.add("acl/advice", GET=list_advice, acl=rpc_acl("ACL.AdviceList"))
     """
     GET /v1/acl/advice

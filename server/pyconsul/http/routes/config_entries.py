@@ -362,9 +362,10 @@ def read_fields(
 def _is_unset(field: Field, value: Any) -> bool:
     """Return whether a JSON value leaves a field unset.
 
-    Any zero value does so for a field that is newer than Consul 1.10, except where the
-    field is nullable. An empty struct is stored, so that Terraform reads back what it
-    wrote, and 0 is a meaningful limit.
+    ``null`` always does. For a field that was added after Consul 1.10, so does a zero
+    value, with two exceptions if the field is nullable: an empty struct is stored so
+    that Terraform reads back what it wrote, and 0 is stored because it is a meaningful
+    limit.
     """
     if value is None or not field.optional or value:
         return value is None

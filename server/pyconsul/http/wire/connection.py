@@ -297,7 +297,7 @@ class Connection(asyncio.Protocol):
         self.parser = None
 
     def eof_received(self) -> bool:
-        """Keep a half-closed connection open if its requests are only delayed."""
+        """Keep a half-closed connection open if overload has delayed its request."""
         self._half_closed = True
         self._final |= self._delayed
         return self._delayed
@@ -791,7 +791,10 @@ class Connection(asyncio.Protocol):
             self._server.loop.call_later(LINGER_SECONDS, self._close_unless_delayed)
 
     def _close_unless_delayed(self) -> None:
-        """End the blocking query of a client that has probably gone."""
+        """End the blocking query of a client that has probably disconnected.
+
+        The connection is closed, unless its request is still delayed by overload.
+        """
         if not self._delayed:
             self._transport.close()
 

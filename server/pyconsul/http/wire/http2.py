@@ -52,8 +52,9 @@ to later event loop iterations.
 """
 _FRAMES_PER_STEP = 8
 _STEPS_BEFORE_WRITE = 2
-"""The steps after which the first responses to a large read are written, so that the
-client can send more requests while the agent handles the rest.
+"""The number of frame batches in one socket read after which responses are flushed.
+
+The early write lets the client send more requests while the agent handles the rest.
 """
 _SLOW_BYTES = 1 << 16
 """Number of unsent bytes at which a streamed response pauses."""

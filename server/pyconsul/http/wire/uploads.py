@@ -25,7 +25,10 @@ def close_upload(request: Request) -> None:
 
 
 def close_upload_after(request: Request, result: HandlerResult) -> None:
-    """Call ``close_upload`` when ``result`` is ready; the handler might start late."""
+    """Close the request's upload once the handler's ``result`` is ready.
+
+    The upload must stay open until then, because the handler might start late.
+    """
     if isinstance(result, Response):
         close_upload(request)
     else:

@@ -1,4 +1,4 @@
-"""Envoy access logs, which are added to finished listeners."""
+"""Add Envoy access logs to listeners that have already been generated."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _SINKS = {
 }
 _LOGGING_FILTERS = (".HttpConnectionManager", ".TcpProxy")
 _NO_FILTER_CHAIN: Plain = {"response_flag_filter": {"flags": ["NR"]}}
-"""Limits a listener's own log to the connections that none of its filters logs."""
+"""An Envoy log filter that selects the connections that match no filter chain.
+
+The listener logs only these, because its network filters log the other connections.
+"""
 _DEFAULT_FORMAT = {
     **{
         name: f"%{name.upper()}%"
@@ -47,7 +50,10 @@ _DEFAULT_FORMAT = {
 def with_access_logs(
     inputs: Inputs, proxy: Proxy, parts: list[Fragment]
 ) -> list[Fragment]:
-    """Return a proxy's fragments, changed to write its access log if it has one."""
+    """Return a proxy's Envoy configuration ``parts`` with access logging added.
+
+    They are returned unchanged if the proxy's ``AccessLogs`` are disabled or invalid.
+    """
     settings = nested(proxy.service.proxy or {}, "AccessLogs")
     if not settings.get("Enabled"):
         return parts

@@ -95,16 +95,22 @@ def _service_settings(holder: Plain, name: str) -> Plain:
 
 
 def _uses_sds(entry: Plain, listener: Plain) -> bool:
-    """Return whether a restored entry takes a listener's certificate from SDS.
+    """Return whether an ingress listener gets its certificate from SDS.
 
-    SDS is not supported, but such a listener must not fall back to plaintext.
+    pyconsul does not support SDS (Envoy's secret discovery service), so only a config
+    entry from a restored snapshot can use it. Such a listener must not fall back to
+    plaintext.
     """
     holders: list[Plain] = [entry, listener, *(listener.get("Services") or ())]
     return not all(is_zero(nested(one, "TLS").get("SDS")) for one in holders)
 
 
 def _ingress_upstream(entry: Plain, link: GatewayService) -> Upstream:
-    """Return an upstream with the limits of its service or else of the gateway."""
+    """Return the upstream for a service behind an ingress gateway.
+
+    The service's own limits and passive health check override the gateway's
+    ``Defaults``.
+    """
     own = _service_settings(_listener_settings(entry, link.port), link.service)
     merged_limits: dict[str, int] = {}
     merged_outliers: Plain = {}

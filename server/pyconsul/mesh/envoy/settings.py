@@ -179,7 +179,10 @@ def outliers(given: Any) -> tuple[tuple[str, Any], ...]:
 
 
 def _plain_keys(given: Any) -> Plain:
-    """Return settings with keys in which ``MaxFailures`` equals ``max_failures``."""
+    """Return the settings with their keys in lowercase and without underscores.
+
+    ``MaxFailures`` and ``max_failures`` thus become the same key.
+    """
     if not table(given):
         return {}
     return {name.replace("_", "").lower(): value for name, value in given.items()}

@@ -264,7 +264,10 @@ class GossipPool:
         self._process_outputs()
 
     def suspected(self, window_s: float) -> list[str]:
-        """Return the members that failed this node's probes in the last seconds."""
+        """Return the members that recently failed this node's probes.
+
+        The result covers the last ``window_s`` seconds.
+        """
         return self._serf.memberlist.suspected_since(monotonic() - window_s)
 
     async def query(

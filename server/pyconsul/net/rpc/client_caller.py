@@ -79,7 +79,11 @@ class ClientCaller:
         self._stopped = False
         self.servers = ServerList(random)
         self.older_servers = OlderServers(tuple)
-        """The older local servers. They also relay calls to other datacenters."""
+        """This datacenter's servers that would drop the fields of Consul 1.11 and
+        later.
+
+        They also affect calls to other datacenters, because local servers relay those.
+        """
         self.on_server: list[Callable[[], None]] = []
         """Callbacks that run when a server is added, so that failed calls can retry."""
         self.routed = ForwardedCalls(

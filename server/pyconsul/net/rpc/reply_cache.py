@@ -24,12 +24,19 @@ MAX_REPLY = 256 << 10
 """Size in bytes above which a reply is not cached."""
 
 _CACHED_METHODS = ("KVS.", "Catalog.", "Health.")
-"""Prefixes of the RPC methods whose watch cells cover all inputs of their replies."""
+"""Prefixes of the RPC methods whose replies can be cached.
+
+For these methods, the state store reports every change that could affect a reply.
+"""
 _OVERHEAD = 700  # Estimated bytes of Python objects per entry.
 
 
 class _CachedReply(CacheEntry):
-    """An encoded reply. ``stale_reply`` is set only for a stale read."""
+    """A cached, encoded reply.
+
+    For a stale read, ``stale_reply`` also holds the reply as an object, so that its
+    ``LastContact`` can be updated.
+    """
 
     __slots__ = ("body", "stale_reply")
 

@@ -1,7 +1,8 @@
 """Keeps a client agent's views subscribed over one connection to one server.
 
-The connection exists only while there are views. It moves to another server if the
-server fails or loses contact with the leader, and the subscriptions resume there.
+A *view* is the agent's local copy of a service's instances. The connection exists only
+while there are views. It moves to another server if the server fails or loses contact
+with the leader, and the subscriptions resume there.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ _PROBE = NodeSpecificRequest(node="-", allow_stale=True)
 
 
 class Subscriber:
-    """The ``EventSource`` of a client agent; requires a running event loop."""
+    """Subscribes to a server's events to keep a client agent's service views current.
+
+    It implements ``EventSource`` and requires a running event loop.
+    """
 
     def __init__(
         self,
@@ -87,7 +91,10 @@ class Subscriber:
         )
 
     def refresh_contact(self) -> Future[None] | None:
-        """Keep ``contact_at`` recent; return a shared future if a reader must wait."""
+        """Update ``contact_at`` from the server if the value is getting old.
+
+        Return a shared future if the caller must wait for the update, or else ``None``.
+        """
         return self._contact.refresh() if self._contact else None
 
     def subscribe(self, view: ServiceView) -> None:
@@ -146,7 +153,9 @@ class Subscriber:
             await self._sleep(delay_s)
 
     async def _use_a_server(self) -> None:
-        """Serve the subscriptions from one server until that has to end."""
+        """Choose a server and run all subscriptions on it until the connection must
+        end.
+        """
         self._must_reconnect = False
         now = self._loop.time()
         addresses = self._servers.addresses
@@ -220,7 +229,11 @@ class Subscriber:
         return client
 
     async def _supervise(self, receiving: Task[None], contact: LeaderContact) -> None:
-        """Return when the connection is lost or unused, or another server is better."""
+        """Wait until the connection should be closed.
+
+        That is when it is lost or unused, when a reconnect or rebalance is due, or when
+        its server has no leader but another server has one.
+        """
         rebalance_at = self._loop.time() + REBALANCE_S * random.uniform(0.5, 1.5)
         while True:
             check_s = CHECK_S if contact.has_leader else CHECK_S / 5
@@ -266,7 +279,10 @@ class Subscriber:
         subscription.start()
 
     def _close_views(self, *, all_views: bool) -> None:
-        """Close all views or those without data, so that their queries use RPC."""
+        """Close the service views, so that their queries fall back to ordinary RPC.
+
+        If ``all_views`` is false, only the views that have no data yet are closed.
+        """
         for view in list(self._views):
             if all_views or not view.index:
                 view.close()

@@ -81,7 +81,9 @@ class Tables:
         self.chunks = ChunkAssembler()
         self.virtual_ips = VirtualIPTable(self.journal)
         self.unused: list[bytes] = []
-        """The restored records of missing features, each with its type byte."""
+        """The snapshot records of features that pyconsul lacks, each with its type
+        byte.
+        """
         declared: list[Table[Any]] = [
             self.sessions,
             self.coordinates,

@@ -120,7 +120,9 @@ class Catalog:
         return entry.check(check_id) if entry is not None else None
 
     def session_checks(self, session: Session) -> list[HealthCheck]:
-        """Return the health checks that follow a session, sorted by ID."""
+        """Return the checks of type ``session`` that track this session, sorted by
+        ID.
+        """
         entry = self.nodes.get(session.node.lower())
         if entry is None or not session.name:
             return []

@@ -33,7 +33,10 @@ _HEX = frozenset("0123456789abcdefABCDEF")
 
 
 class WatchedGroup(NamedTuple):
-    """The instances of a service, and the place where writes to them are reported."""
+    """The instances of a service, with what is needed to watch them.
+
+    ``space`` reports each write to these instances under the service name ``name``.
+    """
 
     space: ServiceCellIndex
     name: str
@@ -125,7 +128,10 @@ class CatalogReads:
         return self._service_read(rows, name, connect)
 
     def instance_groups(self, name: str, connect: bool) -> Read:
-        """Return a list with the service's ``WatchedGroup``, in constant time."""
+        """Read the instances of a service in constant time, without copying them.
+
+        The value is a list of one ``WatchedGroup``.
+        """
         catalog, name = self._catalog, name.lower()
         watch = catalog.journal.watch
         group = (catalog.connect if connect else catalog.groups).get(name)

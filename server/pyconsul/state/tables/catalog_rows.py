@@ -54,7 +54,7 @@ class NodeEntry:
         self.checks: dict[str, Row] = {}
         """The node's checks; modify them only through ``put_check``."""
         self.session_checks: tuple[str, ...] = ()
-        """The keys of the checks that follow a session, which few nodes have."""
+        """The keys of the node's checks of type ``session``. Few nodes have any."""
         self._checks_of: dict[str, dict[str, Row]] = {}
         self._own_checks: list[HealthCheck] | None = None
 

@@ -32,7 +32,8 @@ _WILDCARD = "*"
 FAILS_OVER_TO_INDEX = "failover targets"
 """The name of the index that finds resolvers by the services in their ``Targets``.
 
-The log rules predate ``Targets``, so their index of routed services omits them.
+The index of routed services omits those services, because the rules for applying Raft
+commands were fixed before ``Targets`` existed.
 """
 
 

@@ -255,7 +255,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(value, index, cells, cacheable=False)
 
     def service_names(self, kinds: Collection[str]) -> Read:
-        """Read the ``configured_services`` of all config entries of these kinds."""
+        """Read the names of the services that config entries of these kinds
+        configure.
+        """
         names: dict[str, None] = {}
         for (kind, _), row in self.rows.items():
             if kind in kinds:
@@ -361,7 +363,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
 
 def configured_services(entry: ConfigEntry) -> list[str]:
-    """Return the service of an entry, or those that a terminating gateway links."""
+    """Return the names of the services that a config entry configures, without ``*``.
+
+    These are the linked services of a terminating gateway, and otherwise the entry's
+    own name.
+    """
     names = [entry.name]
     if entry.kind == "terminating-gateway":
         names = [one.service for one in _declared_links(entry)]

@@ -38,7 +38,7 @@ class CatalogLookup(Protocol):
         ...
 
     def session_checks(self, session: Session) -> list[HealthCheck]:
-        """Return the health checks that follow a session."""
+        """Return the checks of type ``session`` that track this session."""
         ...
 
     def set_check(self, index: int, check: HealthCheck) -> HealthCheck:

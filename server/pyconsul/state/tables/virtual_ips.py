@@ -57,7 +57,10 @@ class VirtualIP(NamedTuple):
 
 
 class _Change(msgspec.Struct, rename="pascal"):
-    """The body of the Raft command, and also the value of the header field."""
+    """A set of virtual IP assignments and releases.
+
+    It is the body of the Raft command, and also the table's form in a snapshot header.
+    """
 
     assign: dict[str, int] = {}
     release: list[str] = []
@@ -65,16 +68,18 @@ class _Change(msgspec.Struct, rename="pascal"):
 
 
 def encode_change(assign: dict[str, int], release: list[str]) -> bytes:
-    """Encode the command that gives offsets to services and releases those of others.
+    """Encode the Raft command that assigns and releases virtual IPs.
 
-    Older servers skip the command.
+    ``assign`` maps service names to offsets from 240.0.0.0, and ``release`` lists the
+    services that lose their address. Servers without virtual IP support skip the
+    command.
     """
     body = {"Assign": assign, "Release": release}
     return encode_plain(VIRTUAL_IPS | IGNORE_UNKNOWN, body)
 
 
 def offset_of(address: str) -> int:
-    """Return the offset of a virtual IP, or 0 if ``address`` is not a virtual IP."""
+    """Return a virtual IP's offset from 240.0.0.0, or 0 for any other address."""
     try:
         offset = int(IPv4Address(address)) - int(NETWORK.network_address)
     except ValueError:
@@ -83,7 +88,10 @@ def offset_of(address: str) -> int:
 
 
 def is_readable(number: int, body: Plain) -> bool:
-    """Return whether a record of type 32 or 33 has a valid offset and service name."""
+    """Return whether a virtual IP snapshot record (type 32 or 33) is valid.
+
+    It needs a valid address and, unless it is the allocation counter, a service name.
+    """
     return _offset_in(body) > 0 and (number == FREE_VIRTUAL_IP or bool(_name_in(body)))
 
 
@@ -97,7 +105,7 @@ class VirtualIPTable:
         self._names: dict[int, str] = {}
         self.by_name: dict[str, VirtualIP] = {}
         self.last = 0
-        """The highest offset that was ever assigned."""
+        """The highest offset from 240.0.0.0 that was ever assigned to a service."""
         self.as_records = False
         """Whether snapshots contain the table as records instead of in the header."""
 
@@ -106,7 +114,7 @@ class VirtualIPTable:
         return self.by_name.get(service.lower())
 
     def is_taken(self, offset: int) -> bool:
-        """Return whether a service has this offset."""
+        """Return whether a service has the virtual IP at this offset from 240.0.0.0."""
         return offset in self._names
 
     def read(self, service: str) -> Read:
@@ -163,7 +171,10 @@ class VirtualIPTable:
             self._journal.raise_index(_TABLE, last_index)
 
     def load(self, number: int, body: Plain, packed: bytes, last_index: int) -> None:
-        """Restore an address or the counter from a record that ``is_readable``."""
+        """Restore one virtual IP, or the allocation counter, from a snapshot record.
+
+        The record must have passed ``is_readable``.
+        """
         self.as_records = True
         self._journal.raise_index(_TABLE, last_index)
         if number == SERVICE_VIRTUAL_IP:

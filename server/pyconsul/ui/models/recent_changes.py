@@ -1,4 +1,4 @@
-"""Folding of the change history into the lines that the overview page shows."""
+"""Summarize the change history as the lines that the overview page shows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ BURST_INTERVAL_NS = 5 * SECOND
 FLAP_INTERVAL_NS = 600 * SECOND
 """The longest time between two status changes of a flapping check."""
 FLAP_CHANGES_MIN = 3
-"""One failure and its recovery are not flapping."""
+"""The fewest status changes that count as flapping.
+
+One failure and its recovery are only two changes.
+"""
 
 
 @dataclass(slots=True)
@@ -26,13 +29,18 @@ class Line:
     count: int = 1
 
     def is_flapping(self, now_s: float) -> bool:
-        """Return whether the line is a check that has not settled yet."""
+        """Return whether the line is about a check that changed repeatedly and
+        recently.
+        """
         is_recent = now_s * SECOND - self.change.at <= FLAP_INTERVAL_NS
         return self.change.kind == "check" and self.count > 1 and is_recent
 
 
 def fold_changes(changes: Sequence[Change]) -> list[Line]:
-    """Fold each flapping check and each bulk write into one line, newest first."""
+    """Convert changes to display lines, newest first.
+
+    The changes of a flapping check become one line, and so do those of a bulk write.
+    """
     lines: list[Line] = []
     for run in _runs(changes):
         if len(run) >= FLAP_CHANGES_MIN:

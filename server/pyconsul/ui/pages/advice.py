@@ -1,4 +1,7 @@
-"""Pages that compare what tokens may do with what they did, and create a policy."""
+"""Pages that compare the permissions that tokens have with those that they used.
+
+An operator can create a policy from the proposed rules.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ _CHANGED = (
 
 @needs_acls
 async def view(visit: PageRequest) -> Outcome:
-    """List the tokens that have recorded uses."""
+    """List the tokens whose used permissions have been recorded."""
     rows: Sequence[AdviceSummary] = ()
     problem = ""
     try:
@@ -60,7 +63,10 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def _token(visit: PageRequest) -> ACLToken | None:
-    """Return the token in the URL, or ``None`` if the ID is not that of one token."""
+    """Return the token whose accessor ID is in the URL, or ``None`` if there is none.
+
+    The ID in the URL can also name a group of tokens, such as those of an auth method.
+    """
     if len(visit.names[0]) != 36 or ":" in visit.names[0] or "@" in visit.names[0]:
         return None
     try:

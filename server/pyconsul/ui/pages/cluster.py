@@ -28,7 +28,11 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 READ, WRITE = 'operator = "read"', 'operator = "write"'
 _SOON_S = 30 * 86400
 _MAX_AGE_S = 5.0
-"""Promotions and the upgrade status change without notifying any blocking query."""
+"""Seconds after which the page is stale.
+
+The page needs this limit because server promotions and the upgrade status change
+without waking any blocking query.
+"""
 
 
 async def view(visit: PageRequest) -> Outcome:

@@ -28,7 +28,11 @@ _FILTERS = tuple((f"{one}_prefix:read?", "") for one in ("agent", "node", "servi
 def visible_reports(
     reports: Mapping[str, AgentReport], authz: Authorizer
 ) -> dict[str, AgentReport]:
-    """Return the reports that a token may read, without the names that it may not."""
+    """Return the reports of the agents that the token can read.
+
+    Members and service and check fingerprints that the token cannot read are removed
+    from each report.
+    """
     # Fingerprints would let a caller confirm guesses of IDs that it cannot read.
     sees_ids = authz.decide_prefix("service", "").level >= Level.READ
     return {

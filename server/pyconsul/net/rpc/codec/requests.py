@@ -51,8 +51,10 @@ class Arguments:
     write: Write
     read: Callable[[Any], Any]
     is_regular: Callable[[Any], bool] | None = None
-    """Tests whether a request that the typed decoder has returned equals the result of
-    ``read``. If this is ``None``, every request goes through ``read``.
+    """Returns whether the fast msgspec decoder's result for a request can be used.
+
+    It can if it equals what ``read`` would return. If this attribute is ``None``, every
+    request is decoded by ``read``.
     """
 
     def decode(self, body: Body) -> Any:
@@ -92,7 +94,9 @@ def _set_fields(kind: type[msgspec.Struct]) -> Write:
 
 
 def _values(args: Any, kind: type[msgspec.Struct]) -> tuple[Any, ...]:
-    """Return the fields of ``kind`` from a request of another type."""
+    """Return the values that ``args`` has for the fields of the struct type
+    ``kind``.
+    """
     return tuple(getattr(args, name) for name in kind.__struct_fields__)
 
 

@@ -24,11 +24,13 @@ class RowFormat:
     decode: Callable[[bytes], Any]
     """Decodes the msgpack of one row to its record; raises ``MsgpackError``."""
     filter_for: Callable[[Any], RowFilter | None] = lambda args: None
-    """Returns the filter that the receiver applies for the request ``args``.
+    """Given a request's arguments, returns the filter to apply to the received rows.
 
     Cached replies are keyed by the filter, so it must not be a new function each time.
     """
     rows_of: Callable[[Any], list[Row]] = lambda value: value
     """Returns the rows in a reply's value."""
     with_rows: Callable[[Any, list[Row]], Any] = lambda value, rows: rows
-    """Returns a reply's value with other rows."""
+    """Given a reply's value and a list of rows, returns the value with its rows
+    replaced.
+    """

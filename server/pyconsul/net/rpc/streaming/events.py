@@ -33,11 +33,14 @@ _NO_DEFINITION = HealthCheckDefinition()
 
 
 class IncompleteError(DecodeError):
-    """An instance cannot be reconstructed exactly, so a view must not serve it."""
+    """An event lacks data that is needed to reconstruct a service instance exactly.
+
+    The agent must not serve that instance to clients.
+    """
 
 
 class Event(NamedTuple):
-    """A decoded event, with the changes of a batch flattened."""
+    """A decoded subscription event; a batch becomes one flat list of ``changes``."""
 
     raft_index: int
     changes: list[Change]
@@ -57,7 +60,7 @@ def subscribe_request(key: ViewKey, index: int, datacenter: str) -> bytes:
 
 
 def read_event(data: bytes) -> SlicedWork[Event]:
-    """Decode an event, pausing after each instance; raises ``DecodeError``."""
+    """Decode an event, yielding after each service instance; raises ``DecodeError``."""
     changes: list[Change] = []
     try:
         found = dict(fields(data))

@@ -28,9 +28,9 @@ _log = logging.getLogger(__name__)
 
 HISTORY_BYTES = 256 * 1024
 HISTORY_BYTES_PER_INSTANCE = 512
-"""Together, these bound the events that a feed stores for clients that resume.
+"""With ``HISTORY_BYTES``, limits the size of the events kept for resuming clients.
 
-A history that is larger than the service's snapshot would save nothing.
+A history that is larger than a snapshot of the service would save nothing.
 """
 _EVENT_OVERHEAD_BYTES = 512
 """The approximate memory of an event without its message."""
@@ -90,7 +90,7 @@ def encode_change(index: int, updates: Iterable[Update]) -> bytes:
 
 
 class Source(Protocol):
-    """Provides the instances of a feed's service."""
+    """Provides a service's instances and their changes to a ``Feed``."""
 
     def changes(self) -> InstanceChanges | None:
         """Return the changes since the last call, or ``None`` if no data has arrived.
@@ -105,14 +105,17 @@ class Source(Protocol):
 
 
 class Subscriber(Protocol):
-    """A feed's interface to a subscription."""
+    """The methods that a ``Feed`` calls on each subscription to its service."""
 
     def start(self, feed: Feed) -> None:
-        """Take a position in the feed, which is up to date during this call."""
+        """Choose the event in ``feed`` from which this subscription starts.
+
+        The feed is up to date during this call.
+        """
         ...
 
     def end(self, status: Status, text: str) -> None:
-        """End the subscription, and leave the feed."""
+        """End the subscription with a gRPC status, and remove it from its ``Feed``."""
         ...
 
 
@@ -142,11 +145,13 @@ class Feed:
 
     @property
     def latest(self) -> Event:
-        """The last event. It exists once a subscriber has been started."""
+        """The most recent event. It exists once ``start`` was called on a
+        subscriber.
+        """
         return self._history[-1]
 
     def add(self, subscriber: Subscriber) -> None:
-        """Start a subscriber as soon as the feed has all changes made until now."""
+        """Add a subscriber, and call its ``start`` once this feed is up to date."""
         self._subscribers.add(subscriber)
         self._joining[subscriber] = None
         self._schedule_refresh()

@@ -16,18 +16,27 @@ from pyconsul.lib.futures import succeed
 from pyconsul.types.messages import Reply
 
 PROBE_AFTER_S = 1.0
-"""The age of the last probe at which a stale read starts another one."""
+"""Seconds since the last check of leader contact after which a stale read starts a new
+check.
+"""
 WAIT_AFTER_S = 1.5
-"""The age of the last probe at which a stale read waits for another one.
+"""Seconds since the last check of leader contact after which a stale read waits for a
+new check.
 
 This keeps ``X-Consul-LastContact`` below 2 s, the default ``max_stale`` of templates.
 """
 WAIT_MAX_S = 0.25
-"""Seconds that reads wait for a probe. They then report the older contact time."""
+"""The most seconds that a read waits for a check of leader contact.
+
+After that, the read reports the previously known contact time.
+"""
 
 
 class LeaderContact:
-    """The leader contact of one server, measured with the function ``send_probe``."""
+    """Tracks when one server last had contact with the leader.
+
+    ``send_probe`` sends the server a stale read, whose metadata has that time.
+    """
 
     def __init__(self, send_probe: Callable[[], Future[Reply]]) -> None:
         self.contact_at = -math.inf
@@ -46,7 +55,10 @@ class LeaderContact:
         self.has_leader = True
 
     def refresh(self) -> Future[None] | None:
-        """Start a probe if one is due; return a shared future if a reader must wait."""
+        """Query the server's leader contact if the known value is getting old.
+
+        Return a shared future if the caller must wait for the result, or else ``None``.
+        """
         age_s = self._loop.time() - self._checked_at
         if age_s < PROBE_AFTER_S:
             return None
@@ -57,7 +69,10 @@ class LeaderContact:
         )
 
     def probe(self) -> Future[None]:
-        """Start a probe unless one is in flight, and return its shared future."""
+        """Query the server's leader contact, and return a shared future of the query.
+
+        If a query is already in flight, no new one is started.
+        """
         if self._probe is not None:
             return self._probe
         sent_at = self._loop.time()

@@ -165,7 +165,11 @@ def _names(kind: type[msgspec.Struct]) -> list[tuple[str, str]]:
 def _tests(
     kind: type[msgspec.Struct],
 ) -> list[tuple[str, Callable[[Any], Any], Callable[[Any], bool]]]:
-    """Return the wire name, getter and loss test of each field that can be lost."""
+    """Return a tuple for each field of ``kind`` whose value protobuf might lose.
+
+    The tuple has the field's wire name, its getter, and a function that returns whether
+    a given value would be lost.
+    """
     carried = dict(FIELDS[kind].values()) | {"modify_index": Wire.INDEXES}
     empty = kind()
     tests: list[tuple[str, Callable[[Any], Any], Callable[[Any], bool]]] = []

@@ -1,4 +1,4 @@
-"""The source of a feed for a service in another datacenter."""
+"""Fetch the instances of a service in another datacenter for local subscribers."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ def status_of(error: BaseException) -> Status:
 
 
 class RemoteSource:
-    """Follows a service with blocking queries, which every Consul version serves.
+    """Watches a service in another datacenter with blocking queries.
 
-    The other datacenter applies the query's token, so each token needs its own feed.
+    Every Consul version serves those. The other datacenter filters the result by the
+    query's token, so each token needs its own ``RemoteSource`` and ``Feed``.
     """
 
     def __init__(

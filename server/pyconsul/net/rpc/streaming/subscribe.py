@@ -1,8 +1,9 @@
 """The ``Subscribe`` gRPC method, which sends a service's instances and their changes.
 
-A subscription is a position in its service's feed. It has no task and no buffer: it is
-put in a work queue when it has something to do, and the queues run in time slices. A
-busy server therefore sends more events per write instead of falling behind.
+All subscribers of a service share one list of events, its ``Feed``, and a subscription
+is a position in that list. A subscription has no task and no buffer: it is put in a
+work queue when it has something to do, and the queues run in time slices. A busy server
+therefore sends more events per write instead of falling behind.
 """
 
 from __future__ import annotations
@@ -49,7 +50,11 @@ _SNAPSHOT_STEP = 32
 _LEADER_POLL_S = 0.05
 
 _FeedKey = tuple[str, bool, str, str]
-"""A service name, whether the topic is Connect, and a remote datacenter and token."""
+"""Identifies a ``Feed``, the list of events that a service's subscribers share.
+
+The items are the service name, whether the topic is Connect, and, for a service in
+another datacenter, that datacenter and the token.
+"""
 
 
 class _WorkQueue:
@@ -84,7 +89,9 @@ class _WorkQueue:
 
 
 class Subscriptions:
-    """All subscriptions of a server, and the feeds that they follow."""
+    """Holds all subscriptions of a server, and the shared event lists that they
+    read.
+    """
 
     def __init__(self, server: Server) -> None:
         self.server = server
@@ -98,7 +105,7 @@ class Subscriptions:
 
     @property
     def feed_count(self) -> int:
-        """The number of feeds that have subscribers."""
+        """The number of per-service event lists (``Feed`` objects) with subscribers."""
         return len(self._feeds)
 
     def subscribe(self, call: Call, data: bytes) -> _Subscription:
@@ -119,7 +126,10 @@ class Subscriptions:
     def feed_for(
         self, request: messages.Subscription
     ) -> tuple[Feed, dict[_Subscription, None]]:
-        """Return a request's feed, and the subscriptions to wake for its events."""
+        """Return the ``Feed`` of a request's service, and that feed's subscriptions.
+
+        These subscriptions are woken when the feed has a new event.
+        """
         name = request.key.lower()
         connect = request.topic == messages.SERVICE_HEALTH_CONNECT
         open_source: Callable[[Callable[[], None]], Source]
@@ -163,7 +173,7 @@ class Subscriptions:
 
 
 class _Subscription:
-    """One ``Subscribe`` call: its permissions and its position in a feed."""
+    """One ``Subscribe`` call: its permissions and its position in the event list."""
 
     __slots__ = (
         "_authorizer",
@@ -202,7 +212,10 @@ class _Subscription:
     # -- start and end
 
     def admit(self) -> None:
-        """Check the token, at the start and after each write that can affect it."""
+        """Authorize the subscription's token.
+
+        This runs when the call starts, and after each write that can affect the token.
+        """
         owner, server = self._owner, self._owner.server
         if self._is_closed:
             return
@@ -296,7 +309,7 @@ class _Subscription:
         self._call.end(status, text)
 
     def close(self) -> None:
-        """Leave the feed and stop watching the token."""
+        """Unsubscribe from the service's events and stop watching the token."""
         self._is_closed, self._is_authorized = True, False
         self._position = self._snapshot = None
         self._owner.count -= 1
@@ -374,7 +387,10 @@ class _Subscription:
         )
 
     def _sees_topic(self) -> bool:
-        """Return false if the call is for the proxies of an unreadable service."""
+        """Return whether the token can see the subscription's topic.
+
+        Only the Connect topic is restricted: it requires read access to the service.
+        """
         request = self._request
         is_connect = request.topic == messages.SERVICE_HEALTH_CONNECT
         return not is_connect or self._authorizer.service_read(request.key)

@@ -1,4 +1,7 @@
-"""One view's subscription on one connection: its events, errors and retries."""
+"""One ``Subscribe`` call of a client agent: its events, errors and retries.
+
+The call updates a *view*, which is the agent's local copy of a service's instances.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _log = logging.getLogger("agent.views")
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
 RESUME_S = 2.0
-"""Seconds without a new snapshot after which a resumed view counts as live.
+"""Seconds without a new snapshot after which a subscription counts as resumed.
 
 A server does not confirm that it resumes a subscription at the requested index.
 """
@@ -28,7 +31,7 @@ _TRANSIENT = (Status.OK, Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
 
 
 class Subscription:
-    """Applies the events of one ``Subscribe`` call to a view."""
+    """Applies the events of one ``Subscribe`` call to the agent's copy of a service."""
 
     def __init__(
         self,
