@@ -22,7 +22,10 @@ _ANONYMOUS_NOTE: Final = (
     ". The anonymous token is used implicitly when a request does not specify a token."
 )
 _NEVER_LOOKED_UP: Final = frozenset(("agent", "event"))
-"""The resource types whose names in a check never come from a stored record."""
+"""The resource types whose names are safe to show in a permission error.
+
+An ACL check never takes such a name from a stored record.
+"""
 _NAME_FIELDS: Final = tuple(
     path.split(".")
     for path in (
@@ -48,7 +51,7 @@ _NAME_FIELDS: Final = tuple(
 
 
 def names_in(request: object) -> list[str]:
-    """Return the resource names that an RPC request or transaction operation gives."""
+    """Return the resource names in an RPC request or a transaction operation."""
     values = (reduce(_field, path, request) for path in _NAME_FIELDS)
     return [value for value in values if isinstance(value, str)]
 
@@ -95,7 +98,10 @@ def describe_denial(
     token: str,
     requested: Collection[str] = (),
 ) -> None:
-    """Add the token and its missing permission to an error that gives no reason."""
+    """Add the token's identity and its missing permission to a permission error.
+
+    Only an error with the plain message "Permission denied" is changed.
+    """
     if error.args != (PERMISSION_DENIED,) or authz.last_denied is None:
         return
     if is_anonymous(token):
@@ -108,7 +114,10 @@ def describe_denial(
 
 
 def require_acl_access(resolver: Resolver, token: str, level: Level) -> None:
-    """Raise ``PermissionDeniedError`` unless a token has this level of ``acl``."""
+    """Raise ``PermissionDeniedError`` unless a token has ``acl:read`` or ``acl:write``.
+
+    ``level`` selects which of the two permissions is required.
+    """
     authz = resolver.resolve(token)
     if not (authz.acl_write() if level is Level.WRITE else authz.acl_read()):
         error = PermissionDeniedError()

@@ -46,7 +46,9 @@ UNNAMED_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
 """The ACL resource types whose rules have no name, such as ``acl``."""
 
 POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+(/[A-Za-z0-9_-]*)?")
-"""The valid policy names, which can have one slash after the first character."""
+"""The pattern of a valid policy name, which can contain one slash but not start with
+it.
+"""
 
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 

@@ -47,7 +47,7 @@ class PolicyTemplate:
 
     @property
     def needs_name(self) -> bool:
-        """Whether the rules contain the variable."""
+        """Whether the template's rules contain the variable ``{{.Name}}``."""
         return _PLACEHOLDER in self.text
 
     @property
@@ -63,7 +63,7 @@ class PolicyTemplate:
         return json.dumps(schema, indent=2)
 
     def check_variable(self, name: str) -> None:
-        """Raise ``ConsulError`` unless ``name`` is a valid value of the variable."""
+        """Raise ``ConsulError`` if ``name`` is not a valid value for ``{{.Name}}``."""
         if not self.needs_name or IDENTITY_NAME.fullmatch(name):
             return
         problem = "the variable name is required"
@@ -77,16 +77,18 @@ class PolicyTemplate:
         )
 
     def rules(self, name: str) -> Iterator[Rule]:
-        """Yield the rules for a value of the variable.
+        """Yield the template's ACL rules, with ``{{.Name}}`` replaced by ``name``.
 
-        The value is substituted after parsing, so it cannot add rules even if it comes
+        The name is substituted after parsing, so it cannot add rules even if it comes
         from a snapshot and was never validated.
         """
         for rule in parse(self.text):
             yield replace(rule, name=rule.name.replace(_PLACEHOLDER, name))
 
     def render(self, name: str, datacenters: list[str] | None = None) -> ACLPolicy:
-        """Return a policy that shows the rules for a value of the variable."""
+        """Return the template as an ACL policy, with ``{{.Name}}`` replaced by
+        ``name``.
+        """
         text = self.text.replace(_PLACEHOLDER, json.dumps(name)[1:-1])
         digest = blake2b(text.encode(), digest_size=32).digest()
         policy_id = digest[:16].hex()
@@ -188,7 +190,11 @@ def templated_policy(
 
 
 def templated_policies_of(holder: Holder) -> Iterator[ACLTemplatedPolicy]:
-    """Yield a token's or role's identities and templated policies in one form."""
+    """Yield the templated policies of a token or role.
+
+    Its service identities and node identities are included as equivalent templated
+    policies.
+    """
     for service in holder.service_identities or ():
         yield templated_policy(
             SERVICE_TEMPLATE, service.service_name, service.datacenters
@@ -209,7 +215,10 @@ def template_rules(policy: ACLTemplatedPolicy, datacenter: str) -> Iterator[Rule
 
 
 def is_for_service(holder: Holder, service: str) -> bool:
-    """Return whether a token has a service's identity or its templated policy."""
+    """Return whether a token has the service identity of ``service``.
+
+    The equivalent ``builtin/service`` templated policy also counts.
+    """
     return any(
         one.template_name == SERVICE_TEMPLATE and one.variable == service
         for one in templated_policies_of(holder)

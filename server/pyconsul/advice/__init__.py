@@ -1,1 +1,1 @@
-"""Least-privilege advice: record what ACL tokens use, and propose policies from it."""
+"""Least-privilege advice: record the permissions that tokens use; propose policies."""

@@ -1,8 +1,9 @@
-"""Turn the names that a token used into a short list of exact and prefix rules.
+"""Turn the resource names that a token accessed into a short list of ACL rules.
 
-The names form a tree of segments. A directory becomes one prefix rule if new names keep
-appearing in it, or if the token uses nearly all of its existing names. The root never
-does, unless a request listed it. ``docs/design/advice.md`` gives the reasons.
+The names are split at separators such as ``/``, so that they form a directory tree. A
+directory becomes one prefix rule if new names keep appearing in it, or if the token
+uses nearly all of its existing names. The root directory becomes a prefix rule only if
+a request listed it. ``docs/design/advice.md`` gives the reasons.
 """
 
 from __future__ import annotations
@@ -17,20 +18,28 @@ from pyconsul.advice.uses import EXAMPLES, Fold, Kind, Use, segments
 from pyconsul.lib.timeslice import SlicedWork
 
 Existing = Callable[[str, str, int], Sequence[str]]
-"""Takes a resource type, a prefix and a limit, and returns existing names."""
+"""A function that lists the resources that exist in the cluster, such as KV keys.
+
+It takes a resource type, a name prefix and the maximum number of names to return.
+"""
 
 OPENS_MAX: Final = 1_000
-"""Counting the unused names below a prefix stops here."""
+"""The limit for counting the names that a prefix rule allows but the token never
+used.
+"""
 _RULES_PER_UNUSED: Final = 10
-"""A prefix may allow one unused name for this many rules that it replaces."""
+"""The number of rules that a prefix rule must replace for each unused name it allows.
+
+A name is unused if it exists in the cluster and the token has not accessed it.
+"""
 _SECRET = re.compile("secret|password|token|private", re.IGNORECASE)
 
 
 @dataclass(slots=True)
 class Proposal:
-    """A proposed rule and a summary of the uses that it covers.
+    """A proposed ACL rule, with a summary of the recorded requests that it allows.
 
-    Bit ``n`` of ``days`` stands for ``n`` days ago.
+    Bit ``n`` of ``days`` is set if there was such a request ``n`` days ago.
     """
 
     resource: str
@@ -46,7 +55,9 @@ class Proposal:
     opens_secret: bool = False
 
     def absorb(self, other: Proposal) -> None:
-        """Add the uses of a rule that this rule replaces."""
+        """Add the request statistics of ``other``, a proposed rule that this one
+        replaces.
+        """
         self.count += other.count
         self.days |= other.days
         self.names += other.names
@@ -64,7 +75,11 @@ class _Directory:
 def generalize(
     uses: Iterable[tuple[Kind, str, Use]], today: int, window: int, existing: Existing
 ) -> SlicedWork[list[Proposal]]:
-    """Return rules that together allow all the given uses."""
+    """Propose ACL rules that together allow all the recorded accesses in ``uses``.
+
+    The rules' statistics cover the ``window`` days that end ``today``. ``existing``
+    lists the names in the cluster, which shows what else a prefix rule would allow.
+    """
     groups: dict[tuple[str, Level], list[Proposal]] = {}
     for kind, name, use in uses:
         one = _as_proposal(kind, name, use, use.days_until(today, window))
@@ -99,7 +114,11 @@ _FOLDED: Final = "too many names to list"
 
 
 class _Tree:
-    """The names of one resource type that were used at one access level."""
+    """Builds ACL rules from the names that a token accessed, by grouping them by
+    prefix.
+
+    One tree covers one resource type and one access level.
+    """
 
     def __init__(
         self, group: list[Proposal], used: list[Proposal], existing: Existing
@@ -184,7 +203,7 @@ class _Tree:
 
 
 def _keeps_growing(directory: _Directory) -> bool:
-    """Return whether new names appear in a directory at least once a week."""
+    """Return whether a token accesses new names under a prefix at least once a week."""
     span = directory.days.bit_length()
     ages = [child.days.bit_length() for child in directory.children.values()]
     new = [age for age in ages if age < span]

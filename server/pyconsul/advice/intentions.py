@@ -11,17 +11,20 @@ from pyconsul.types.advice import IntentionAdvice
 from pyconsul.types.intentions import WILDCARD
 
 SERVICE_WRITE = "service:write"
-"""The kind of use that shows which service a proxy's token belongs to."""
+"""The recorded permission that shows which service a proxy's token belongs to."""
 Pair = tuple[str, str]
 
 
 def propose_intentions(
     declared: Iterable[Pair], subjects: Iterable[Subject], today: int, window: int
 ) -> SlicedWork[list[IntentionAdvice]]:
-    """Return one ``allow`` per declared or authorized pair, and a final ``deny``.
+    """Propose an ``allow`` intention for each known service pair, and a final ``deny``.
 
-    A lookup only supports another observation, because any token that may read a
-    service can look it up. The result is empty if no pair is known.
+    A (source, destination) pair is known if it is in ``declared``, the proxies'
+    upstreams, or if ``subjects`` records an authorized connection for it in the last
+    ``window`` days. A service discovery query is only additional evidence for a known
+    pair, because any token that may read a service can look it up. The result is empty
+    if no pair is known.
     """
     authorized: dict[Pair, int] = {}
     lookups: dict[str, list[tuple[int, Table]]] = defaultdict(list)

@@ -1,11 +1,13 @@
-"""The permissions that a request needs, for methods whose own ACL checks mislead.
+"""A table of the ACL permissions that requests to certain RPC methods need.
 
-By default, the recorder traces the checks that a handler makes. That is wrong for a
-handler that filters a list, because it asks about every row, and for one that skips its
-checks for a management token or tries several alternatives. Those methods are listed
-here, and so are the frequent ones, for which tracing would be too slow.
+By default, least-privilege advice records the ACL checks that a handler makes. That
+gives the wrong permissions if the handler filters a list, because it checks every row.
+It also does if the handler skips its checks for a management token or tries several
+alternatives. Those methods are listed here, and so are the frequently called methods,
+for which recording each check would be too slow.
 
-``state`` is ``None`` on a client agent, which then records only what the request names.
+The ``state`` argument of the functions is the state store. It is ``None`` on a client
+agent, which records only the resources that the request names.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
 
 Need = tuple[str, str]
-"""A kind of use (see ``uses.Kind``) and a name."""
+"""A permission that a request needs, such as ``("key:read", "app/url")``.
+
+``uses.Kind`` describes the format of the first item. The second is the resource's name.
+"""
 State = StateStore | None
 Derive = Callable[[Any, State], Sequence[Need]]
 
@@ -112,7 +117,10 @@ def _set_service(node: str, service: NodeService, state: State) -> Iterator[Need
 
 
 def _owner(node: str, service_id: str, state: State) -> Iterator[Need]:
-    """Yield the permission for a stored service, or for the node if there is no ID."""
+    """Yield the permission that is needed to modify a service instance on ``node``.
+
+    With an empty ``service_id``, yield the permission to modify the node itself.
+    """
     if not service_id:
         yield "node:write", node
     elif stored := state and state.get_service(node, service_id):
@@ -212,7 +220,10 @@ def _query_results(args: Any, state: State) -> Sequence[Need]:
 
 
 def acting_token(args: Any, state: State) -> str:
-    """Return the token of a prepared query, which replaces the request's token."""
+    """Return the token that is stored in the requested prepared query, or ``""``.
+
+    The query runs with that token instead of the request's token.
+    """
     query = _find_query(args, state)
     return query.token if query else ""
 
@@ -339,5 +350,9 @@ _WITH_KEY_LIST_POLICY: Final[dict[str, Derive]] = {
 
 
 def needs_table(*, key_list_policy: bool) -> dict[str, Derive]:
-    """Return ``NEEDS``, adjusted for ``acl.enable_key_list_policy``."""
+    """Return, by RPC method, the function that lists the permissions a request needs.
+
+    With ``key_list_policy`` (``acl.enable_key_list_policy``), listing keys needs
+    ``list`` access.
+    """
     return NEEDS | _WITH_KEY_LIST_POLICY if key_list_policy else NEEDS

@@ -1,10 +1,11 @@
-"""Build a policy from proposed rules, and test any policy against recorded uses.
+"""Build an ACL policy from proposed rules, and test policies against recorded requests.
 
-Two properties of ACL rules shape this module. The most specific rule wins whatever its
-level, so a ``read`` rule below a ``write`` prefix would remove access. And a prefix can
-cover names that the token may not use today, but advice must never widen a token. Both
-are handled by computing the wanted level at every name where a rule starts, and by
-emitting a rule wherever that level differs from the enclosing prefix.
+Two properties of ACL rules shape this module. First, the most specific rule wins
+regardless of its level, so a ``read`` rule below a ``write`` prefix would remove
+access. Second, a prefix can cover names that the token may not access today, but a
+proposed policy must never grant more than the token has. The module therefore computes
+the wanted access level at every name where a rule starts, and emits a rule wherever
+that level differs from the level of the enclosing prefix.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ from pyconsul.types.advice import Evidence, RecordedUse
 from pyconsul_client.system.terminal import printable
 
 WIDE_OPENS: Final = 10
-"""A prefix rule is marked ``wide`` if it allows this many unused names."""
+"""The minimum number of unused names for which a prefix rule is marked ``wide``.
+
+A name is unused if the rule allows it but the token has not accessed it.
+"""
 _BEYOND: Final = "\U0010ffff"
 """Appended to a prefix, this gives a name that only prefix rules match."""
 _MARKS: Final = ("secret", "wide", "once")
@@ -37,7 +41,10 @@ _DENY = Level.DENY
 
 
 class _Point(NamedTuple):
-    """A name at which the access level can change. A prefix sorts before its names."""
+    """The exact name or prefix of an ACL rule, where the access level can change.
+
+    A prefix sorts before the names that it covers.
+    """
 
     name: str
     exact: bool
@@ -65,7 +72,7 @@ class _Proposals:
         self._prefix_names = tuple(one.name for one in self._prefixes)
 
     def covering(self, point: _Point) -> Proposal | None:
-        """Return the proposal that grants the highest level at a point."""
+        """Return the proposed rule that grants the most access to a name or prefix."""
         found = [self.by_point[point]] if point in self.by_point else []
         if point.name.startswith(self._prefix_names):
             found += (one for one in self._prefixes if point.name.startswith(one.name))
@@ -75,10 +82,10 @@ class _Proposals:
 def build_rules(
     proposals: Sequence[Proposal], current: Authorizer, today: int, *, deny_rest: bool
 ) -> SlicedWork[list[Evidence]]:
-    """Return the rules that allow what is both proposed and allowed by ``current``.
+    """Return the proposed ACL rules, limited to the token's ``current`` permissions.
 
-    The rules that need a decision come first. ``deny_rest`` adds rules that deny
-    everything else, for a cluster whose default policy is still ``allow``.
+    Rules that are marked for the operator's review come first. ``deny_rest`` adds rules
+    that deny everything else, for a cluster whose default policy is still ``allow``.
     """
     rules: list[Evidence] = []
     for resource in NAMED_RESOURCES:
@@ -220,7 +227,10 @@ def quote(name: str) -> str:
 
 
 def render(header: Sequence[str], rules: Sequence[Evidence]) -> str:
-    """Return a policy's text, with the evidence for each rule in a comment."""
+    """Return the HCL text of a proposed policy, with ``header`` as its first comments.
+
+    A comment after each rule summarizes why the rule is proposed.
+    """
     width = min(max((len(one.rule) for one in rules), default=0), 56)
     # The header can contain a node name, and a newline in it would start a rule.
     lines = [f"# {printable(line)}" for line in header]
@@ -229,7 +239,10 @@ def render(header: Sequence[str], rules: Sequence[Evidence]) -> str:
 
 
 def parse_rendered(text: str) -> SlicedWork[list[Rule]]:
-    """Parse the result of ``render``, which has one rule per line, in time slices."""
+    """Parse the text of a proposed policy, which has one ACL rule per line.
+
+    The generator yields regularly, so that the event loop can run.
+    """
     lines = text.split("\n")
     rules: list[Rule] = []
     for at in range(0, len(lines), _LINES_PER_SLICE):
@@ -239,7 +252,9 @@ def parse_rendered(text: str) -> SlicedWork[list[Rule]]:
 
 
 def describe(rule: Evidence) -> str:
-    """Return a one-line summary of a rule's evidence."""
+    """Return one line that says why a rule is proposed and on how many days it was
+    used.
+    """
     parts = [rule.reason] if rule.reason else []
     if rule.days:
         days = f"only on {rule.last_seen}" if rule.days == 1 else f"on {rule.days} days"
@@ -254,9 +269,10 @@ def describe(rule: Evidence) -> str:
 def failing_uses(
     rules: Iterable[Rule], uses: Iterable[tuple[Kind, str, Use]], current: Authorizer
 ) -> SlicedWork[list[RecordedUse]]:
-    """Return the uses that a policy would not allow under a default of ``deny``.
+    """Return the recorded accesses in ``uses`` that the ACL ``rules`` would deny.
 
-    A use counts only as far as ``current``, the token's authorizer, allows it today.
+    The default policy is taken to be ``deny``. Access that ``current``, the token's
+    authorizer, already denies is not reported.
     """
     candidate = Authorizer(rules, default_allow=False)
     failing: list[RecordedUse] = []
@@ -278,7 +294,10 @@ def failing_uses(
 
 
 def as_recorded_use(kind: Kind, name: str, use: Use) -> RecordedUse:
-    """Describe a use, and what happens to it if it is not allowed."""
+    """Convert the record of a token's access to a resource into its API form.
+
+    The result says whether a denial would fail the request or only filter its results.
+    """
     return RecordedUse(
         resource=kind.resource,
         segment=name,

@@ -1,4 +1,4 @@
-"""Produce the verified advice for one token from its recorded uses."""
+"""Propose a least-privilege policy for a token, and test it against past requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ _ONE_SERVER = ServerCoverage(asked=1, answered=1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Advisor:
-    """Answers one advice request from the recorded uses and the cluster's state."""
+    """Answers one request for least-privilege advice about ACL tokens.
+
+    The advice is based on the permissions that a token has used and on the resources
+    that exist in the cluster.
+    """
 
     request: AdviceRequest
     today: int
@@ -45,7 +49,11 @@ class Advisor:
     def summarize(
         self, subject: Subject, current: Authorizer | None
     ) -> SlicedWork[AdviceSummary]:
-        """Return a subject's row in the list of all subjects."""
+        """Return one token's row in the overview of all tokens with recorded requests.
+
+        ``subject`` holds the permissions that the token has used. ``current`` is its
+        authorizer, or ``None`` if the token is unknown.
+        """
         allowed, refused = self._uses(subject)
         rules, _ = yield from self._rules(allowed, current)
         return AdviceSummary(
@@ -64,10 +72,12 @@ class Advisor:
     def advise(
         self, subject: Subject, current: Authorizer | None
     ) -> SlicedWork[Advice]:
-        """Return a subject's proposed policy, after testing it against every use.
+        """Propose a policy for a token, and test it against the token's recorded
+        requests.
 
-        ``current`` is the token's authorizer, or ``None`` if the token is unknown.
-        Raises ``NotFoundError`` if the subject has no use within the window.
+        ``subject`` holds the permissions that the token has used. ``current`` is its
+        authorizer, or ``None`` if the token is unknown. Raises ``NotFoundError`` if
+        nothing was recorded in the requested period, or if no rule is left to propose.
         """
         allowed, refused = self._recent_uses(subject)
         rules, omitted = yield from self._rules(allowed, current)
@@ -110,7 +120,10 @@ class Advisor:
     def check(
         self, subject: Subject, current: Authorizer | None, rules: Sequence[Rule]
     ) -> SlicedWork[list[RecordedUse]]:
-        """Return the subject's uses that ``rules`` would not allow."""
+        """Return the token's recorded accesses that the ACL ``rules`` would deny.
+
+        ``subject`` holds the accesses, and ``current`` is the token's authorizer.
+        """
         allowed, _ = self._recent_uses(subject)
         return failing_uses(rules, allowed, current or ALLOW_ALL)
 
@@ -135,7 +148,10 @@ class Advisor:
     def _rules(
         self, uses: _Uses, current: Authorizer | None
     ) -> SlicedWork[tuple[list[Evidence], list[Proposal]]]:
-        """Return the rules, and the proposals that ``min_days`` left out."""
+        """Return the proposed ACL rules, and separately those that are left out.
+
+        A rule is left out if it was used on fewer days than the request's ``min_days``.
+        """
         request = self.request
         found = yield from generalize(
             uses, self.today, request.window_days, self.existing
@@ -175,7 +191,9 @@ class Advisor:
 
 
 def _not_below(uses: _Uses, rules: list[Proposal]) -> SlicedWork[_Uses]:
-    """Return the uses that none of the rules covers."""
+    """Return the recorded accesses in ``uses`` that none of the proposed rules
+    matches.
+    """
     exact = {(one.resource, one.level, one.name) for one in rules if not one.prefix}
     prefixes = [one for one in rules if one.prefix]
     found: _Uses = []

@@ -1,8 +1,8 @@
-"""Record the permissions that requests use, including requests that a cache answers.
+"""Record the ACL permissions that requests use, including cached requests.
 
 A cache hit runs no handler, so it is not recorded when it happens. Instead, a cacheable
-reply carries a ``HitCell``. A cache entry subscribes to it along with the reply's other
-watch cells, and the recorder reads the entry's hit counter later.
+reply carries a ``HitCell``. A cache entry subscribes to that object along with the
+reply's change notifications, and the recorder reads the entry's hit counter later.
 """
 
 from __future__ import annotations
@@ -45,7 +45,12 @@ _ATTRIBUTED: Final = frozenset(
 
 
 class HitCell:
-    """A watch cell that never fires, and has its subscribers' cache hits recorded."""
+    """Links a cached reply to the ACL permissions that each of its cache hits uses.
+
+    It has the interface of a change notification (``Cell``), so cache entries subscribe
+    to it, but it never reports a change. The recorder counts the hits of the subscribed
+    entries.
+    """
 
     __slots__ = ("authz", "needs", "recorder", "token")
 
@@ -63,21 +68,26 @@ class HitCell:
             self.recorder.counted_hits[self, waiter] = waiter.hits
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Record the remaining hits of ``waiter``."""
+        """Stop counting the cache hits of ``waiter``, and record any unrecorded
+        hits.
+        """
         counted = self.recorder.counted_hits.pop((self, waiter), None)
         if counted is not None and waiter.hits > counted:
             self.record(waiter.hits - counted)
 
     def record(self, count: int) -> None:
-        """Record ``count`` more uses of the reply."""
+        """Record that ``count`` more requests used the permissions that this reply
+        needs.
+        """
         self.recorder.record(self.token, self.needs, self.authz, count)
 
 
 class Recorder:
-    """Adds the uses of requests to a store.
+    """Records in ``store`` which ACL permissions each token's requests use.
 
-    ``identify`` returns the subject for a token's secret, or ``None`` if its uses are
-    not recorded. Call ``flush`` regularly; it also advances the date.
+    The function ``identify`` takes a token's secret ID. It returns the token's usage
+    record (a ``Subject``), or ``None`` if the token is not recorded. Call ``flush``
+    regularly to record cache hits and to update the current date.
     """
 
     def __init__(
@@ -94,9 +104,16 @@ class Recorder:
         self.counted_hits: dict[tuple[HitCell, CacheEntry], int] = {}
         """The hits of each cache entry that have been recorded so far."""
         self.streams: set[HitCell] = set()
-        """The open subscriptions, each of which counts as one use per day."""
+        """The open streaming subscriptions, each of which is recorded as one request a
+        day.
+        """
         self.on_new_use: Callable[[Subject, str, str], None] | None = None
-        """Receives the subject, kind and name of an allowed use that is new."""
+        """A callback for the first time that a token uses a granted permission on a
+        name.
+
+        It receives the token's usage record, the permission (such as ``key:read``) and
+        the resource's name.
+        """
         self._identify = identify
         self._state = state
         self._needs = needs_table(key_list_policy=key_list_policy)
@@ -136,7 +153,12 @@ class Recorder:
         needs: Sequence[Need],
         authz: Authorizer,
     ) -> tuple[str, Sequence[Need], Authorizer]:
-        """Correct the token or the needs of a request that is allowed in two ways."""
+        """Return the token, permissions and authorizer under which to record a request.
+
+        A prepared query that has its own token is recorded under that token. A
+        deregistration is recorded as ``node:write`` if the token already uses that
+        permission on the node, or lacks the permissions in ``needs``.
+        """
         if method != "Catalog.Deregister":
             acting = acting_token(args, self._state)
             return (acting, needs, ALLOW_ALL) if acting else (token, needs, authz)
@@ -167,22 +189,30 @@ class Recorder:
         return result
 
     def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
-        """Return a cell that records uses of a read whose handler does not run."""
+        """Return an object that records the ACL permissions of a read on demand.
+
+        It is for reads whose RPC handler does not run, such as cache hits.
+        """
         derive = self._needs.get(method)
         needs = derive(args, self._state) if derive else ()
         return HitCell(self, args.token, needs, authz)
 
     def open_stream(self, method: str, args: Any, authz: Authorizer) -> HitCell:
-        """Record a subscription now, and daily until it is removed from ``streams``."""
+        """Record the ACL permissions that a streaming subscription uses.
+
+        They are recorded again every day, until the caller removes the returned object
+        from ``streams``.
+        """
         cell = self.cell(method, args, authz)
         cell.record(1)
         self.streams.add(cell)
         return cell
 
     def on_reply(self, method: str, args: Any, reply: Reply, hits: int) -> None:
-        """Record hits in an agent's cache of RPC replies.
+        """Record the ACL permissions of ``hits`` requests that the agent cache served.
 
-        The reply gets a cell that also records the hits of responses built from it.
+        A cacheable ``reply`` also gets a ``HitCell``, which counts the hits of cached
+        responses that are built from the reply.
         """
         cells = reply.cells
         cell = cells[-1] if cells else None
@@ -200,7 +230,11 @@ class Recorder:
         authz: Authorizer = ALLOW_ALL,
         count: int = 1,
     ) -> None:
-        """Record ``count`` requests; ``authz`` decides which needs were refused."""
+        """Record that ``count`` requests with ``token`` needed the permissions in
+        ``needs``.
+
+        Permissions that ``authz`` does not grant are recorded as denied.
+        """
         subject = self._by_secret.get(token)
         if subject is None and (not needs or (subject := self._find(token)) is None):
             return
@@ -221,7 +255,13 @@ class Recorder:
     def add(
         self, subject: Subject, authz: Authorizer, kind: str, name: str, use: Use
     ) -> None:
-        """Add a use to a subject, as a refused use if ``authz`` does not allow it."""
+        """Record in ``subject`` that its token needed the permission ``kind`` on
+        ``name``.
+
+        ``use`` gives the number of requests and their days. If ``authz`` does not grant
+        the permission, it is recorded as denied. A mesh connection or mesh lookup that
+        the token may not report is ignored.
+        """
         if kind == CONNECTION:
             is_allowed = authz.decide("service", name.partition("/")[2]).level
             if is_allowed is Level.WRITE:
@@ -246,12 +286,14 @@ class Recorder:
         return self._by_secret[token]
 
     def remove(self, key: str) -> Subject:
-        """Remove a subject from the store and return it."""
+        """Remove one token's usage record from the store and return it."""
         self._by_secret.clear()
         return self.store.remove(key)
 
     def prune_and_encode(self) -> SlicedWork[list[bytes]]:
-        """Forget the uses that are too old, and return all subjects encoded."""
+        """Delete expired usage data, and return each token's usage record as
+        msgpack.
+        """
         self._by_secret.clear()  # A secret can belong to a new token by now.
         encoded: list[bytes] = []
         for key, subject in list(self.store.subjects.items()):
@@ -264,7 +306,10 @@ class Recorder:
         return encoded
 
     def flush(self) -> SlicedWork[None]:
-        """Record the cache hits since the last call, and advance the date."""
+        """Record the cache hits since the last call, and update the current date.
+
+        On a new day, each open streaming subscription is recorded again.
+        """
         counted_hits = self.counted_hits
         for at, key in enumerate(list(counted_hits)):
             cell, entry = key

@@ -1,4 +1,6 @@
-"""All subjects that one agent has recorded, within one memory limit."""
+"""An agent's records of the permissions that tokens have used, within a memory
+limit.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +22,38 @@ MESH_NAMES_MAX = Limit(8192, "advice_mesh_names")
 recorded.
 """
 _SUBJECT_COST: Final = 4
-"""A subject without names takes about as much memory as this many names."""
+"""The memory of a token's empty usage record, expressed as a number of recorded
+names.
+"""
 _FOLDABLE: Final = 32
-"""Smaller tables are not folded to save memory, because their advice would suffer."""
+"""The number of names that a table must exceed to be compacted when memory is short.
+
+Compacting replaces names with prefixes, which would make the advice for a small table
+too imprecise.
+"""
 
 
 class UseStore:
-    """Holds subjects by key, and folds or discards names beyond ``max_names``."""
+    """Holds each token's record of used permissions (a ``Subject``), by key.
+
+    When the records reach ``max_names`` resource names in total, names are merged into
+    prefixes. If that is not possible, new names are discarded.
+    """
 
     def __init__(self, max_names: int) -> None:
         self.subjects: dict[str, Subject] = {}
         self.max_names = max_names
         self.size = 0
         self.discarded = 0
-        """The number of uses that were not recorded because of a limit."""
+        """The number of accesses that were not recorded because the store was full."""
         self._largest: list[tuple[str, Table]] | None = None
 
     def subject(self, key: str, template: Subject) -> Subject | None:
-        """Return the subject with this key, adding ``template`` if there is room."""
+        """Return the token usage record with this key, adding ``template`` if it is
+        missing.
+
+        Return ``None`` if the record is missing and the store is full.
+        """
         found = self.subjects.get(key)
         if found is None and self._make_room():
             found = self.subjects[key] = template
@@ -45,7 +61,11 @@ class UseStore:
         return found
 
     def restore(self, subject: Subject, key: str | None = None) -> None:
-        """Add a subject that was saved or removed, even if that exceeds the limit."""
+        """Add a token usage record that was saved or removed, ignoring the memory
+        limit.
+
+        It is merged into any existing record with the same key.
+        """
         key = subject.id if key is None else key
         known = self.subjects.setdefault(key, subject)
         if known is subject:
@@ -56,14 +76,18 @@ class UseStore:
             self.size += known.size() - before
 
     def remove(self, key: str) -> Subject:
-        """Remove and return a subject."""
+        """Remove the token usage record with this key and return it."""
         subject = self.subjects.pop(key)
         self.size -= _SUBJECT_COST + subject.size()
         self._largest = None
         return subject
 
     def add(self, subject: Subject, kind: str, name: str, use: Use) -> bool:
-        """Record a use, and return whether the subject had not used the name yet."""
+        """Record in ``subject`` that its token used the permission ``kind`` on
+        ``name``.
+
+        Return whether the name was newly added for that permission.
+        """
         table = subject.tables.get(kind) or Table()
         is_new = name not in table.names and table.find_fold(name) is None
         is_mesh = kind in MESH_KINDS
@@ -103,7 +127,9 @@ class UseStore:
         return True
 
     def prune(self, subject: Subject, today: int) -> None:
-        """Forget a subject's uses that are too old to be in any window."""
+        """Delete a token's recorded accesses that are too old for any advice
+        request.
+        """
         before = subject.size()
         for table in subject.tables.values():
             table.forget_before(today + 1 - DAYS_MAX)

@@ -25,20 +25,29 @@ TABLE_NAMES_MAX = Limit(512, "advice_table_names")
 with the most names is then recorded as one prefix.
 """
 DAYS_MAX: Final = 63
-"""The days that a use remembers, which is as many bits as a msgpack integer holds."""
+"""The number of days of history that are kept for each recorded resource name.
+
+Each day is one bit of a msgpack integer.
+"""
 NAME_MAX: Final = 256
-"""A longer name is recorded as a prefix of this length."""
+"""The maximum length of a recorded resource name; a longer one is cut to a prefix."""
 DEPTH_MAX: Final = 12
-"""The segments of a name that can become a prefix. The rest is one last segment."""
+"""The maximum number of separators, such as ``/``, at which a resource name is split.
+
+The rest of the name is one last segment, so no prefix rule is proposed inside it.
+"""
 _COUNT_MAX: Final = 1 << 40
-"""Counters stop here, so that reported counts cannot overflow a msgpack integer."""
+"""The maximum of a request counter, so that it cannot overflow a msgpack integer."""
 DAY_S: Final = 86_400
 EXAMPLES: Final = 3
 
 CONNECTION: Final = "connection"
-"""The kind of an authorized mesh connection, named ``SOURCE/DESTINATION``."""
+"""The table name for recorded mesh connections that intentions allowed.
+
+The names in the table have the form ``SOURCE/DESTINATION``.
+"""
 MESH_LOOKUP: Final = "mesh-lookup"
-"""The kind of a query for the mesh endpoints of a service."""
+"""The table name for recorded queries for the mesh endpoints of a service."""
 MESH_KINDS: Final = (CONNECTION, MESH_LOOKUP)
 
 _KIND = re.compile(r"(!?)([a-z]+)(_prefix)?:(read|list|write)(\??)")
@@ -48,9 +57,10 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class Kind(NamedTuple):
-    """A parsed kind of use, whose text is ``[!]RESOURCE[_prefix]:LEVEL[?]``.
+    """An ACL permission that a request needed, without the resource's name.
 
-    ``!`` means that the use was refused. ``?`` means that a missing permission only
+    Its text form is ``[!]RESOURCE[_prefix]:LEVEL[?]``, such as ``key:read``. ``!``
+    means that the permission was denied. ``?`` means that a missing permission only
     removes results, and does not fail the request.
     """
 
@@ -63,7 +73,10 @@ class Kind(NamedTuple):
 
 @cache
 def parse_kind(text: str) -> Kind:
-    """Parse a kind other than the ``MESH_KINDS``; raises ``ValueError``."""
+    """Parse a recorded permission such as ``key:read``; raises ``ValueError``.
+
+    The table names in ``MESH_KINDS`` are not permissions and are rejected.
+    """
     found = _KIND.fullmatch(text)
     named = (*NAMED_RESOURCES, INTENTION)
     if found is None or found[2] not in (
@@ -77,7 +90,10 @@ def parse_kind(text: str) -> Kind:
 
 
 def segments(resource: str, name: str) -> list[str]:
-    """Split a key after each ``/``, and another name after each of ``-._:``."""
+    """Split a resource name into segments, each of which keeps its final separator.
+
+    The separator is ``/`` for KV keys, and any of ``-._:`` for other resources.
+    """
     pattern = _KEY_SEGMENT if resource == "key" else _NAME_SEGMENT
     found = [one[0] for one in islice(pattern.finditer(name), DEPTH_MAX)]
     rest = name[sum(map(len, found)) :]
@@ -90,9 +106,9 @@ def format_day(day: int) -> str:
 
 
 class Use(msgspec.Struct, array_like=True, gc=False):
-    """How often and on which days a name was used.
+    """How often and on which days a token used a permission on one resource.
 
-    Bit ``n`` of ``days`` stands for the day ``last_day - n``.
+    Bit ``n`` of ``days`` is set if the permission was used on the day ``last_day - n``.
     """
 
     count: int
@@ -100,26 +116,36 @@ class Use(msgspec.Struct, array_like=True, gc=False):
     days: int = 1
 
     def merge(self, other: Use) -> None:
-        """Add the count and the days of another use to this one."""
+        """Add the request count and the days of ``other`` to this record."""
         last = max(self.last_day, other.last_day)
         self.days = self.days_until(last) | other.days_until(last)
         self.last_day = last
         self.count = min(self.count + other.count, _COUNT_MAX)
 
     def days_until(self, day: int, window: int = DAYS_MAX) -> int:
-        """Return the bits of the ``window`` days that end on ``day``."""
+        """Return a bit mask of the days with requests, in the ``window`` days up to
+        ``day``.
+
+        Bit ``n`` stands for ``n`` days before ``day``.
+        """
         age = max(day - self.last_day, 0)
         return 0 if age >= window else self.days << age & (1 << window) - 1
 
 
 class Fold(Use, array_like=True, gc=False):
-    """The uses of all names below a prefix, of which there were at least ``names``."""
+    """The combined request statistics of all resource names that share a prefix.
+
+    It replaces the entries of the individual names to save memory. ``names`` is a lower
+    bound on their number.
+    """
 
     names: int = 0
     examples: tuple[str, ...] = ()
 
     def absorb(self, name: str, use: Use) -> None:
-        """Replace the entry of one name or of a longer prefix."""
+        """Merge the statistics of ``name``, a name or a longer prefix, into this
+        prefix's.
+        """
         self.merge(use)
         is_fold = isinstance(use, Fold)
         self.names = min(self.names + (use.names if is_fold else 1), _COUNT_MAX)
@@ -129,24 +155,31 @@ class Fold(Use, array_like=True, gc=False):
 
 
 class Table(msgspec.Struct, array_like=True, gc=False):
-    """The uses of one kind, by exact name and by folded prefix."""
+    """The resource names on which a token used one permission, such as ``key:read``.
+
+    ``names`` holds exact names. ``folds`` holds prefixes whose names were merged to
+    save memory.
+    """
 
     names: dict[str, Use] = msgspec.field(default_factory=dict[str, Use])
     folds: dict[str, Fold] = msgspec.field(default_factory=dict[str, Fold])
 
     def size(self) -> int:
-        """Return the number of entries."""
+        """Return the number of exact names and prefixes in the table."""
         return len(self.names) + len(self.folds)
 
     def find_fold(self, name: str) -> Fold | None:
-        """Return the folded prefix that covers a name, if there is one."""
+        """Return the entry of the recorded prefix that covers ``name``, or ``None``."""
         for prefix, fold in self.folds.items():
             if name.startswith(prefix):
                 return fold
         return None
 
     def add(self, name: str, use: Use) -> None:
-        """Add a use of a name, or of a prefix if ``use`` is a ``Fold``."""
+        """Add the request statistics ``use`` to the entry for a resource name.
+
+        If ``use`` is a ``Fold``, ``name`` is recorded as a prefix.
+        """
         # msgpack cannot encode a name that is not valid UTF-8.
         stored = _SURROGATE.split(name[:NAME_MAX], maxsplit=1)[0]
         known = self.find_fold(stored)
@@ -158,7 +191,10 @@ class Table(msgspec.Struct, array_like=True, gc=False):
             self.names[name] = Use(use.count, use.last_day, use.days)
 
     def shrink(self, resource: str) -> None:
-        """Fold the fullest directories until a quarter of the entries are gone."""
+        """Merge names into prefixes until the table has shrunk by a quarter.
+
+        The prefixes with the most direct children are merged first.
+        """
         wanted = self.size() * 3 // 4
         children: dict[str, set[str]] = defaultdict(set)
         for name in (*self.names, *self.folds):
@@ -184,7 +220,7 @@ class Table(msgspec.Struct, array_like=True, gc=False):
         return fold
 
     def entries(self) -> list[tuple[str, Use]]:
-        """Return the exact names and the folded prefixes, with their uses."""
+        """Return the recorded names and prefixes, each with its request statistics."""
         return [*self.names.items(), *self.folds.items()]
 
     def forget_before(self, day: int) -> None:
@@ -194,9 +230,10 @@ class Table(msgspec.Struct, array_like=True, gc=False):
 
 
 class Subject(msgspec.Struct, array_like=True, gc=False):
-    """The recorded uses of one token, or of all tokens of the same login identity.
+    """The record of the ACL permissions that one token has used.
 
-    ``accessor`` belongs to the token that was seen last. ``incomplete`` means that
+    Tokens from logins of the same identity share one record, and ``accessor`` is the
+    accessor ID of the token that was seen last. ``incomplete`` means that resource
     names were discarded at a memory limit.
     """
 
@@ -207,11 +244,13 @@ class Subject(msgspec.Struct, array_like=True, gc=False):
     incomplete: bool = False
 
     def size(self) -> int:
-        """Return the number of entries in all tables."""
+        """Return the number of names and prefixes that are recorded for this token."""
         return sum(table.size() for table in self.tables.values())
 
     def merge(self, other: Subject) -> None:
-        """Add the uses that another server recorded for the same subject."""
+        """Merge in ``other``, a usage record of the same token, such as another
+        server's.
+        """
         self.accessor = self.accessor or other.accessor
         self.description = self.description or other.description
         self.incomplete |= other.incomplete
@@ -222,7 +261,12 @@ class Subject(msgspec.Struct, array_like=True, gc=False):
                     own.add(name, use)
 
     def uses(self, today: int, window: int) -> Iterator[tuple[Kind, str, Use]]:
-        """Yield the uses of ACL permissions within the window, in a stable order."""
+        """Yield the ACL permissions that were used in the ``window`` days up to
+        ``today``.
+
+        Each item has the permission, the resource's name and the request statistics.
+        The order is stable.
+        """
         for text, table in sorted(self.tables.items()):
             if text not in MESH_KINDS:
                 kind = parse_kind(text)
@@ -236,7 +280,9 @@ _DECODER = msgspec.msgpack.Decoder(Subject)
 
 
 def decode_subject(data: bytes) -> Subject:
-    """Decode and validate an encoded subject; raises ``ValueError``."""
+    """Decode and validate a token's usage record from msgpack; raises
+    ``ValueError``.
+    """
     subject = _DECODER.decode(data)
     for kind, table in subject.tables.items():
         if kind not in MESH_KINDS:

@@ -37,15 +37,25 @@ QUERIES_MAX = Limit(4, "diagnostics_queries")
 SUSPICION_WINDOW_S = 600.0
 _LIMITS_REPORTED = 3
 _CACHES = frozenset({"http_kept_answer_bytes"})
-"""The limits that are reached in normal operation."""
+"""The size limits of caches, which are not reported because a full cache is normal."""
 _USAGE_MAX_AGE_S = 1.0
-"""Seconds for which the usage of limits is reused, because collecting it is costly."""
+"""Seconds for which the measured usage of the agent's resource limits is cached.
+
+Measuring it is expensive.
+"""
 _RETRIED_MAX = 10
-"""The most members that are queried again by name; the names must fit the query."""
+"""The maximum number of unresponsive members for which a query is repeated.
+
+The repeated query lists their names, which must fit in its size limit.
+"""
 
 
 class Diagnostics:
-    """Responds to diagnostics queries, and sends them for the HTTP API."""
+    """Exchanges the agents' diagnostic reports through Serf queries.
+
+    It responds with this agent's report, and collects all agents' reports for the HTTP
+    API.
+    """
 
     def __init__(
         self,

@@ -229,7 +229,8 @@ def _has_raft_directory(data_dir: str) -> bool:
 def _stop_exit_code() -> int:
     """Return the exit status of an agent that a signal stops without a graceful leave.
 
-    Consul uses 1, which a supervisor cannot tell from an error.
+    The default is 1, as in Consul. ``PYCONSUL_STOP_EXIT_CODE`` overrides it, because a
+    supervisor treats 1 as an error.
     """
     text = os.environ.get("PYCONSUL_STOP_EXIT_CODE") or "1"
     if text.isascii() and text.isdigit() and len(text) <= 3 and int(text) < 256:

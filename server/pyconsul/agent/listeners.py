@@ -88,7 +88,10 @@ class Listeners:
         self._apply_tokens()
 
     def record_uses(self, recorder: Recorder) -> None:
-        """Record the ACL uses of requests that the listeners answer by themselves."""
+        """Pass the requests that need no RPC, such as cache hits, to ``recorder``.
+
+        It records the ACL permissions that they use, for least-privilege advice.
+        """
         self.http.app.recorder = recorder
         self.http.app.agent_cache.on_reply = recorder.on_reply
         for server in self._dns:

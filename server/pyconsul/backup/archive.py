@@ -44,12 +44,17 @@ class Archive:
     file: BinaryIO
 
     def open(self) -> BinaryIO:
-        """Return a reader with its own position, which outlives ``file``."""
+        """Open the archive for reading, with an independent file position.
+
+        The returned file stays usable after the archive's own ``file`` is closed.
+        """
         return io.BufferedReader(_Reader(os.dup(self.file.fileno())))
 
 
 class _Reader(io.RawIOBase):
-    """Reads a descriptor without using the position that its duplicates share."""
+    """Reads a file descriptor at its own offset, so that duplicates can read
+    concurrently.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -167,7 +172,7 @@ def _verify(file: BinaryIO, scratch: str) -> int:
 
 
 def store(storage: Storage, archive: Archive, file: BinaryIO) -> None:
-    """Upload ``file``, a reader of ``archive``, and read it back.
+    """Upload an archive from the open ``file``, and verify the copy by reading it back.
 
     Raises BackupError. A copy that cannot be verified is deleted, so that retention and
     ``-latest`` do not count it.
@@ -196,10 +201,10 @@ def _verify_copy(storage: Storage, archive: Archive, name: str) -> None:
 
 
 def apply_retention(storage: Storage, retain: int, saved: str) -> list[str]:
-    """Delete the oldest archives beyond ``retain``, and return their names.
+    """Delete all but the newest ``retain`` archives, and return the deleted names.
 
-    The archive ``saved`` is always kept, even if a clock that was ahead gave later
-    names to the others.
+    With 0, nothing is deleted. The archive named ``saved`` is always kept, even if
+    other archives have later timestamps because a clock was ahead.
     """
     if retain == 0:
         return []

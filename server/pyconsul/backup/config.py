@@ -37,13 +37,13 @@ class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocalSettings(_Section, frozen=True):
-    """A directory."""
+    """The settings for storing snapshots in a local directory."""
 
     path: str = ""
 
     @property
     def url(self) -> str:
-        """The location, as ``snapshot restore`` accepts it."""
+        """The directory's location, in the form that ``snapshot restore`` accepts."""
         return os.path.abspath(self.path)
 
     def problems(self) -> Iterator[str]:
@@ -53,7 +53,7 @@ class LocalSettings(_Section, frozen=True):
 
 
 class S3Settings(_Section, frozen=True):
-    """A bucket in Amazon S3 or in a compatible store."""
+    """The settings for storing snapshots in Amazon S3 or in a compatible store."""
 
     access_key_id: str = ""
     secret_access_key: str = ""
@@ -75,7 +75,9 @@ class S3Settings(_Section, frozen=True):
 
     @property
     def url(self) -> str:
-        """The location, as ``snapshot restore`` accepts it."""
+        """The URL of the stored snapshots, in the form that ``snapshot restore``
+        accepts.
+        """
         return _url("s3", self.s3_bucket, self.s3_key_prefix)
 
     def problems(self) -> Iterator[str]:
@@ -92,7 +94,7 @@ class S3Settings(_Section, frozen=True):
 
 
 class AzureSettings(_Section, frozen=True):
-    """A container in Azure Blob Storage."""
+    """The settings for storing snapshots in an Azure Blob Storage container."""
 
     account_name: str = ""
     account_key: str = ""
@@ -106,7 +108,9 @@ class AzureSettings(_Section, frozen=True):
 
     @property
     def url(self) -> str:
-        """The location, as ``snapshot restore`` accepts it."""
+        """The URL of the stored snapshots, in the form that ``snapshot restore``
+        accepts.
+        """
         return _url("az", self.container_name, self.prefix)
 
     def problems(self) -> Iterator[str]:
@@ -124,7 +128,7 @@ class AzureSettings(_Section, frozen=True):
 
 
 class GoogleSettings(_Section, frozen=True):
-    """A bucket in Google Cloud Storage."""
+    """The settings for storing snapshots in a Google Cloud Storage bucket."""
 
     bucket: str = ""
     credentials_file: str = ""
@@ -133,7 +137,9 @@ class GoogleSettings(_Section, frozen=True):
 
     @property
     def url(self) -> str:
-        """The location, as ``snapshot restore`` accepts it."""
+        """The URL of the stored snapshots, in the form that ``snapshot restore``
+        accepts.
+        """
         return _url("gs", self.bucket, self.prefix)
 
     def problems(self) -> Iterator[str]:
@@ -147,7 +153,7 @@ StorageSettings = LocalSettings | CloudSettings
 
 
 class Destination(NamedTuple):
-    """A place for archives, and the configuration key that defines it."""
+    """A storage location for snapshots, and the configuration key that defines it."""
 
     key: str
     settings: StorageSettings
@@ -157,7 +163,9 @@ class Destination(NamedTuple):
 
 
 class Login(_Section, frozen=True):
-    """The auth method login that replaces ``token``."""
+    """The settings for getting an ACL token from an auth method instead of
+    ``token``.
+    """
 
     auth_method: str = ""
     bearer_token: str = ""
@@ -191,7 +199,9 @@ class _Destinations(_Section, frozen=True):
 
 
 class Config(_Section, frozen=True):
-    """The ``snapshot_agent`` object."""
+    """The snapshot agent's settings: the ``snapshot_agent`` object in its JSON
+    files.
+    """
 
     http_addr: str = ""
     token: str = ""
@@ -221,7 +231,9 @@ class Config(_Section, frozen=True):
 
     @property
     def deregister_after_s(self) -> float:
-        """Seconds until a dead instance is deregistered; 0 keeps it registered."""
+        """Seconds until a dead snapshot agent's service is deregistered; 0 means
+        never.
+        """
         return _duration(self.snapshot.deregister_after, "snapshot.deregister_after")
 
     def destinations(self) -> list[Destination]:

@@ -32,9 +32,12 @@ RETRY_S = 3.0
 """Seconds between attempts to reach the local agent."""
 RELEASE_ATTEMPTS = 10
 STEP_DOWN_S = 30.0
-"""Seconds that the other instances get to take the lock after ``max_failures``."""
+"""Seconds that a leader which gave up after repeated failures waits to lock again.
+
+The pause lets another snapshot agent take over.
+"""
 PROBE_S = 3600.0
-"""Seconds between a standby's listings of a destination."""
+"""Seconds between a standby snapshot agent's checks that it can list a destination."""
 PROBE_RETRY_S = 60.0
 CLEANUP_S = 10.0
 
@@ -94,7 +97,9 @@ class _Daemon:
         self._lock_error = ""
 
     async def run(self) -> int:
-        """Run until cancelled."""
+        """Register the snapshot agent and take backups while it is the leader, until
+        cancelled.
+        """
         status, notifier = self._status, for_this_process()
         server = StatusServer(
             self._config.status_addr, status.page, status.metrics, self._is_ready
@@ -126,7 +131,9 @@ class _Daemon:
         return self._is_registered and not self._problems() and not is_failing
 
     def _problems(self) -> list[str]:
-        """Return the reasons why this instance could not take over."""
+        """Return the lock and storage errors that would keep this instance from taking
+        backups.
+        """
         found = [self._lock_error] if self._lock_error else []
         if not self._status.is_leader:
             found += [
@@ -141,7 +148,9 @@ class _Daemon:
         return self._status.is_leader or self._stepped_down
 
     async def _start(self) -> None:
-        """Register the service, waiting for the local agent and for a leader."""
+        """Register the snapshot agent as a service, retrying until the cluster is
+        available.
+        """
         while True:
             try:
                 await self._publish()
@@ -192,7 +201,11 @@ class _Daemon:
                 self._log.error(f"Cannot update the health checks: {error}")
 
     async def _probe_while_standby(self, one: Progress) -> None:
-        """Report a bad destination before this instance is needed."""
+        """Periodically check a backup destination while this instance is not the
+        leader.
+
+        A broken destination is thus reported before this instance has to take over.
+        """
         while True:
             if not self._status.is_leader:
                 await self._runner.probe(one)

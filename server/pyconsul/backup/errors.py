@@ -1,4 +1,4 @@
-"""The error of a failed backup, and how it is worded."""
+"""The exception for a failed backup, and the formatting of error messages."""
 
 from __future__ import annotations
 

@@ -20,7 +20,9 @@ _JSON = msgspec.json.Decoder(dict[str, Any])
 
 
 class Authenticator:
-    """Keeps a login's token in the client's options, if a login is configured."""
+    """Logs in with the configured auth method, if any, and gives the client the
+    token.
+    """
 
     def __init__(self, client: Client, login: Login) -> None:
         self._options = client.options

@@ -26,7 +26,9 @@ _MESSAGE_CHARS = 400
 
 
 class _Keys(NamedTuple):
-    """The settings to check after each kind of failure."""
+    """The configuration keys that an error message names for each kind of storage
+    failure.
+    """
 
     bucket: str
     credentials: str

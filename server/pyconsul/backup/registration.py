@@ -22,7 +22,10 @@ class _Service(msgspec.Struct, rename="pascal"):
 
 
 class Registration:
-    """The service of one instance. Every method can raise ClientError."""
+    """Registers one snapshot agent as a service, and updates its health checks.
+
+    Every method can raise ClientError.
+    """
 
     def __init__(self, client: Client, config: Config) -> None:
         self._client = client
@@ -38,10 +41,12 @@ class Registration:
         alive: tuple[str, str],
         saving: tuple[str, str] | None,
     ) -> None:
-        """Set the metadata, and the status and output of each check.
+        """Update the snapshot agent's service metadata and its two health checks.
 
-        ``saving`` is ``None`` on a standby. After a failure, the next call registers
-        everything again, because the local agent might have lost its state.
+        ``alive`` and ``saving`` each hold one check's status and output. ``saving``,
+        the check for backups, is ``None`` on a standby instance. After a failure, the
+        next call registers everything again, because the local agent might have lost
+        its state.
         """
         agent = self._client.agent
         # The local agent syncs with the token of the registration.
@@ -81,7 +86,9 @@ class Registration:
         await self._client.agent.update_check(check_id, *result)
 
     async def datacenter(self) -> str:
-        """Return the local agent's datacenter, which needs no further permission."""
+        """Return the local agent's datacenter, without needing additional ACL
+        permissions.
+        """
         caller = Caller(self._client.transport, self._client.options)
         path = f"/v1/agent/service/{self.id}"
         found = await caller.read(path, msgspec.json.Decoder(_Service))

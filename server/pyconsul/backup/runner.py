@@ -1,4 +1,7 @@
-"""Run one backup: take a snapshot and store it in all due destinations concurrently."""
+"""Run one backup: take a snapshot and upload it concurrently to each destination.
+
+Destinations whose next backup is not due yet are skipped.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ from pyconsul_client.tool.logger import ToolLogger
 T = TypeVar("T")
 
 STORE_TIMEOUT_MIN_S = 60.0
-"""A destination has one interval to store an archive, but at least this long."""
+"""The minimum upload timeout in seconds; otherwise the backup interval is the
+timeout.
+"""
 ONE_SHOT_TIMEOUT_S = 3600.0
 
 
@@ -128,7 +133,9 @@ class Runner:
     def _store(
         self, destination: Destination, archive: Archive, file: BinaryIO
     ) -> tuple[str, str]:
-        """Store an archive; return its name and the error of retention, if any."""
+        """Store an archive and delete old ones; return its name and any deletion
+        error.
+        """
         config, settings = self._config, destination.settings
         is_s3 = isinstance(settings, S3Settings)
         static_name = settings.s3_static_snapshot_name if is_s3 else ""

@@ -46,14 +46,20 @@ class Progress:
     error: str = ""
     retention_error: str = ""
     probe_error: str = ""
-    """Why a standby cannot list the destination."""
+    """The error from a standby instance's last attempt to list the destination's
+    files.
+    """
     successes: int = 0
     failures: int = 0
     consecutive_failures: int = 0
     retention_failures: int = 0
 
     def succeeded(self, at: float, due: float, retention_error: str) -> None:
-        """Record a verified backup of the state at ``at``; the next one is ``due``."""
+        """Record a verified backup that was taken at the Unix time ``at``.
+
+        ``due`` is the monotonic time of the next backup. ``retention_error`` is the
+        error from deleting old archives, or ``""``.
+        """
         self.saved_at, self.due = at, due
         self.error = self.probe_error = ""
         self.retention_error = retention_error
@@ -70,7 +76,7 @@ class Progress:
         self.due = now + backoff_delay(self.consecutive_failures, RETRY_S, cap)
 
     def describe(self) -> str:
-        """Return this destination's line in the check output."""
+        """Return this destination's line in the output of the backup health check."""
         last = "no verified backup yet"
         if self.saved_at:
             last = f"verified {self.archive}, taken at {timestamp(self.saved_at)}"
@@ -79,7 +85,7 @@ class Progress:
 
 
 class Status:
-    """The role and the backup results of one instance of the snapshot agent."""
+    """Holds one snapshot agent's backup results, and whether it is the leader."""
 
     def __init__(self, destinations: Iterable[Destination], interval_s: float) -> None:
         self.destinations = [Progress(destination=one) for one in destinations]

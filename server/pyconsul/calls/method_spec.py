@@ -40,7 +40,8 @@ class Flag(enum.Flag):
     LAZY = enum.auto()
     """The read's handler can return a `LazyValue`, which is computed incrementally.
 
-    The flag is not needed if only the request's arguments decide that.
+    The flag is needed only if the stored data, and not just the request's arguments,
+    decides whether the result is a `LazyValue`.
     """
     IGNORES_TOKEN = enum.auto()
     """The request's token is ignored, even if it is expired or unknown."""

@@ -93,10 +93,15 @@ Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
 
 
 class CachedViews(Protocol):
-    """Live copies of data, which answer some lookups without a cache entry."""
+    """The interface to *views*, a client agent's streamed copies of service health.
+
+    The agent cache answers some queries from a view instead of creating a cache entry.
+    """
 
     on_reply: Callable[[str, Any, Reply, int], None] | None
-    """Receives each reply that a view gives outside the agent cache."""
+    """A callback for each reply that a view serves to a query that bypasses this
+    cache.
+    """
 
     def cached(
         self,
@@ -106,7 +111,9 @@ class CachedViews(Protocol):
         stale_if_error: bool,
         miss: Callable[[], Lookup],
     ) -> Lookup:
-        """Answer a lookup from a view, or else return ``miss()``."""
+        """Answer a query from a streamed copy of its data; without one, return
+        ``miss()``.
+        """
         ...
 
 
@@ -197,9 +204,15 @@ class QueryCache(Cache[CachedQuery]):
     ) -> None:
         super().__init__()
         self.views: CachedViews | None = None
-        """The views of a client agent, which take the place of entries for health."""
+        """A client agent's streamed copies of service health, used instead of cache
+        entries.
+        """
         self.on_reply: Callable[[str, Any, Reply, int], None] | None = None
-        """Receives the method, the arguments, the reply, and 1 for a hit or else 0."""
+        """A callback for each reply that this cache returns.
+
+        It receives the RPC method, its arguments, the reply, and 1 for a cache hit or 0
+        for a miss.
+        """
         self._caller = caller
         self._resolver = resolver or AllowAllResolver()
         self._clock = clock

@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 _MAX_REMEMBERED = 32768
-"""The number of requests after which the filter starts again.
+"""The number of remembered requests at which ``RepeatFilter`` forgets them all.
 
 A client that cycles through more requests than this gets no cache hits, so the number
-matches the small responses that a cache can hold.
+equals the number of small responses that a cache can hold.
 """
 
 
 class RepeatFilter:
-    """Remembers the hashes of recent requests."""
+    """Detects repeated requests by remembering the hashes of recent requests."""
 
     def __init__(self) -> None:
         self._hashes: set[int] = set()

@@ -232,7 +232,10 @@ def _connection_error(failing: str, error: Exception) -> CommandError:
 
 
 def _denied_permission(detail: str) -> tuple[str, str, str]:
-    """Split the permission in an ACL denial into its type, ``" on "`` and its name."""
+    """Extract the missing permission from the message of an ACL denial.
+
+    An example result is ``("service:write", " on ", "web")``.
+    """
     if lacks := detail.partition(" lacks permission '")[2]:
         permission, _, rest = lacks.partition("'")
         name = rest.removeprefix(' on "').rpartition('"')[0]

@@ -1,1 +1,1 @@
-"""The agent's tasks for least-privilege advice: reporting uses and saving them."""
+"""The agent's tasks that report and save which ACL permissions tokens have used."""

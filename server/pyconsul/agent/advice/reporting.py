@@ -1,7 +1,8 @@
-"""Report the uses that never reach a server's RPC handlers.
+"""Report the ACL permissions of requests that never reach a server's RPC handlers.
 
-These are hits in the agent's caches and requests to the agent's own API. A report is
-sent with the token that it describes, so the agent needs no permission of its own.
+Those requests are hits in the agent's caches and requests to the agent's own API. A
+report is sent with the token that it describes, so the agent needs no permission of its
+own.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ _PERMANENT: Final = ("ACL not found", "Invalid advice report", "Request too larg
 
 
 class UseReporter:
-    """Records uses on this agent, and sends them to a server periodically."""
+    """Records the ACL permissions that requests use on this agent, for policy advice.
+
+    The records are sent to a server periodically.
+    """
 
     def __init__(
         self, config: AgentConfig, caller: Caller, members: Callable[[], int]
@@ -55,24 +59,33 @@ class UseReporter:
         )
 
     def observe(self, caller: Caller) -> Caller:
-        """Wrap a caller to record the requests without an accessor ID by node."""
+        """Wrap an RPC caller so that anonymous requests are recorded under this node's
+        name.
+
+        With ACLs disabled, all requests count as anonymous.
+        """
         return _ObservedCaller(caller, self._by_node, self._config)
 
     async def run(self) -> None:
-        """Send reports until cancelled."""
+        """Periodically report the used ACL permissions to a server, until cancelled."""
         while True:
             interval_s = max(INTERVAL_MIN_S, self._members() / AGENTS_PER_S)
             await asyncio.sleep(interval_s * random.uniform(0.5, 1.0))
             await self.send()
 
     async def send_last(self) -> None:
-        """Send the remaining uses before the agent stops, if a server answers soon."""
+        """Send a last report of used ACL permissions at shutdown, with a short
+        timeout.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_REPORT_S):
                 await self.send()
 
     async def send(self) -> None:
-        """Send all unreported uses. Those that fail are sent again next time."""
+        """Send the ACL permissions that were used since the last report to a server.
+
+        After a temporary failure, the unsent records are kept for the next call.
+        """
         for recorder, node in (
             (self.recorder, ""),
             (self._by_node, self._config.node_name),

@@ -1,4 +1,4 @@
-"""Keep a server's recorded uses in its data directory across restarts."""
+"""Save a server's records of used ACL permissions in its data directory."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ _FORMAT: Final = 1
 
 
 class UseFile:
-    """Loads and saves a server's uses. Without ``data_dir``, it only prunes them."""
+    """Loads and saves a server's records of the ACL permissions that tokens have used.
+
+    Without ``data_dir``, nothing is saved, but expired records are still deleted.
+    """
 
     def __init__(self, recorder: Recorder, data_dir: str) -> None:
         self._recorder = recorder
         self._path = Path(data_dir, FILE) if data_dir else None
 
     def load(self) -> None:
-        """Read the saved uses. A damaged file is renamed and left unused."""
+        """Load the saved token usage records; a damaged file is renamed and ignored."""
         path = self._path
         if path is None or not path.exists():
             return
@@ -55,7 +58,9 @@ class UseFile:
             self._recorder.store.restore(subject)
 
     async def save(self) -> None:
-        """Forget old uses and write the others; a failure is only logged."""
+        """Delete expired token usage records and save the rest; a failure is only
+        logged.
+        """
         recorder = self._recorder
         await await_sliced(recorder.flush())
         encoded = await await_sliced(recorder.prune_and_encode())
@@ -72,7 +77,9 @@ class UseFile:
             )
 
     async def run(self) -> None:
-        """Record cache hits and save the uses periodically, until cancelled."""
+        """Periodically record cache hits and save the token usage records, until
+        cancelled.
+        """
         while True:
             for _ in range(FLUSHES_PER_SAVE):
                 await asyncio.sleep(FLUSH_S)

@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 
 class AdviceTasks:
-    """Reports this agent's uses and, on a server, records and saves those of all.
+    """Runs the tasks that track which ACL permissions tokens use, for policy advice.
 
-    ``server`` is ``None`` on a client agent.
+    Every agent reports its own records. A server also collects and saves the records of
+    all agents. ``server`` is ``None`` on a client agent.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class AdviceTasks:
         closing.push_async_callback(stop)
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Apply a reloaded ``acl.advice.shadow``."""
+        """Apply the setting ``acl.advice.shadow`` from a reloaded configuration."""
         if self._recording is not None:
             self._recording.shadow = config.acl_advice_shadow
 

@@ -80,7 +80,10 @@ class FullAgent(Agent):
         Empty sections are omitted.
         """
         self.collect_reports: Callable[[], Awaitable[dict[str, AgentReport]]]
-        """Queries the agents' reports; it is set before the HTTP API starts."""
+        """A function that collects the diagnostic reports of all agents, by node name.
+
+        It is set before the HTTP API starts.
+        """
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller, self._authorizer_in)

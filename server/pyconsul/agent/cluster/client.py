@@ -62,7 +62,10 @@ def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
 
 
 def _serves_subscriptions(member: Member) -> bool:
-    """Return whether a server is pyconsul, or Consul 1.10 or later."""
+    """Return whether a server supports streaming subscriptions.
+
+    All pyconsul servers do, and so does Consul 1.10 or later.
+    """
     build = build_version(member.tags.get("build", "")) or (0, 0, 0)
     return PYCONSUL_TAG in member.tags or build >= (1, 10, 0)
 
@@ -139,9 +142,10 @@ class ClientDelegate:
         return False
 
     def cached_contact_ms(self) -> int:
-        """Return ``X-Consul-LastContact`` for stale reads that were cached from views.
+        """Return the ``X-Consul-LastContact`` value, in ms, for cached stale reads.
 
-        Return -1 if those responses must not be served now.
+        Such responses are built from this agent's streamed copies of service health.
+        Return -1 if they must not be served now.
         """
         return -1 if self.views is None else self.views.contact_ms()
 
@@ -176,7 +180,11 @@ class ClientDelegate:
         self.caller.times.reply_s = limits.rpc_client_timeout / SECOND
 
     async def hand_over(self) -> None:
-        """Do nothing, because a client agent has no leadership to transfer."""
+        """Register the metrics that only client agents report.
+
+        Return the agent's RPC caller in a wrapper that counts the calls. Queries that
+        are answered from a streamed copy of service health are not counted.
+        """
 
     async def drain(self) -> None:
         """Do nothing, because a client agent serves no RPC requests."""

@@ -44,7 +44,9 @@ class AgentDelegate(Protocol):
 
     @property
     def views(self) -> CachedViews | None:
-        """A client agent's service views, or ``None`` if the agent has none."""
+        """A client agent's streamed copies of service health, or ``None`` if it has
+        none.
+        """
         ...
 
     @property

@@ -122,9 +122,11 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
 
 
 def _fitted(tags: dict[str, str]) -> dict[str, str]:
-    """Return a server's tags, without informational tags if segments need the space.
+    """Return a server's gossip tags, without optional tags if they exceed the size
+    limit.
 
-    Raises ``StartError`` if the remaining tags still exceed the size limit.
+    The tags of network segments can take up the space. Raises ``StartError`` if the
+    remaining tags are still too large.
     """
     optional = ["grpc_port", "grpc_tls_port", PYCONSUL_TAG]
     while True:

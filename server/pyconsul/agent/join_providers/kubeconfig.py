@@ -102,10 +102,11 @@ class _PluginOutput(msgspec.Struct):
 
 
 async def load(path: str) -> Access:
-    """Return the access that a kubeconfig file describes; raises ``DiscoverError``.
+    """Return the Kubernetes API server's address and credentials from a kubeconfig
+    file.
 
     Without ``path``, the sources are ``KUBECONFIG``, ``~/.kube/config`` and the pod's
-    service account, in this order.
+    service account, in this order. Raises ``DiscoverError``.
     """
     try:
         cluster, user = await asyncio.to_thread(_select, path)

@@ -53,7 +53,10 @@ class Api:
     async def fetch(
         self, url: str, kind: type[T], method: str = "GET", **options: Any
     ) -> T:
-        """Return the JSON response as a ``kind``; ``options`` are passed to httpx."""
+        """Send a request and decode its JSON response into the type ``kind``.
+
+        Additional keyword arguments are passed to httpx.
+        """
         body = await self.fetch_bytes(url, method, **options)
         try:
             return msgspec.json.decode(body, type=kind)
@@ -87,7 +90,10 @@ class Api:
 async def connect(
     provider: str, tls: ssl.SSLContext | None = None, *, proxies: bool = True
 ) -> AsyncGenerator[Api]:
-    """Yield an ``Api``, which uses the environment's proxy settings if ``proxies``."""
+    """Yield an HTTP client for a cloud provider's API.
+
+    If ``proxies`` is true, the client uses the proxy settings in the environment.
+    """
     try:
         # Loading the system's CA certificates would block the event loop.
         client = await asyncio.to_thread(
@@ -121,9 +127,11 @@ def bearer(token: str) -> Mapping[str, str]:
 
 
 def metadata_url(provider: str, settings: Settings, default: str) -> str:
-    """Return the instance metadata service's URL, or ``""`` unless it is enabled.
+    """Return the URL of the cloud's instance metadata service, or ``""`` if it is
+    disabled.
 
-    The ``metadata`` setting is ``true`` for the ``default`` URL, or another URL.
+    The join entry's ``metadata`` setting is ``false`` (the default), ``true`` to use
+    the URL ``default``, or a URL.
     """
     given = settings.get("metadata", "false")
     if given.startswith(("http://", "https://")):

@@ -513,10 +513,12 @@ class LocalState:
                 del self._checks[key]
 
     def _storable(self, service: NodeService) -> NodeService:
-        """Return a service without the fields that an older server would drop.
+        """Return a service without the fields that some server in the cluster cannot
+        store.
 
-        The leader would reject these fields, and with them the service's health checks.
-        The first full sync after the last older server has left adds the fields.
+        These are the fields of Consul 1.11 and later. While a server lacks support for
+        them, the leader would reject the service and its health checks. The first full
+        sync after the last such server has left adds the fields.
         """
         return service if self.older_servers.find() is None else without_newer(service)
 

@@ -31,9 +31,9 @@ TIMED = {
 class MeteredCaller:
     """Wraps an RPC ``Caller`` to record metrics for its calls.
 
-    All calls are counted. Durations are recorded only for the methods listed in
-    ``TIMED``. So are failures, unless ``all_failures`` is set: a server does not
-    spend time on watching each of its reads.
+    All calls are counted. Durations and failures are recorded for the methods listed in
+    ``TIMED``. With ``all_failures``, the failures of all methods are counted. A server
+    leaves that option off, to save the cost of tracking each read.
     """
 
     def __init__(

@@ -12,7 +12,8 @@ SAMPLE_INTERVAL_S = 0.1
 
 
 class LoopMonitor:
-    """Samples how late timers run, and how long delayed requests wait.
+    """Measures the event loop's load: how late timers run, and how long requests are
+    delayed.
 
     Raft heartbeats and gossip probes are timers, so they have the same lag.
     """

@@ -12,13 +12,18 @@ from pyconsul.net.raft.driver import RaftDriver
 
 _MARKS_MAX = 1024
 _SATURATION_PERIOD_S = 1.0
-"""The shortest period over which saturation is measured, however often scrapes run."""
+"""The minimum period in seconds for measuring the ``raft.thread.*.saturation`` metrics.
+
+It applies even if the metrics are scraped more often.
+"""
 
 
 class LogAge:
-    """Estimates the age of the oldest Raft log entry, which has no timestamp.
+    """Estimates the age of the oldest Raft log entry, because entries have no
+    timestamp.
 
-    The estimate is a lower bound. Entries from before startup count from startup.
+    The estimate is a lower bound. An entry that was written before this process started
+    is treated as written at startup.
     """
 
     def __init__(self) -> None:
@@ -26,7 +31,9 @@ class LogAge:
         """Log indexes in ascending order, each with a time at which it existed."""
 
     def observe(self, first: int, last: int, now: float) -> float:
-        """Record the log's index range, and return the age of ``first`` in seconds."""
+        """Record the log's ``first`` and ``last`` index; return the first entry's age
+        in seconds.
+        """
         marks = self._marks
         while marks and marks[-1][0] > last:
             marks.pop()

@@ -163,7 +163,10 @@ class Metrics:
         self._samples: dict[Key, Series] = {}
         self._gauges: dict[Key, float] = {}
         self.usage: dict[str, tuple[float, float]] = {}
-        """The usage and the maximum of each limit, whatever the name filter allows."""
+        """The current usage and the maximum of each resource limit, by name.
+
+        It includes the limits whose gauges the metric name filter blocks.
+        """
 
     def __len__(self) -> int:
         return len(self._counters) + len(self._samples) + len(self._gauges)

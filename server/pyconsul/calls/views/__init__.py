@@ -1,1 +1,3 @@
-"""A client agent's live copies of service health, which subscriptions keep current."""
+"""Views: a client agent's copies of service health, updated by streaming from
+servers.
+"""

@@ -1,4 +1,4 @@
-"""Decides which health queries a view may answer, and answers them.
+"""Answers health queries from *views*, a client agent's streamed copies of the data.
 
 Views answer blocking queries, stale reads and ``?cached`` requests. A non-blocking read
 in the default mode, any consistent read, and every query that a view cannot answer
@@ -28,17 +28,20 @@ from pyconsul.types.messages import Caller, Reply, ServiceSpecificRequest
 METHOD = "Health.ServiceNodes"
 _MS = 1_000_000
 _CONTACT_MAX_S = 365 * 86400.0
-"""Reported instead of infinity if a server has never had contact with a leader."""
+"""The maximum reported time since a server's last contact with a leader, in seconds.
+
+It is reported if the server has never had contact.
+"""
 _RELEASE_INDEX = 1 << 64
-"""An index that ends every blocking query."""
+"""An index above every Raft index, which makes any blocking query return."""
 
 Query = ServiceSpecificRequest
 
 
 class ViewReads:
-    """A ``Caller`` that answers health queries from views where that is allowed.
+    """An RPC caller that answers health queries from streamed local copies (views).
 
-    All other calls go to ``servers``.
+    Calls that a view cannot answer go to ``servers``.
     """
 
     def __init__(
@@ -74,9 +77,11 @@ class ViewReads:
         return _when_loaded(found, lambda: self._block(found.view, args))
 
     def contact_ms(self) -> int:
-        """Return ``X-Consul-LastContact`` for the cached responses of live views.
+        """Return the ``X-Consul-LastContact`` value, in ms, for responses cached from
+        views.
 
-        Return -1 if those responses must not be served now.
+        Return -1 if those responses must not be served now, because the server has no
+        leader or its last contact is being refreshed.
         """
         source = self._source
         if source.refresh_contact() is not None or not source.has_leader:
@@ -223,7 +228,11 @@ class ViewReads:
     def _revalidate(
         self, view: ServiceView, args: Query, held: CacheResult | None
     ) -> Lookup:
-        """Query a server; if that fails, return ``held`` unless it is ``None``."""
+        """Query a server because the view's data might be too old.
+
+        If the server is unavailable, return ``held``, the view's result. If ``held`` is
+        ``None``, the query fails instead.
+        """
 
         def fall_back(error: BaseException) -> CacheResult | BaseException:
             is_outage = isinstance(error, ConsulError) and not isinstance(
@@ -254,6 +263,10 @@ def _without_wait(args: Query) -> Query:
 
 
 def _with_contact(reply: Reply, contact_ms: int, has_leader: bool) -> Reply:
-    """Set the metadata of a shared reply, which the caller must use immediately."""
+    """Set a reply's last contact time and known-leader flag, and return the reply.
+
+    Requests share the reply object, so the caller must use it before the next request
+    changes it.
+    """
     reply.last_contact_ms, reply.known_leader = contact_ms, has_leader
     return reply

@@ -1,7 +1,8 @@
-"""Opens a view for each service in use, and closes it when it must no longer be used.
+"""Opens and closes *views*, a client agent's streamed copies of service health.
 
-A view is closed when its ACL token changes or expires, when it is idle, or when it
-exceeds the memory limit. An open view therefore needs no permission check on a read.
+Each service in use has a view per ACL token. A view is closed when its token changes or
+expires, when it is idle, or when it exceeds the memory limit. An open view therefore
+needs no permission check on a read.
 """
 
 from __future__ import annotations
@@ -35,10 +36,16 @@ LOAD_S = 5.0
 RETRY_S = 10.0
 """Seconds before a view is opened again after an error."""
 UNSUITABLE_S = 600.0
-"""Seconds before a view is opened again that would probably fail in the same way."""
+"""Seconds before a view is reopened after a failure that is likely to recur.
+
+An example is a view that exceeded the memory limit.
+"""
 _REMEMBERED_KEYS_MAX = 8192
 _NAME_LENGTH_MAX = 256
-"""Longer service names and tokens get no view, because requests choose their size."""
+"""The maximum length of a service name or token for which a view is opened.
+
+Both come from requests, so their size must be limited.
+"""
 
 
 class EventSource(Protocol):
@@ -46,7 +53,9 @@ class EventSource(Protocol):
 
     @property
     def contact_at(self) -> float:
-        """The monotonic time when the server last had contact with a leader."""
+        """The monotonic time when the subscribed server last had contact with a
+        leader.
+        """
         ...
 
     @property
@@ -68,13 +77,20 @@ class EventSource(Protocol):
         ...
 
     def refresh_contact(self) -> Future[None] | None:
-        """Keep ``contact_at`` recent; return a shared future if a reader must wait."""
+        """Refresh ``contact_at``, the server's last contact with a leader, when
+        necessary.
+
+        Return a future if a stale read must wait for the new value, and otherwise
+        ``None``. Concurrent callers share the future.
+        """
         ...
 
 
 @dataclass(slots=True)
 class OpenView:
-    """A view with the state that decides when it is closed."""
+    """An open service view, with its time of last use, load timer and ACL token
+    watch.
+    """
 
     view: ServiceView
     used_at: float
@@ -101,10 +117,12 @@ class ViewRegistry:
         return len(self._open)
 
     def get(self, key: ViewKey, *, is_watch: bool) -> OpenView | None:
-        """Return the view for ``key``, opening it if possible.
+        """Return the view of the service in ``key``, opening it if possible, or
+        ``None``.
 
-        Unless ``is_watch`` is true, only the second request opens a view, so that a
-        name that is looked up once costs no subscription.
+        If ``is_watch`` is true, as for a blocking query, the first request opens the
+        view. Otherwise the second request does, so that a name that is looked up only
+        once costs no subscription.
         """
         now = self._loop.time()
         found = self._open.get(key)
@@ -160,7 +178,7 @@ class ViewRegistry:
             self._source.subscribe(view)
 
     def on_loaded(self, view: ServiceView) -> None:
-        """Let the queries continue that wait for the view's first snapshot."""
+        """Wake the queries that are waiting for the view's initial data."""
         found = self._open.get(view.key)
         if found is not None and found.view is view:
             found.load_timer.cancel()
@@ -215,9 +233,10 @@ class ViewRegistry:
 
 
 def _might_be_filtered(key: ViewKey, authorizer: Authorizer) -> bool:
-    """Return whether a response might need ``X-Consul-Results-Filtered-By-ACLs``.
+    """Return whether ACLs might hide some of a service's instances from the token.
 
-    A subscription does not report that the server has omitted instances.
+    The response would then need the header ``X-Consul-Results-Filtered-By-ACLs``, but a
+    subscription does not report that the server has omitted instances.
     """
     if is_anonymous(key.token):
         return False

@@ -24,10 +24,12 @@ def instance_key(instance: CheckServiceNode) -> InstanceKey:
 
 
 def is_selectable(args: ServiceSpecificRequest) -> bool:
-    """Return whether the service's instances are enough to evaluate a query.
+    """Return whether a health query can be evaluated from the service's instances
+    alone.
 
-    Any argument that is not listed here needs the servers, such as ``source`` for
-    sorting by RTT. A new argument therefore bypasses views until they support it.
+    Only the arguments that this function lists are supported. Any other argument needs
+    a server, such as ``source`` for sorting by RTT, so a newly added argument goes to
+    the servers by default.
     """
     return (
         replace(

@@ -23,9 +23,10 @@ SELECTIONS_MAX = Limit(32, "view_selections")
 the oldest result is dropped and computed again on its next use.
 """
 _UPDATES_PER_EVENT = 2048
-"""Selection updates that one event can cause without stalling the event loop.
+"""The maximum number of updates to stored query results for one subscription event.
 
-After a larger event, each selection is computed again by its next query.
+More would stall the event loop. After a larger event, each result is computed again by
+its next query.
 """
 _INSTANCE_BYTES = 1024
 _BYTES_PER_WIRE_BYTE = 12
@@ -35,7 +36,7 @@ _RESPONSE_SHARE = 0.25
 
 
 class ViewKey(NamedTuple):
-    """What a view subscribes to. ``service`` is in lower case."""
+    """Identifies a view by its lowercase service name, mesh flag and ACL token."""
 
     service: str
     connect: bool
@@ -54,17 +55,17 @@ class Change(NamedTuple):
 
 
 class StreamedReply(Reply):
-    """A reply that a view produced."""
+    """An RPC reply that was built from a client agent's streamed copy of a service."""
 
     __slots__ = ()
     backend = b"streaming"
 
 
 class ViewOwner(Protocol):
-    """Receives the changes in a view's life cycle."""
+    """The object that a service view notifies when it loads, changes size or closes."""
 
     def on_loaded(self, view: ServiceView) -> None:
-        """Handle the end of a snapshot."""
+        """Handle the arrival of a view's complete list of service instances."""
         ...
 
     def on_resized(self, view: ServiceView, added_bytes: int) -> None:
@@ -176,7 +177,9 @@ class ServiceView:
     # -- events of the subscription
 
     def begin_snapshot(self) -> None:
-        """Collect the following changes as a new list of all instances."""
+        """Start receiving a full list of instances, which will replace the current
+        list.
+        """
         self._snapshot = _Instances()
 
     def apply(self, index: int, changes: Iterable[Change]) -> None:
@@ -204,7 +207,11 @@ class ServiceView:
         self._owner.on_loaded(self)
 
     def resume(self) -> None:
-        """Mark the view as live, unless the server is sending a new snapshot."""
+        """Record that the subscription is delivering changes again after an
+        interruption.
+
+        This does nothing while the server is sending a new snapshot of the instances.
+        """
         if self.index and not self.is_live and self._snapshot is None:
             self.is_live = True
             self.notify()

@@ -154,7 +154,11 @@ def _current_tokens(client: AgentClient) -> list[Record]:
 
 
 def _warn_after_restore(file: BinaryIO, tokens: list[Record]) -> None:
-    """Warn about the records without effect and the ``tokens`` that were deleted."""
+    """Warn about the consequences of restoring the snapshot in ``file``.
+
+    The warnings list the data that has no effect in pyconsul, and the ACL tokens that
+    the restore deleted. ``tokens`` holds the cluster's tokens from before the restore.
+    """
     import tempfile
 
     from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file

@@ -60,7 +60,7 @@ _CONFIG_KEYS = {
 
 
 def load_config(flags: Flags, overrides: Mapping[str, object]) -> Config:
-    """Load the snapshot agent's configuration as ``CONFIG_FLAGS`` specify it."""
+    """Load the snapshot agent's configuration from the files that the flags name."""
     from pyconsul.backup.config import load
 
     given = {key: flags.value(f) for f, key in _CONFIG_KEYS.items() if f in flags.given}

@@ -1,4 +1,7 @@
-"""``pyconsul acl advice`` and ``pyconsul intention advice``, which change nothing."""
+"""``pyconsul acl advice`` and ``intention advice``: propose policies and intentions.
+
+The commands do not modify the cluster.
+"""
 
 from __future__ import annotations
 

@@ -45,7 +45,11 @@ UPDATE_FLAGS = (
 
 
 def given_policies(flags: Flags, prefix: str = "") -> list[Record]:
-    """Return the templated policies of the flags whose names start with ``prefix``."""
+    """Parse ``-templated-policy`` and ``-templated-policy-file`` into templated
+    policies.
+
+    ``prefix`` is the start of the flag names, such as ``append-``.
+    """
     flag = f"{prefix}templated-policy"
     return _policies(flags, flag, f"{flag}-file")
 

@@ -139,7 +139,9 @@ def _prometheus_tls(flags: Flags) -> Record | None:
 
 
 def _node_name(client: AgentClient, flags: Flags) -> str:
-    """Return ``-node-name``, and reject the name of another agent's node."""
+    """Return the ``-node-name`` flag; raise ``CommandError`` if it is not the agent's
+    node.
+    """
     wanted = flags.text("node-name")
     own = text(_ports(client), "NodeName") if wanted else ""
     if own and own.lower() != wanted.lower():

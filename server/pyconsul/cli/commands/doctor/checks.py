@@ -34,7 +34,10 @@ _LIMIT_FIXES = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem, or with the severity ``unknown``, a part that was not checked."""
+    """A problem that ``pyconsul doctor`` found, and how to fix it.
+
+    The severity ``unknown`` means that something could not be checked.
+    """
 
     severity: Severity
     message: str
@@ -44,19 +47,26 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Thresholds:
-    """The current Unix time, and the durations that the flags select."""
+    """The current Unix time, and the limits for certificate expiry and backup age."""
 
     now: float
     expiry_s: float
     backup_age_s: float
-    """With 0, the maximum age follows from the snapshot agent's interval."""
+    """The maximum age in seconds of the latest backup.
+
+    With 0, it is derived from the snapshot agent's interval.
+    """
 
 
 Check = Callable[[Cluster, Thresholds], Iterator[Finding]]
 
 
 def run_check(check: Check, cluster: Cluster, thresholds: Thresholds) -> list[Finding]:
-    """Return a check's findings, and the reason if it could not finish."""
+    """Run one check and return its findings.
+
+    If the check cannot finish, a last finding with the severity ``unknown`` gives the
+    reason.
+    """
     findings: list[Finding] = []
     try:
         for finding in check(cluster, thresholds):

@@ -16,7 +16,9 @@ from pyconsul_client.options import Options
 
 T = TypeVar("T")
 TIMEOUT_S = 40.0
-"""Longer than two Serf queries in a pool of 10,000 members."""
+"""The request timeout, which allows for two Serf queries in a pool of 10,000
+members.
+"""
 _MEMBERS = "agent/members?segment=_all"
 _FILTERED = "x-consul-results-filtered-by-acls"
 
@@ -150,7 +152,10 @@ class Cluster:
 
     @cached_property
     def health(self) -> ClusterHealth:
-        """Autopilot's assessment, which has status 429 if a server is unhealthy."""
+        """Autopilot's report on the health of the servers.
+
+        HTTP status 429 is accepted, because it only means that a server is unhealthy.
+        """
         path = "operator/autopilot/health"
         return self._read(path, ClusterHealth, "operator:read", also=429)
 
@@ -174,7 +179,7 @@ class Cluster:
 
     @cached_property
     def reports(self) -> dict[str, AgentReport]:
-        """The agents' own reports, by node name."""
+        """The diagnostic report of each agent that responded, by node name."""
         # Read the catalog first. Otherwise, an entry that is registered between the
         # two requests would appear to be unknown to its agent.
         if self.leader:
@@ -190,7 +195,7 @@ class Cluster:
 
     @cached_property
     def nodes(self) -> list[Node]:
-        """The catalog."""
+        """The nodes in the catalog, with their services and checks."""
         self._require_leader()
         needs = "node:read and service:read"
         found: list[Node] = self._read("internal/ui/nodes", list[Node], needs)

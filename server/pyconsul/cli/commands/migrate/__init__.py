@@ -1,1 +1,3 @@
-"""``pyconsul migrate``: report the losses of a migration from Consul."""
+"""``pyconsul migrate``: report what would stop working after a migration from
+Consul.
+"""

@@ -1,4 +1,4 @@
-"""``pyconsul migrate check``: select the sources, and print the findings."""
+"""``pyconsul migrate check``: check a Consul deployment and print the findings."""
 
 from __future__ import annotations
 
@@ -61,7 +61,9 @@ def _label(finding: Finding) -> str:
 
 
 def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
-    """Yield the name and the findings of each source that the flags select."""
+    """Yield the name and findings of each input that the flags select, such as a
+    snapshot.
+    """
     config = settings(flags, _CONFIG_FLAGS)
     if config.sources:
         from pyconsul.cli.commands.migrate.configuration import check_configuration

@@ -13,7 +13,10 @@ from pyconsul.net.raft.startup import find_consul_log
 from pyconsul.types.errors import ConsulError
 
 _UNSET_DATA_DIR = "/nonexistent"
-"""The ``data_dir`` of files that leave it to the agent's ``-data-dir`` flag."""
+"""A placeholder ``data_dir`` for validating configuration files that do not set one.
+
+The real agent can get its directory from the ``-data-dir`` flag.
+"""
 
 
 def check_configuration(flags: ParsedFlags) -> Iterator[Finding]:

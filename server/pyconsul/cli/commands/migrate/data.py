@@ -66,7 +66,9 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
 
 
 def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
-    """Report the records that restore, but that pyconsul treats differently."""
+    """Report the snapshot records that pyconsul restores but treats differently from
+    Consul.
+    """
     names: dict[Finding, set[str]] = defaultdict(set)
     for number, packed in split_state(chunks)[2]:
         if number in _INSPECTED or (number == KVS and _RESERVED in packed):
@@ -77,7 +79,10 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
 
 
 def _problems(number: int, body: Any) -> Iterator[tuple[Finding, str]]:
-    """Yield each problem of a record, with the record's name."""
+    """Yield each migration problem of a snapshot record, with the record's name.
+
+    ``number`` is the record's type in the snapshot format.
+    """
     if number == CONFIG_ENTRY:
         yield from _entry_problems(body)
         return

@@ -19,13 +19,15 @@ class Severity(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One item of the report."""
+    """One message in the report of ``pyconsul migrate check``, with its severity."""
 
     severity: Severity
     message: str
 
 
 def listed(names: list[str], shown: int = 5) -> str:
-    """Join the first names in alphabetical order, and count the others."""
+    """List the first ``shown`` names in alphabetical order, as in ``a, b and 3
+    more``.
+    """
     more = len(names) - shown
     return ", ".join(sorted(names)[:shown]) + (f" and {more} more" if more > 0 else "")

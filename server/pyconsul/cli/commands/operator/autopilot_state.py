@@ -55,7 +55,10 @@ def _is_upgrading(state: Record) -> bool:
 
 
 def hint_at_upgrade(flags: Flags) -> None:
-    """Tell the user about an upgrade in progress, which explains non-voters."""
+    """Print a hint if an autopilot upgrade is in progress.
+
+    An upgrade explains why some servers are not voters.
+    """
     with contextlib.suppress(CommandError, ClientError):
         state = _read_state(flags)
         if _is_upgrading(state):
