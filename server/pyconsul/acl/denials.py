@@ -63,10 +63,11 @@ def _field(record: object, name: str) -> object:
 def denial_text(
     authz: Authorizer, requested: Collection[str] = (), subject: str = "token"
 ) -> str:
-    """Describe the permission that ``authz`` last denied.
+    """Return the error message for the permission that ``authz`` last denied.
 
-    The resource's name is included only if the token can read the resource, or the name
-    is among the ``requested`` names, which the client sent itself.
+    ``subject`` is the text that identifies the token in the message. ``requested``
+    holds the resource names that the client sent. The message names the resource only
+    if the client sent that name or the token may read the resource.
     """
     missing = authz.last_denied
     if missing is None:

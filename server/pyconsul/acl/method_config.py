@@ -13,10 +13,11 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
-    """Decode a ``Config`` map as the struct type ``kind``; raises ``ConsulError``.
+    """Decode an auth method's ``Config`` map into the struct type ``kind``.
 
-    Like Consul, this matches field names case-insensitively and accepts a string as a
-    one-element list. Auth methods created in Consul can rely on both.
+    As in Consul, field names are case-insensitive, and a string is accepted in place of
+    a one-element list. Auth methods that were created in Consul might depend on these
+    two rules. Raises ``ConsulError`` if the map is invalid.
     """
     fields = {one.encode_name.lower(): one for one in msgspec.structs.fields(kind)}
     known: dict[str, Any] = {}

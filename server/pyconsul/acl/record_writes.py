@@ -1,12 +1,12 @@
 """ACL checks for writes, with one method per type of record.
 
-The agent API, the catalog endpoints and transactions all use these methods. The *owner*
-of a record is the name that ACL rules protect it under, such as the service name of an
-instance.
+The agent API, the catalog endpoints and transactions all use these methods. Each record
+has an *owner*, which is the name that the token needs write permission for. For
+example, the instance ``web-1`` of the service ``web`` has the owner ``web``.
 
 A write needs permission for the new record and for every record that it can replace.
-Names and IDs are case-insensitive, so the replaced record can have a different owner
-than the request suggests. See ``docs/design/calls.md``.
+Names and IDs are case-insensitive. Registering ``WEB-1`` therefore replaces ``web-1``,
+which might belong to a different service. See ``docs/design/calls.md``.
 """
 
 from __future__ import annotations
@@ -87,29 +87,31 @@ For example, a service instance maps to its new service name. The keys are in lo
 
 
 class Owners(Protocol):
-    """An interface that finds the name under which ACL rules protect a stored record.
+    """An interface that looks up which name to check in ACL rules for a record.
 
-    For example, a service instance is protected under its service name. A token needs
-    write permission for that name to overwrite the record.
+    For example, the instance ``web-1`` might belong to the service ``web``. A token
+    then needs ``service:write`` on ``web`` to overwrite that instance.
     """
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the names under which ACL rules protect the record ``key``.
+        """Return the names that a token needs write permission for to change a record.
 
-        An example is the service name of a service instance. There can be several
-        names, because writes that are not yet committed might change the record before
-        a new write is applied.
+        For example, if ``key`` identifies the instance ``web-1`` of the service
+        ``web``, the result holds ``web``. There can be several names, because an
+        uncommitted write might first give the instance a different service name.
         """
         ...
 
 
 class RecordWrites:
-    """Checks whether an ACL token permits each write of one request.
+    """Checks whether an ACL token permits each write in one request.
 
-    The writes are checked in order. The attribute ``claims`` collects the records that
-    the request writes, so that the check of each write accounts for the earlier writes.
-    After a method returns false, ``Authorizer.last_denied`` has the missing permission,
-    unless the write refers to a record that does not exist.
+    Call the methods in the order of the writes. The attribute ``claims`` remembers the
+    records that the request has written so far, so that later checks take them into
+    account.
+
+    When a method returns false, ``Authorizer.last_denied`` normally holds the missing
+    permission. The exception is a write that refers to a nonexistent record.
     """
 
     __slots__ = ("_authz", "_stored", "claims")
@@ -177,8 +179,9 @@ class RecordWrites:
     def service(self, node: str, service_id: str, *, must_exist: bool = True) -> bool:
         """Return whether the token may change or delete a stored service instance.
 
-        If the instance does not exist, the result is true only if ``must_exist`` is
-        false or the token has all permissions.
+        If the instance does not exist, ``must_exist`` decides. With
+        ``must_exist=False``, any token is allowed. Otherwise only a token with all
+        permissions is allowed.
         """
         names = self._owners(RecordKind.SERVICE, service_id, node)
         if must_exist and not names:
@@ -213,10 +216,10 @@ class RecordWrites:
         return self.service(node, service_id) if service_id else self.node(node)
 
     def check(self, node: str, check_id: str, *, must_exist: bool = True) -> bool:
-        """Return whether the token may update or delete a stored check.
+        """Return whether the token may update or delete a stored health check.
 
-        If the check does not exist, the result is true only if ``must_exist`` is false
-        or the token has all permissions.
+        If the check does not exist, ``must_exist`` decides. With ``must_exist=False``,
+        any token is allowed. Otherwise only a token with all permissions is allowed.
         """
         service_ids = self._owners(RecordKind.CHECK, check_id, node)
         if must_exist and not service_ids:
@@ -235,11 +238,13 @@ class RecordWrites:
         return allowed
 
     def _reserved_check_id(self, node: str, check_id: str) -> bool:
-        """Return whether the token may use a check ID that has a special meaning.
+        """Return whether the token may register a health check with the ID
+        ``check_id``.
 
-        Some IDs affect the whole node or put another service in maintenance mode. For
-        example, the leader deletes a node that has a ``serfHealth`` check and is not a
-        gossip member.
+        Most IDs need no additional permission. A service maintenance ID needs write
+        permission for the service that it names. An ID that affects the whole node
+        needs ``node:write``. An example is ``serfHealth``: the leader deletes a node
+        that has this check and is not a gossip member.
         """
         folded = check_id.lower()
         if folded.startswith(_SERVICE_MAINTENANCE):
@@ -273,9 +278,9 @@ class RecordWrites:
 
 
 def query_owners(query: PreparedQuery) -> tuple[str, ...]:
-    """Return the names that ACL ``query`` rules must permit for a prepared query.
+    """Return the names to check against ACL ``query`` rules for a prepared query.
 
-    The tuple normally holds the query's name. It is empty for an unnamed query that is
-    not a template, because any client that knows such a query's ID may access it.
+    The tuple normally holds the query's name. It is empty if the query has no name and
+    is not a template. Any client that knows the ID of an unnamed query may access it.
     """
     return (query.name,) if query.name or query.template.type else ()

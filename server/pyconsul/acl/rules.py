@@ -74,7 +74,10 @@ def parse(text: str) -> tuple[Rule, ...]:
 
 
 def parse_uncached(text: str) -> tuple[Rule, ...]:
-    """Parse rules like ``parse``, but keep them out of the cache of policies."""
+    """Parse the rules of an ACL policy without caching the result.
+
+    Raises ``ConsulError`` if the rules are invalid.
+    """
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError as error:
@@ -115,7 +118,10 @@ def check_enforceable(text: str) -> None:
 
 
 def tenancy_blocks(text: str) -> dict[str, Any]:
-    """Return a policy's namespace and partition blocks; invalid rules have none."""
+    """Return the namespace and partition blocks in an ACL policy's rules.
+
+    The result is empty if ``text`` is not valid HCL.
+    """
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError:

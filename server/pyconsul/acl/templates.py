@@ -182,7 +182,11 @@ def find_template(name: str) -> PolicyTemplate:
 def templated_policy(
     template: str, variable: str = "", datacenters: list[str] | None = None
 ) -> ACLTemplatedPolicy:
-    """Return a templated policy that uses the template named ``template``."""
+    """Return an ACL templated policy that refers to the template named ``template``.
+
+    ``variable``, if it is not empty, is the value of the template's ``Name`` variable.
+    ``datacenters`` limits the datacenters in which the policy applies.
+    """
     variables = ACLTemplatedPolicyVariables(name=variable) if variable else None
     return ACLTemplatedPolicy(
         template_name=template, template_variables=variables, datacenters=datacenters

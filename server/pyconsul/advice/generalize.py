@@ -77,8 +77,9 @@ def generalize(
 ) -> SlicedWork[list[Proposal]]:
     """Propose ACL rules that together allow all the recorded accesses in ``uses``.
 
-    The rules' statistics cover the ``window`` days that end ``today``. ``existing``
-    lists the names in the cluster, which shows what else a prefix rule would allow.
+    Each rule's usage statistics cover the last ``window`` days up to the day ``today``.
+    ``existing`` lists the resource names that exist in the cluster. It is used to find
+    the unused names that a prefix rule would also allow.
     """
     groups: dict[tuple[str, Level], list[Proposal]] = {}
     for kind, name, use in uses:

@@ -18,13 +18,14 @@ Pair = tuple[str, str]
 def propose_intentions(
     declared: Iterable[Pair], subjects: Iterable[Subject], today: int, window: int
 ) -> SlicedWork[list[IntentionAdvice]]:
-    """Propose an ``allow`` intention for each known service pair, and a final ``deny``.
+    """Propose an ``allow`` intention for each pair of services that communicate.
 
-    A (source, destination) pair is known if it is in ``declared``, the proxies'
-    upstreams, or if ``subjects`` records an authorized connection for it in the last
-    ``window`` days. A service discovery query is only additional evidence for a known
-    pair, because any token that may read a service can look it up. The result is empty
-    if no pair is known.
+    The pairs come from two sources. ``declared`` holds the upstreams that proxies
+    declare. ``subjects`` holds token usage records, which show the connections that
+    were authorized in the last ``window`` days. A service discovery query alone does
+    not add a pair, because any token that may read a service can look it up.
+
+    The list ends with a ``deny`` intention. If there are no pairs, it is empty.
     """
     authorized: dict[Pair, int] = {}
     lookups: dict[str, list[tuple[int, Table]]] = defaultdict(list)

@@ -1,13 +1,15 @@
 """A table of the ACL permissions that requests to certain RPC methods need.
 
-By default, least-privilege advice records the ACL checks that a handler makes. That
-gives the wrong permissions if the handler filters a list, because it checks every row.
-It also does if the handler skips its checks for a management token or tries several
-alternatives. Those methods are listed here, and so are the frequently called methods,
-for which recording each check would be too slow.
+Least-privilege advice normally learns a request's permissions by recording the ACL
+checks that its handler makes. This table is used instead for these handlers:
 
-The ``state`` argument of the functions is the state store. It is ``None`` on a client
-agent, which records only the resources that the request names.
+- Handlers that filter a list, because they check every row.
+- Handlers that skip their checks for a management token.
+- Handlers that try several alternative permissions.
+- Frequently called handlers, for which recording each check would be too slow.
+
+The functions take the state store as ``state``. On a client agent, ``state`` is
+``None``, and only the resources that the request names are recorded.
 """
 
 from __future__ import annotations
@@ -350,9 +352,10 @@ _WITH_KEY_LIST_POLICY: Final[dict[str, Derive]] = {
 
 
 def needs_table(*, key_list_policy: bool) -> dict[str, Derive]:
-    """Return, by RPC method, the function that lists the permissions a request needs.
+    """Return a dict that maps RPC method names to functions.
 
-    With ``key_list_policy`` (``acl.enable_key_list_policy``), listing keys needs
-    ``list`` access.
+    Each function takes a request and lists the ACL permissions that it needs.
+    ``key_list_policy`` is the setting ``acl.enable_key_list_policy``. If it is true,
+    listing KV keys needs ``list`` access.
     """
     return NEEDS | _WITH_KEY_LIST_POLICY if key_list_policy else NEEDS

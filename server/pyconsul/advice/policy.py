@@ -1,11 +1,14 @@
-"""Build an ACL policy from proposed rules, and test policies against recorded requests.
+"""Build an ACL policy from proposed rules, and test it against recorded requests.
 
-Two properties of ACL rules shape this module. First, the most specific rule wins
-regardless of its level, so a ``read`` rule below a ``write`` prefix would remove
-access. Second, a prefix can cover names that the token may not access today, but a
-proposed policy must never grant more than the token has. The module therefore computes
-the wanted access level at every name where a rule starts, and emits a rule wherever
-that level differs from the level of the enclosing prefix.
+The proposed rules cannot be copied directly into a policy, for two reasons:
+
+- The most specific ACL rule wins. A ``read`` rule for ``app/x`` would therefore remove
+  the access that a ``write`` rule for the prefix ``app/`` grants.
+- A prefix can cover names that the token may not access. A proposed policy must never
+  grant more than the token already has.
+
+This module therefore computes the intended access level for each rule's name or prefix.
+It emits a rule only if that level differs from the enclosing prefix's.
 """
 
 from __future__ import annotations
@@ -294,9 +297,11 @@ def failing_uses(
 
 
 def as_recorded_use(kind: Kind, name: str, use: Use) -> RecordedUse:
-    """Convert the record of a token's access to a resource into its API form.
+    """Convert one recorded access to a resource into a ``RecordedUse`` for the API.
 
-    The result says whether a denial would fail the request or only filter its results.
+    ``kind`` is the ACL permission, ``name`` is the resource's name, and ``use`` holds
+    the request statistics. The result's ``effect`` says what happens without the
+    permission: the request is ``refused``, or its results are ``filtered``.
     """
     return RecordedUse(
         resource=kind.resource,

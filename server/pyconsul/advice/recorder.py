@@ -1,8 +1,9 @@
 """Record the ACL permissions that requests use, including cached requests.
 
-A cache hit runs no handler, so it is not recorded when it happens. Instead, a cacheable
-reply carries a ``HitCell``. A cache entry subscribes to that object along with the
-reply's change notifications, and the recorder reads the entry's hit counter later.
+A cache hit runs no RPC handler, so it is counted afterwards. Each cacheable reply
+carries a ``HitCell``, which lists the permissions that the request needed. The cache
+entry for the reply subscribes to the ``HitCell``. The recorder can then find the cache
+entry and read its hit counter.
 """
 
 from __future__ import annotations
@@ -45,11 +46,12 @@ _ATTRIBUTED: Final = frozenset(
 
 
 class HitCell:
-    """Links a cached reply to the ACL permissions that each of its cache hits uses.
+    """Holds the ACL permissions of a cached reply, so that cache hits can be recorded.
 
-    It has the interface of a change notification (``Cell``), so cache entries subscribe
-    to it, but it never reports a change. The recorder counts the hits of the subscribed
-    entries.
+    The object is attached to the reply as if it were a change notification (``Cell``),
+    although it never reports a change. Each cache entry that stores the reply therefore
+    subscribes to it. The recorder then counts that entry's hits as uses of the
+    permissions.
     """
 
     __slots__ = ("authz", "needs", "recorder", "token")
@@ -63,7 +65,11 @@ class HitCell:
         self.authz = authz
 
     def subscribe(self, waiter: Any) -> None:
-        """Start counting the hits of ``waiter``, if it is a cache entry."""
+        """Start counting the hits of the cache entry ``waiter`` as uses of ACL
+        permissions.
+
+        A subscriber that is not a cache entry is ignored.
+        """
         if isinstance(waiter, CacheEntry):
             self.recorder.counted_hits[self, waiter] = waiter.hits
 
@@ -153,11 +159,14 @@ class Recorder:
         needs: Sequence[Need],
         authz: Authorizer,
     ) -> tuple[str, Sequence[Need], Authorizer]:
-        """Return the token, permissions and authorizer under which to record a request.
+        """Decide which token and permissions to record for a request.
 
-        A prepared query that has its own token is recorded under that token. A
-        deregistration is recorded as ``node:write`` if the token already uses that
-        permission on the node, or lacks the permissions in ``needs``.
+        Return ``(token, needs, authz)``, normally unchanged. There are two exceptions:
+
+        - A prepared query that stores its own token is recorded under the stored token.
+        - A deregistration can be recorded as ``node:write`` instead of ``needs``. This
+          happens if the token already uses ``node:write`` on the node, or lacks
+          ``needs``.
         """
         if method != "Catalog.Deregister":
             acting = acting_token(args, self._state)
@@ -172,7 +181,11 @@ class Recorder:
         return token, needs, authz
 
     def trace(self, token: str, authz: Authorizer, handle: Callable[[], T]) -> T:
-        """Call ``handle`` and record every permission that it checks."""
+        """Call the function ``handle``, and record the ACL permissions that it checks.
+
+        The checks are observed on the authorizer ``authz`` and recorded as uses by
+        ``token``. Return the result of ``handle``.
+        """
         checks: list[tuple[str, Level, str]] = []
         outer, authz.trace = authz.trace, checks
         try:
@@ -189,9 +202,10 @@ class Recorder:
         return result
 
     def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
-        """Return an object that records the ACL permissions of a read on demand.
+        """Return a ``HitCell`` that holds the ACL permissions that an RPC read needs.
 
-        It is for reads whose RPC handler does not run, such as cache hits.
+        Call its ``record`` method to count reads that ran no RPC handler, such as cache
+        hits.
         """
         derive = self._needs.get(method)
         needs = derive(args, self._state) if derive else ()
@@ -209,10 +223,11 @@ class Recorder:
         return cell
 
     def on_reply(self, method: str, args: Any, reply: Reply, hits: int) -> None:
-        """Record the ACL permissions of ``hits`` requests that the agent cache served.
+        """Record the ACL permissions that a reply from the agent cache needs.
 
-        A cacheable ``reply`` also gets a ``HitCell``, which counts the hits of cached
-        responses that are built from the reply.
+        ``hits`` is the number of requests to count now. If ``reply`` is cacheable, a
+        ``HitCell`` is attached to it, so that later hits on responses that are built
+        from it are also counted.
         """
         cells = reply.cells
         cell = cells[-1] if cells else None
@@ -255,12 +270,15 @@ class Recorder:
     def add(
         self, subject: Subject, authz: Authorizer, kind: str, name: str, use: Use
     ) -> None:
-        """Record in ``subject`` that its token needed the permission ``kind`` on
-        ``name``.
+        """Record that a token needed the permission ``kind`` on the resource ``name``.
 
-        ``use`` gives the number of requests and their days. If ``authz`` does not grant
-        the permission, it is recorded as denied. A mesh connection or mesh lookup that
-        the token may not report is ignored.
+        ``subject`` is the token's usage record, and ``authz`` is its authorizer.
+        ``use`` holds the number of requests and their days. A permission that the token
+        lacks is recorded as denied.
+
+        ``kind`` can also stand for a mesh connection or a mesh lookup. A connection is
+        ignored unless the token may write the destination service. A lookup is ignored
+        unless the token may read the service.
         """
         if kind == CONNECTION:
             is_allowed = authz.decide("service", name.partition("/")[2]).level

@@ -49,10 +49,10 @@ class UseStore:
         self._largest: list[tuple[str, Table]] | None = None
 
     def subject(self, key: str, template: Subject) -> Subject | None:
-        """Return the token usage record with this key, adding ``template`` if it is
-        missing.
+        """Return the token usage record with this key, creating it if necessary.
 
-        Return ``None`` if the record is missing and the store is full.
+        ``template`` is stored as the new record if none exists. Return ``None`` if
+        there is no record and the store has no space for one.
         """
         found = self.subjects.get(key)
         if found is None and self._make_room():

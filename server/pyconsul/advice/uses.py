@@ -143,8 +143,9 @@ class Fold(Use, array_like=True, gc=False):
     examples: tuple[str, ...] = ()
 
     def absorb(self, name: str, use: Use) -> None:
-        """Merge the statistics of ``name``, a name or a longer prefix, into this
-        prefix's.
+        """Add the request statistics ``use`` to the totals of this prefix.
+
+        ``name`` is the resource name or the longer prefix that ``use`` belongs to.
         """
         self.merge(use)
         is_fold = isinstance(use, Fold)
@@ -169,16 +170,22 @@ class Table(msgspec.Struct, array_like=True, gc=False):
         return len(self.names) + len(self.folds)
 
     def find_fold(self, name: str) -> Fold | None:
-        """Return the entry of the recorded prefix that covers ``name``, or ``None``."""
+        """Return the request statistics of the recorded prefix that ``name`` starts
+        with.
+
+        Return ``None`` if no recorded prefix matches.
+        """
         for prefix, fold in self.folds.items():
             if name.startswith(prefix):
                 return fold
         return None
 
     def add(self, name: str, use: Use) -> None:
-        """Add the request statistics ``use`` to the entry for a resource name.
+        """Add the request statistics ``use`` to those recorded for the resource
+        ``name``.
 
-        If ``use`` is a ``Fold``, ``name`` is recorded as a prefix.
+        If ``use`` is a ``Fold``, which holds the totals for a prefix, ``name`` is
+        recorded as a prefix.
         """
         # msgpack cannot encode a name that is not valid UTF-8.
         stored = _SURROGATE.split(name[:NAME_MAX], maxsplit=1)[0]

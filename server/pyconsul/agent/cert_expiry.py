@@ -34,10 +34,11 @@ class CertExpiryMonitor:
         clock: Callable[[], float] = time.time,
         made: Callable[[], float] = float,
     ) -> None:
-        """Create the monitor.
+        """Create the monitor for the expiry of the agent's TLS certificates.
 
-        ``made`` returns the expiry time of the auto-encrypt certificate in Unix
-        seconds, or 0 if there is none.
+        The arguments are functions. ``config`` returns the current configuration, and
+        ``clock`` returns the Unix time. ``made`` returns the Unix time when the
+        auto-encrypt certificate expires, or 0 if there is no such certificate.
         """
         self._config = config
         self._clock = clock

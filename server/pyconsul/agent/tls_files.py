@@ -256,7 +256,10 @@ def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:
 
 
 def warn_of_tls(config: AgentConfig, tls: AgentTls) -> None:
-    """Log a warning for each TLS setting that makes a port reject connections."""
+    """Log a warning for each TLS misconfiguration that causes rejected connections.
+
+    An example is an HTTPS port without a certificate.
+    """
     has_any = tls_files(config, "https").cert_file or tls.given.certificate
     if config.ports.https > 0 and not has_any:
         log.warning("HTTPS rejects all connections: set cert_file and key_file")

@@ -52,8 +52,10 @@ class Archive:
 
 
 class _Reader(io.RawIOBase):
-    """Reads a file descriptor at its own offset, so that duplicates can read
-    concurrently.
+    """A binary reader for a file descriptor that keeps its own file position.
+
+    Duplicated descriptors normally share one position. With this class, several readers
+    can read the same file concurrently.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -187,9 +189,10 @@ def store(storage: Storage, archive: Archive, file: BinaryIO) -> None:
 
 
 def overwrite(storage: Storage, archive: Archive, file: BinaryIO, name: str) -> None:
-    """Replace the file ``name`` with ``archive``, and read it back.
+    """Upload a snapshot archive from ``file`` under ``name``, replacing any old file.
 
-    Call ``store`` first, so that a verified copy remains if this raises BackupError.
+    The upload is verified by reading it back, and a failure raises BackupError. Call
+    ``store`` first, so that a verified copy exists even if this upload fails.
     """
     storage.put(name, file)
     _verify_copy(storage, archive, name)
@@ -203,8 +206,9 @@ def _verify_copy(storage: Storage, archive: Archive, name: str) -> None:
 def apply_retention(storage: Storage, retain: int, saved: str) -> list[str]:
     """Delete all but the newest ``retain`` archives, and return the deleted names.
 
-    With 0, nothing is deleted. The archive named ``saved`` is always kept, even if
-    other archives have later timestamps because a clock was ahead.
+    If ``retain`` is 0, nothing is deleted. ``saved`` is the name of the archive that
+    was just stored. It is always kept, even if a wrong clock gave older archives later
+    timestamps.
     """
     if retain == 0:
         return []

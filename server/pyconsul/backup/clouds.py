@@ -203,7 +203,12 @@ def _azure(settings: AzureSettings, instance_metadata: bool) -> AzureStore:
 
 
 def _azure_credentials(settings: AzureSettings, instance_metadata: bool) -> AzureConfig:
-    """Choose one credential type, so that obstore does not search for another."""
+    """Return the Azure credentials from ``settings`` or from environment variables.
+
+    The result names one credential type explicitly, so that the obstore library does
+    not search for credentials itself. A managed identity is used only if
+    ``instance_metadata`` is true. Raises BackupError if there are no credentials.
+    """
     client = settings.service_principal_id or _env("AZURE_CLIENT_ID")
     tenant = settings.tenant_id or _env("AZURE_TENANT_ID")
     secret = settings.service_principal_secret or _env("AZURE_CLIENT_SECRET")
@@ -276,5 +281,8 @@ def _with_scheme(endpoint: str) -> str:
 
 
 def _env(*names: str) -> str:
-    """Return the value of the first of the environment variables that is not empty."""
+    """Return the first non-empty value among the environment variables ``names``.
+
+    Return ``""`` if all of them are unset or empty.
+    """
     return next(filter(None, map(os.environ.get, names)), "")

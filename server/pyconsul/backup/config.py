@@ -163,8 +163,9 @@ class Destination(NamedTuple):
 
 
 class Login(_Section, frozen=True):
-    """The settings for getting an ACL token from an auth method instead of
-    ``token``.
+    """The settings with which the snapshot agent logs in through an ACL auth method.
+
+    A login is an alternative to configuring an ACL token in the ``token`` setting.
     """
 
     auth_method: str = ""

@@ -244,10 +244,11 @@ class _Daemon:
             self._stepped_down = False
 
     async def _release(self, session: str) -> None:
-        """Free a lock that was lost through an expired token or an agent restart.
+        """Release the snapshot agent's leader lock and destroy its ``session``.
 
-        Otherwise, no instance could take over before the session and the lock delay
-        had expired.
+        This is needed after an expired ACL token or a restart of the local agent has
+        interrupted this instance's leadership. Otherwise, a standby instance could take
+        over only after the session and the lock delay had expired.
         """
         mutex = Mutex(self._client.kv, self._config.snapshot.lock_key)
         for _ in range(RELEASE_ATTEMPTS):

@@ -76,7 +76,10 @@ def _cipher(key: bytes, salt: bytes) -> AESGCM:
 
 
 def _segments(source: BinaryIO, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield each segment's nonce and data. Only the last is shorter than ``size``."""
+    """Read ``source`` in segments of ``size`` bytes, and yield (nonce, data) for each.
+
+    Only the last segment is shorter than ``size``, and it can be empty.
+    """
     for number in count():
         segment = source.read(size)
         is_last = len(segment) < size

@@ -63,7 +63,10 @@ class Authenticator:
             await asyncio.sleep(_POLL_S)
 
     async def log_out(self) -> None:
-        """Delete the login's token, if the cluster is reachable."""
+        """Log out, which deletes the ACL token that the login created.
+
+        Errors, such as an unreachable cluster, are ignored.
+        """
         if self._has_token:
             with contextlib.suppress(ClientError):
                 await self._caller.send("POST", "/v1/acl/logout")

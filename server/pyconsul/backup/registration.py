@@ -86,8 +86,10 @@ class Registration:
         await self._client.agent.update_check(check_id, *result)
 
     async def datacenter(self) -> str:
-        """Return the local agent's datacenter, without needing additional ACL
-        permissions.
+        """Return the name of the local agent's datacenter.
+
+        The name is read from the snapshot agent's own service registration, so the
+        token needs no additional ACL permission.
         """
         caller = Caller(self._client.transport, self._client.options)
         path = f"/v1/agent/service/{self.id}"

@@ -35,10 +35,10 @@ ONE_SHOT_TIMEOUT_S = 3600.0
 
 
 class Runner:
-    """Takes backups and records their results in ``status``.
+    """Takes backups and records their results in the attribute ``status``.
 
-    The constructor raises SettingsError for an invalid configuration. ``changed`` is
-    called after each result.
+    The attribute ``changed`` is a callback that runs after each recorded result. The
+    constructor raises SettingsError for an invalid configuration.
     """
 
     def __init__(self, config: Config, options: Options, log: ToolLogger) -> None:
@@ -78,7 +78,11 @@ class Runner:
         return not any(one.error for one in due)
 
     async def probe(self, one: Progress) -> None:
-        """List a destination, to check its location and credentials."""
+        """Test a backup destination's location and credentials by listing its files.
+
+        ``one`` is the destination's status record. A failure is logged and stored in
+        ``one.probe_error``.
+        """
         settings, metadata = one.destination.settings, self._config.instance_metadata
         try:
             await _in_thread(

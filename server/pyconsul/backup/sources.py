@@ -34,11 +34,11 @@ _SCHEMES = {
 def open_archive(
     location: str, config: Config, *, latest: bool
 ) -> Generator[tuple[str, BinaryIO]]:
-    """Yield the location of an archive and a seekable file with its contents.
+    """Return a context manager that provides a stored archive as ``(url, file)``.
 
-    ``location`` is a path or a storage URL. With ``latest`` it is a directory or a
-    prefix, and the newest archive in it is chosen. The contents are decrypted if
-    ``config`` has a key file. Raises ClientError.
+    The file is seekable, and is decrypted if ``config`` names a key file. ``location``
+    is the archive's path or storage URL. With ``latest``, ``location`` is a directory
+    or prefix, and its newest archive is opened. Raises ClientError.
     """
     key = encryption.load_key(config.snapshot.encryption_key_file)
     directory, name = (location, "") if latest else _split(location)
@@ -72,10 +72,11 @@ def _split(location: str) -> tuple[str, str]:
 
 
 def _settings(directory: str, config: Config) -> StorageSettings:
-    """Return the settings for a directory or prefix.
+    """Return the storage settings for ``directory``, a local path or a bucket URL.
 
-    The endpoint and the credentials come from the configured destination with the same
-    URL, or else from one in the same bucket, or else from the environment.
+    For a bucket, the endpoint and credentials come from a destination in ``config``. A
+    destination with the same URL is preferred, and then one in the same bucket. Without
+    either, they come from the environment.
     """
     scheme, separator, rest = directory.partition("://")
     if not separator or scheme == "file":

@@ -29,10 +29,11 @@ _METRICS = (
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """The schedule and the results of one destination.
+    """The backup schedule and the backup results of one destination.
 
-    Each destination has its own schedule. Otherwise the retries for a failing one would
-    fill the others with new archives, and retention would delete their history.
+    Each destination has its own schedule. With a shared schedule, retries for a failing
+    destination would also write extra archives to the healthy destinations. The
+    retention limit would then delete their older archives too early.
     """
 
     destination: Destination

@@ -46,7 +46,9 @@ def archive_name(snapshot_id: int, *, encrypted: bool) -> str:
 
 
 def archives(names: Iterable[str]) -> list[str]:
-    """Return those of ``names`` that are archive names, oldest first."""
+    """Return the file names in ``names`` that belong to snapshot archives, oldest
+    first.
+    """
     found = filter(None, map(_ARCHIVE.fullmatch, names))
     return [match[0] for match in sorted(found, key=lambda match: int(match[1]))]
 

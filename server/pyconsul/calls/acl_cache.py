@@ -281,7 +281,9 @@ class CachingAclResolver:
         return record.accessor_id if record else ""
 
     def token_record(self, token: str) -> ACLToken | None:
-        """Return the cached token with this secret ID."""
+        """Return the cached ACL token with this secret ID, or ``None`` if there is
+        none.
+        """
         entry = self._cache.get(token or ANONYMOUS)
         return entry.lookup.token if entry else None
 
@@ -367,11 +369,12 @@ class CachingAclResolver:
         return _RefreshedCell(lookup.expires_at, self._unix_time, due_in_s, refresh)
 
     async def _resolve(self, secret: str, max_age_s: float) -> _Lookup:
-        """Fetch a token and its roles and policies from a server.
+        """Fetch the ACL token with the secret ID ``secret``, and its roles and
+        policies.
 
-        The requests authenticate with the token itself. Cached roles and policies are
-        reused if they are at most ``max_age_s`` old. The cache TTL of the result starts
-        at the time when its oldest record was fetched.
+        The requests to the server authenticate with that same token. Cached roles and
+        policies are reused if they are at most ``max_age_s`` seconds old. The result
+        expires one cache TTL after the oldest of these records was fetched.
         """
         args: dict[str, Any] = {
             "datacenter": self._source_datacenter,

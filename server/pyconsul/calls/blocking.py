@@ -238,13 +238,14 @@ class BlockingQueries:
     ) -> Reply | Future[Reply]:
         """Block a query until its index exceeds ``min_index`` or its wait time ends.
 
-        ``reply`` is the query's current result, which is returned directly if its index
-        is already high enough. Otherwise this method returns a future, and calls
-        ``evaluate`` to run the query again after each change.
+        ``reply`` is the query's current result. It is returned directly if its index
+        already exceeds ``min_index``. Otherwise a future is returned.
 
-        Queries with the same ``key`` share their results; the key omits timing options.
-        ``role`` is given for a query that only the leader may serve, and forwards the
-        query if this server loses leadership.
+        - ``key`` identifies the query, without its timing options. Queries with the
+          same key share their results.
+        - ``evaluate`` runs the query again after each change.
+        - ``role`` is set if only the leader may serve the query. It forwards the query
+          if this server loses leadership.
         """
         if reply.index > min_index:
             return reply

@@ -57,15 +57,15 @@ class Signal:
             waiter.fire()
 
     def _activate(self) -> None:
-        """Run when the signal gets its first subscriber.
+        """Do nothing; this hook is called when the signal gets its first subscriber.
 
-        A subclass overrides this hook to start watching for the change.
+        A subclass overrides it to start watching the value for changes.
         """
 
     def _deactivate(self) -> None:
-        """Run when the signal loses its last subscriber.
+        """Do nothing; this hook is called when the signal loses its last subscriber.
 
-        A subclass overrides this hook to stop watching for the change.
+        A subclass overrides it to stop watching the value for changes.
         """
 
 

@@ -43,10 +43,10 @@ _SECOND = 1_000_000_000
 
 
 class _RoundTrip:
-    """One RPC read that has been sent to a server, and the identical reads after it.
+    """Tracks the RPC request in flight for one non-blocking read query.
 
-    Identical reads that arrive while the request is in flight wait for it to finish,
-    and then share the next request.
+    Identical reads that arrive in the meantime wait until that request finishes. One
+    new request is then sent for all of them.
     """
 
     __slots__ = ("_args", "_key", "_method", "_owner", "next", "now")
@@ -149,8 +149,8 @@ class _Group:
     def start(self, args: QueryOptions) -> Future[Reply]:
         """Send the blocking RPC request that a group of identical reads will share.
 
-        Return the future of its reply. The future is for the read that created the
-        group; reads that join later get their own futures.
+        Return the future of the reply for the group's first read. Each read that joins
+        later gets a separate future from ``join``.
         """
         self._expires_at = self._owner.loop.time() + self._owner.timeouts.wait_s(
             args.max_query_time
@@ -186,9 +186,9 @@ class _Group:
     def leave(self, read: _JoinedRead) -> None:
         """Remove ``read`` from this group of blocking reads that share one RPC request.
 
-        If no read remains and the request in flight was sent only for reads that joined
-        the group, the request is cancelled. The request of the read that created the
-        group is never cancelled here.
+        When the last read leaves, the shared request is cancelled. The exception is the
+        group's first request, which belongs to the read that created the group and
+        keeps running.
         """
         self._owner.deadlines.remove(read, read.slot)
         self.joined.pop(read, None)

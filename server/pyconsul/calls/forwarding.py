@@ -120,10 +120,11 @@ class RpcTimeouts:
 
 
 class ForwardedCall(EagerFuture):
-    """The future of one forwarded call, with its retry state.
+    """A future for the reply to one forwarded RPC call, which also tracks retries.
 
-    A reply passes through to the caller's callbacks in the event loop iteration in
-    which it arrives. Only a failed attempt costs a timer or another iteration.
+    If the call succeeds, the future's callbacks run as soon as the reply arrives, in
+    the same event loop iteration. A timer or an additional iteration is needed only
+    after a failed attempt.
     """
 
     __slots__ = (
@@ -166,7 +167,9 @@ class ForwardedCall(EagerFuture):
             self._hold_until = 0.0
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel the call, and its attempt or retry."""
+        """Cancel the forwarded RPC call, including any request in flight or pending
+        retry.
+        """
         if not super().cancel(msg):
             return False
         self._release()
@@ -332,7 +335,9 @@ class ForwardedCall(EagerFuture):
         owner.parked[self] = None
 
     def _release(self) -> None:
-        """Stop the timer and the attempt of a call that failed or was cancelled."""
+        """Cancel the retry timer and the in-flight request of a failed or cancelled
+        call.
+        """
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -415,10 +420,11 @@ class ForwardedCalls:
             call.abandon(ConsulError(LEADERSHIP_LOST))
 
     def stop(self) -> None:
-        """Fail all calls that are in flight or waiting for a retry.
+        """Fail all forwarded RPC calls that are in flight or waiting for a retry.
 
-        An in-flight write may have been applied, so it fails with ``EOF``. A "no
-        leader" error would make the caller retry it.
+        Most calls fail with a "no leader" error, which tells the caller to retry. An
+        in-flight write fails with ``EOF`` instead, because it might already have been
+        applied.
         """
         for call in list(self.parked):
             call.fail(NoLeaderError())

@@ -111,8 +111,10 @@ class CachedViews(Protocol):
         stale_if_error: bool,
         miss: Callable[[], Lookup],
     ) -> Lookup:
-        """Answer a query from a streamed copy of its data; without one, return
-        ``miss()``.
+        """Answer a query from the agent's streamed copy of service health.
+
+        If no such copy can answer the query, call the function ``miss`` and return its
+        result. The other arguments are the same as for ``QueryCache.get``.
         """
         ...
 
@@ -167,10 +169,10 @@ class CachedQuery(CacheEntry):
         return self.reply
 
     def on_error(self, error: ConsulError) -> None:
-        """Handle a failed background refresh.
+        """Handle an error from the background refresh of this cached RPC reply.
 
-        The entry is dropped if the request was invalid or denied, and is otherwise
-        marked as stale.
+        If the request was invalid or ACLs denied it, the reply is removed from the
+        cache. After any other error, the reply is only marked as outdated.
         """
         if isinstance(error, BadRequestError | PermissionDeniedError):
             self.fire()
@@ -219,7 +221,11 @@ class QueryCache(Cache[CachedQuery]):
         self._rate, self._burst = math.inf, 2
 
     def limit(self, rate: float, burst: int = 2) -> None:
-        """Limit the fetches per second of each entry (``cache.entry_fetch_rate``)."""
+        """Limit how often each cached reply is fetched again from the servers.
+
+        ``rate`` is the number of fetches per second (``cache.entry_fetch_rate``), and
+        ``burst`` is the burst size. Changing either value clears the cache.
+        """
         if (rate, burst) != (self._rate, self._burst):
             self._rate, self._burst = rate, burst
             self.clear()
@@ -234,11 +240,11 @@ class QueryCache(Cache[CachedQuery]):
     ) -> Lookup:
         """Return the reply to an RPC read from the agent cache, fetching it on a miss.
 
-        If the cached reply may be outdated and is older than ``max_age_s`` seconds, it
-        is fetched again. A ``max_age_s`` of 0 always fetches. If the fetch fails,
-        ``ConsulError`` is raised, unless ``stale_if_error`` is true and an outdated
-        reply can be returned instead. A blocking query waits until the cached reply's
-        index exceeds the requested index.
+        ``max_age_s`` limits the age in seconds of a reply that might be outdated. An
+        older reply is fetched again, and 0 always forces a fetch. A failed fetch raises
+        ``ConsulError``. With ``stale_if_error``, an outdated reply is returned instead,
+        if there is one. A blocking query waits until the cached reply's index exceeds
+        the requested index.
         """
         if self.views is None:
             found = self._lookup(method, args, max_age_s, stale_if_error)
@@ -451,7 +457,12 @@ class QueryCache(Cache[CachedQuery]):
     async def _refresh(
         self, entry: CachedQuery, method: str, args: QueryOptions, index: int
     ) -> None:
-        """Refresh a cache entry in the background, and drop it when it is idle."""
+        """Keep one cached RPC reply up to date with repeated blocking queries.
+
+        ``index`` is the Raft index of the current reply. The reply is removed from the
+        cache once it has been unused for ``IDLE_S`` seconds. If the RPC method does not
+        support blocking queries, this task only performs that removal.
+        """
 
         def drop_if_idle() -> None:
             if self._clock() - entry.used_at >= IDLE_S:
@@ -483,12 +494,11 @@ class QueryCache(Cache[CachedQuery]):
     def _block(
         self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
     ) -> Lookup:
-        """Return a blocking query's result from the cache, or a future if it must wait.
+        """Return ``first``, the query's cached result, or a future of a newer result.
 
-        ``first`` is the result that the cache currently has for the query. That result
-        is returned immediately if its Raft index exceeds ``args.min_query_index``, if
-        the request has no such index, or if the RPC method does not support blocking
-        queries.
+        The future is returned only for a blocking query whose ``args.min_query_index``
+        is at least the index of ``first``. RPC methods that do not support blocking
+        queries always get ``first``.
         """
         index = args.min_query_index
         if not index or first.reply.index > index or method in _CANNOT_BLOCK:
@@ -549,11 +559,11 @@ def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -
 
 
 def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
-    """Return a copy of an RPC reply with different change notifications.
+    """Return a copy of an RPC reply whose change notifications are ``cells``.
 
-    A change notification (a ``Cell``) tells subscribers when the data in the reply
-    becomes outdated. The copy has only the notifications in ``cells``. The original
-    notifications are left out, because they might have reported a change already.
+    A change notification (a ``Cell``) tells subscribers when the reply becomes
+    outdated. The reply's original notifications are not copied, because they might
+    already have reported a change.
     """
     return Reply(
         reply.value,

@@ -69,7 +69,10 @@ class AuditSink:
     rotate_max_files: int = 0
 
     def key(self, name: str) -> str:
-        """Return the full name of one of this sink's settings, for messages."""
+        """Return the full configuration key of this sink's setting ``name``.
+
+        The key has the form ``audit.sink[SINK].NAME`` and is used in messages.
+        """
         return f"audit.sink[{self.name}].{name}"
 
 

@@ -19,7 +19,11 @@ _NO_DEFAULT_SHOWN = frozenset(
 
 
 def default_of(name: str, key: str) -> str:
-    """Return a flag's default as a string, or "" if the help shows no default."""
+    """Return the default value that the help shows for the flag ``name``.
+
+    ``key`` is the configuration key that the flag sets. Return ``""`` if no default is
+    shown.
+    """
     if name in _FIXED_DEFAULTS:
         return _FIXED_DEFAULTS[name]
     section, _, leaf = key.rpartition(".")

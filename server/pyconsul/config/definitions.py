@@ -194,7 +194,11 @@ class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=
 def validate_meta(
     meta: Mapping[str, str] | None, *, reserved: bool = True, kind: str = ""
 ) -> None:
-    """Raise ``BadRequestError`` if node or service metadata is invalid."""
+    """Raise ``BadRequestError`` if node or service metadata is invalid.
+
+    If ``reserved`` is true, keys that start with ``consul-`` are rejected. ``kind`` is
+    the service kind; a ``mesh-gateway`` may set ``consul-wan-federation``.
+    """
     if not meta:
         return
     if len(meta) > META_PAIRS:

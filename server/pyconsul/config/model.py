@@ -286,7 +286,11 @@ class AgentConfig:
     """
 
     def catalog_node_meta(self) -> dict[str, str]:
-        """Return ``node_meta`` together with the keys that every agent adds."""
+        """Return the node metadata to register in the catalog.
+
+        This is the configured ``node_meta`` plus ``consul-network-segment`` and
+        ``consul-version``.
+        """
         return {
             **self.node_meta,
             "consul-network-segment": self.segment,

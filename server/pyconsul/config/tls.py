@@ -105,11 +105,12 @@ def grpc_accepts_tls(raw: Mapping[str, Any]) -> bool:
 
 
 def grpc_requires_tls(raw: Mapping[str, Any]) -> bool:
-    """Return whether ``ports.grpc`` rejects plaintext from other machines.
+    """Return whether ``ports.grpc`` rejects plaintext connections from other machines.
 
-    Since Consul 1.14, this port is plaintext. Consul does not start if gRPC has a
-    certificate and ``ports.grpc_tls`` is not set at all, so such a configuration was
-    written for Consul 1.10, where the port uses TLS.
+    It does if the port accepts TLS, gRPC has a certificate, and ``ports.grpc_tls`` is
+    not set. Consul 1.14 and later, where this port is plaintext, reject that
+    combination. The configuration must therefore have been written for Consul 1.10,
+    where the port uses TLS.
     """
     has_certificate = (
         tls_settings(raw, "grpc").cert_file

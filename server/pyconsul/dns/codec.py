@@ -343,12 +343,12 @@ def _limit_addresses(answers: list[Record], limit: int) -> list[Record]:
 def _glue(
     kept: Sequence[Record], answer: Answer, first: dict[str | None, Record]
 ) -> list[Record]:
-    """Return the address records (glue) for the targets of a response's SRV records.
+    """Return the address records (glue) for the targets of the SRV records in ``kept``.
 
     ``kept`` holds the answer records that will be sent. The address records come from
-    the additional section of ``answer``. The dict ``first`` indexes that section by
-    name, so that repeated calls need not scan it. If the dict is empty, this function
-    fills it with the earliest record for each name.
+    the additional section of ``answer``. ``first`` is a cache that maps each name to
+    its first address record. Pass an empty dict; this function fills it, and later
+    calls reuse it.
     """
     if not first:
         for record in answer.additional:

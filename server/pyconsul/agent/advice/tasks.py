@@ -49,7 +49,11 @@ class AdviceTasks:
         collectors.collectors.append(self._measure)
 
     def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Start the background tasks; ``closing`` stops them and saves their data."""
+        """Start the tasks that report and save the tokens' used ACL permissions.
+
+        When the exit stack ``closing`` exits, the tasks stop and their data is reported
+        and saved one last time.
+        """
         tasks = [asyncio.create_task(self.reporter.run())]
         if self._file is not None:
             tasks.append(asyncio.create_task(self._file.run()))

@@ -151,11 +151,11 @@ class Agent(Registrations):
             self._file_checks[check_id] = plan
 
     def _apply_registration_token(self) -> None:
-        """Apply a changed registration token to the configured services and checks.
+        """Switch configured services and checks to a changed registration token.
 
-        The registration token is the ACL token for definitions in configuration files
-        that specify no token of their own. These definitions are not registered again,
-        so their checks keep running.
+        The registration token is the default ACL token for the services and checks in
+        configuration files. Definitions that set their own token are not affected.
+        Nothing is registered again, so the checks keep running.
         """
         old, new = self._registration_token, self.tokens.registration
         if old == new:

@@ -333,10 +333,10 @@ class FullAgent(Agent):
     # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Replace one of the ACL tokens that the agent itself uses with ``secret``.
+        """Replace one of the ACL tokens that the agent itself uses.
 
-        ``kind`` selects which token to replace, for example ``default`` or ``agent``.
-        The argument ``token`` is unused.
+        ``kind`` selects the token, such as ``default`` or ``agent``. ``secret`` is the
+        secret ID of the new token. The argument ``token`` is unused.
         """
         self.tokens.set(kind, secret)
 

@@ -386,12 +386,12 @@ class Registrations:
             self._store.drop_service(one)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
-        """Return the ID of the sidecar proxy to deregister together with a service.
+        """Return a tuple with the ID of the sidecar to deregister along with a service.
 
-        The result is a tuple that normally holds ``<service_id>-sidecar-proxy``. With
-        ACLs enabled, the tuple is empty if the service with that ID neither proxies the
-        given service nor was registered with the same token. Otherwise a caller could
-        remove an unrelated sidecar by registering and deregistering a service with the
+        The ID is ``<service_id>-sidecar-proxy``. With ACLs enabled, the tuple is empty
+        if that ID belongs to an unrelated sidecar. A sidecar is unrelated if it proxies
+        another service and was also registered with another token. This prevents a
+        client from removing someone else's sidecar by registering and deregistering a
         matching ID.
         """
         local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
@@ -410,7 +410,11 @@ class Registrations:
     def register_check(
         self, definition: CheckDefinition, token: str, authorize: Authorize = _no_acls
     ) -> Done:
-        """Add a health check to this agent, or replace the one with the same ID."""
+        """Add a health check to this agent, or replace the check with the same ID.
+
+        ``token`` is the check's ACL token, unless ``definition`` sets one. The callback
+        ``authorize`` checks the request's ACL permissions.
+        """
         validate_check(definition)
         self._allow_scripts([definition])
         return self._register_check(
@@ -678,7 +682,10 @@ class Registrations:
         return task
 
     def _done_by(self, work: Coroutine[Any, Any, object]) -> Done:
-        """Run ``work`` in a task and return a future for its completion."""
+        """Run the coroutine ``work`` in a background task, and discard its result.
+
+        Return a future that completes when the task ends.
+        """
 
         async def whole() -> None:
             await work

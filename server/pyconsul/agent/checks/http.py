@@ -53,10 +53,10 @@ class HttpProbe(Probe):
         user_agent: str = "Consul Health Check",
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """Create the probe.
+        """Create the probe of an HTTP health check.
 
-        ``exposed`` returns the proxy's host and port if the check is routed through a
-        mesh proxy (``expose.checks``), and otherwise ``None``.
+        ``exposed`` is a function. It returns the host and port of the mesh proxy that
+        exposes this check (``expose.checks``), or ``None`` if no proxy does.
         """
         self.timeout = timeout
         self._url = url
@@ -125,10 +125,10 @@ class HttpProbe(Probe):
         return "warning" if status == 429 else "critical", output
 
     async def _through_proxy(self, hop: _Hop) -> ResponseParser | None:
-        """Send the check's request through the mesh proxy that exposes it.
+        """Send the check's HTTP request ``hop`` through the mesh proxy that exposes it.
 
-        Return the response, or ``None`` if the check is not exposed, uses HTTPS, or the
-        request to the proxy fails.
+        Return the response. Return ``None`` if no proxy exposes the check, if the check
+        uses HTTPS, or if the request fails.
         """
         place = self._exposed()
         if place is None or hop.secure:

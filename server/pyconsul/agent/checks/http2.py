@@ -212,10 +212,10 @@ class GrpcProbe(_Http2Probe):
         server_name: str,
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """Create the probe.
+        """Create the probe of a gRPC health check.
 
-        ``exposed`` returns the proxy's host and port if the check is routed through a
-        mesh proxy (``expose.checks``), and otherwise ``None``.
+        ``exposed`` is a function. It returns the host and port of the mesh proxy that
+        exposes this check (``expose.checks``), or ``None`` if no proxy does.
         """
         super().__init__(address, timeout, tls, server_name)
         self._exposed = exposed

@@ -257,7 +257,8 @@ class Areas:
 def _ignore(area_id: str, event: MemberEvent) -> None:
     """Discard a gossip membership event of a network area.
 
-    This callback is for an area through which RPC calls are no longer routed.
+    This replaces an area's event callback once the server stops routing RPC calls
+    through that area.
     """
 
 

@@ -135,17 +135,19 @@ class ClientDelegate:
         return False
 
     def can_serve_cached(self) -> bool:
-        """Return ``False``, so that default reads never come from the response cache.
+        """Return ``False``: a client agent does not serve cached default-mode reads.
 
-        Only the leader can tell whether such a response is still current.
+        In the default consistency mode, only the leader can tell whether a cached HTTP
+        response is still current.
         """
         return False
 
     def cached_contact_ms(self) -> int:
         """Return the ``X-Consul-LastContact`` value, in ms, for cached stale reads.
 
-        Such responses are built from this agent's streamed copies of service health.
-        Return -1 if they must not be served now.
+        A client agent builds cached HTTP responses from its streamed copies of service
+        health. A result of -1 means that stale reads must not use these cached
+        responses at the moment.
         """
         return -1 if self.views is None else self.views.contact_ms()
 
@@ -157,7 +159,7 @@ class ClientDelegate:
         """Register the metrics that only client agents report.
 
         Return the agent's RPC caller in a wrapper that counts the calls. Queries that
-        a view answers are not counted.
+        are answered from a streamed copy of service health are not counted.
         """
 
         def collect(metrics: Metrics) -> None:
@@ -180,11 +182,7 @@ class ClientDelegate:
         self.caller.times.reply_s = limits.rpc_client_timeout / SECOND
 
     async def hand_over(self) -> None:
-        """Register the metrics that only client agents report.
-
-        Return the agent's RPC caller in a wrapper that counts the calls. Queries that
-        are answered from a streamed copy of service health are not counted.
-        """
+        """Do nothing, because a client agent has no leadership to transfer."""
 
     async def drain(self) -> None:
         """Do nothing, because a client agent serves no RPC requests."""

@@ -66,13 +66,13 @@ Consul servers have a different ``build`` tag.
 
 
 def mark_unversioned_log(data_dir: str) -> None:
-    """Write a version file for a Raft log that an early pyconsul release created.
+    """Create the file ``raft/log-rules`` for a Raft log from an early pyconsul release.
 
-    The file ``raft/log-rules`` says which version of the rules for applying Raft
-    commands to use when the log is replayed. Early releases did not write it, so this
-    function infers the version from the contents of ``data_dir``. Call it before
-    locking the data directory, because only an existing lock file shows that the log
-    needs version 2 of the rules. Raises ``StartError`` if the file cannot be written.
+    The file holds the version of the rules by which the server applies Raft commands.
+    Early releases did not write it, so the version is inferred: it is 2 if ``data_dir``
+    contains a lock file, and otherwise 1. Call this function before locking
+    ``data_dir``, because locking creates the lock file. Raises ``StartError`` if
+    ``raft/log-rules`` cannot be written.
     """
     directory = Path(data_dir)
     path = directory / "raft" / FILE

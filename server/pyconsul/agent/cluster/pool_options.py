@@ -51,11 +51,12 @@ def _networks(cidrs: Sequence[str]) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _within(cidrs: Sequence[str], name: str, check: MergeCheck) -> MergeCheck:
-    """Return a function that rejects gossip members whose IP is outside ``cidrs``.
+    """Return a function that validates the members that join a gossip pool.
 
-    If all addresses are allowed, the function passes the members to ``check``, which
-    validates them further before they join the pool. The local member, called ``name``,
-    can have any address.
+    The function rejects a member whose IP address is outside the networks in ``cidrs``.
+    The local member, whose name is ``name``, is exempt. If no member is rejected, the
+    function calls ``check`` for further validation. An empty ``cidrs`` allows every
+    address.
     """
     networks = _networks(cidrs)
     if not networks:
@@ -122,11 +123,10 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
 
 
 def _fitted(tags: dict[str, str]) -> dict[str, str]:
-    """Return a server's gossip tags, without optional tags if they exceed the size
-    limit.
+    """Remove optional tags from a server's gossip tags until they fit the size limit.
 
-    The tags of network segments can take up the space. Raises ``StartError`` if the
-    remaining tags are still too large.
+    Return the remaining tags. The limit can be exceeded because network segments add
+    tags. Raises ``StartError`` if the required tags alone are too large.
     """
     optional = ["grpc_port", "grpc_tls_port", PYCONSUL_TAG]
     while True:

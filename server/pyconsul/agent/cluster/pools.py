@@ -169,10 +169,11 @@ class Pools:
                 self._not_joined[where] = addresses
 
     async def keep_joining(self, joined: Callable[[], None]) -> None:
-        """Retry ``retry_join`` and ``retry_join_wan`` until each has succeeded.
+        """Join the ``retry_join`` and ``retry_join_wan`` addresses, retrying on
+        failure.
 
-        ``joined`` is called when the LAN join is complete. Raises ``ConsulError`` when
-        the maximum number of attempts is exceeded.
+        The callback ``joined`` runs once the LAN join is complete. Raises
+        ``ConsulError`` when the maximum number of attempts is exceeded.
         """
         config = self._config
 
@@ -253,11 +254,12 @@ class Pools:
                     await self.servers_changed.wait()
 
     def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
-        """Warn once per server if another cluster uses this datacenter's name.
+        """Log a warning if another cluster in the WAN pool uses this datacenter's name.
 
-        With a duplicate name, other datacenters could send requests to either cluster.
-        A server is reported only if two consecutive calls find it in the WAN pool but
-        not in the LAN pool, because a new server needs time to appear in both pools.
+        Other datacenters could then send requests to either cluster. The sign is a
+        server that has this datacenter's name in the WAN pool but is missing from the
+        LAN pool. A new server needs time to appear in both pools, so two consecutive
+        calls must find the server missing. Each server is reported once.
         """
         own = self._config.datacenter
         foreign = {

@@ -17,11 +17,13 @@ from pyconsul.types.errors import ConsulError
 class Segments:
     """Merges the members of all network segments into one list.
 
-    This class implements the ``SegmentPools`` interface. A server is a member of every
-    segment's pool, and its status is taken from this agent's own pool. A client agent
-    is a member of one pool. If a client has moved between segments, its status is taken
-    from the pool in which it was alive most recently. Without this rule, reaping the
-    client from its old pool would remove it from the catalog.
+    This class implements the ``SegmentPools`` interface. Each segment has a gossip
+    pool, and a member can appear in several pools:
+
+    - A server is in every pool. Its status comes from this agent's own pool.
+    - A client agent that has changed segments can still be listed in its old pool. Its
+      status comes from the pool in which it was most recently alive. Otherwise, its
+      removal from the old pool would also remove it from the catalog.
     """
 
     def __init__(self, pools: Mapping[str, GossipPool]) -> None:

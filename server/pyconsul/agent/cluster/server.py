@@ -574,10 +574,11 @@ class ServerDelegate:
 def _freeze(leads: bool = True) -> None:
     """Exclude all existing Python objects from cyclic garbage collection.
 
-    The state store's objects are long-lived and are freed by reference counting, and
-    scanning them would stall the event loop. This function also serves as a callback
-    for leadership changes, where ``leads`` says whether this server is now the leader.
-    It does nothing if ``leads`` is false.
+    Scanning the state store's long-lived objects would stall the event loop. Reference
+    counting still frees them.
+
+    The function is also a callback for leadership changes. ``leads`` is true if this
+    server is now the leader. If ``leads`` is false, the function does nothing.
     """
     if leads:
         gc.freeze()

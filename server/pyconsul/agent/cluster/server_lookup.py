@@ -20,14 +20,12 @@ the server is not supposed to be in that pool.
 async def join_neighbours(
     members: Sequence[Member], pool: GossipPool, find: Find
 ) -> dict[str, str]:
-    """Add the live servers among the LAN members ``members`` to another gossip pool.
+    """Join this datacenter's live servers to ``pool``, such as the WAN gossip pool.
 
-    ``find`` returns a server's address in ``pool``. Servers that are already in
-    ``pool`` are skipped. The result maps the name of each server that could not be
-    added to the error.
-
-    Because of this function, an operator needs to join only one server of a datacenter
-    to another datacenter.
+    An operator therefore needs to join only one server to another datacenter.
+    ``members`` are the LAN members, and the function ``find`` returns a server's
+    address in ``pool``. Servers that are already in ``pool`` are skipped. Return the
+    error message for each server that could not be joined, by server name.
     """
     missing: dict[str, str] = {}
     for member in members:

@@ -120,7 +120,11 @@ def _zone_matcher(pattern: str) -> Callable[[str], object]:
 
 
 def _address(instance: _Instance, settings: Settings) -> str:
-    """Return the instance's address if it is running and selected, or else ``""``."""
+    """Return the IP address of a Compute Engine instance for cloud auto-join.
+
+    Return ``""`` if the instance is not running, has no network interface, or lacks the
+    tag or label that ``settings`` requires.
+    """
     tag, label = settings.get("tag_value"), settings.get("label_key")
     if (
         instance.status != "RUNNING"
@@ -175,7 +179,7 @@ def _read_credentials(settings: Settings) -> _Credentials | None:
 
 
 def _token_request(credentials: _Credentials) -> dict[str, str]:
-    """Return the form that exchanges the credentials for an access token."""
+    """Return the form fields of the OAuth 2.0 request for a Google access token."""
     if credentials.type == "authorized_user":
         return {
             "grant_type": "refresh_token",

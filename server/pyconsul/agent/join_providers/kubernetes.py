@@ -109,7 +109,12 @@ async def find(settings: Settings) -> list[str]:
 
 
 def _address(pod: _Pod, host_network: bool) -> str:
-    """Return the pod's join address, or ``""`` if it cannot be joined."""
+    """Return the address at which to join a Kubernetes pod.
+
+    With ``host_network``, the host's IP address is used instead of the pod's. Return
+    ``""`` if the pod is not running, is not ready, has no IP address or has an invalid
+    port annotation.
+    """
     status = pod.status
     host = status.host_ip if host_network else status.pod_ip
     is_unready = any(
@@ -128,7 +133,11 @@ def _address(pod: _Pod, host_network: bool) -> str:
 
 
 def _port(pod: _Pod, wanted: str, host_network: bool) -> int:
-    """Return the port with the name or number ``wanted``, or 0 if there is none."""
+    """Return the number of the pod's port that the annotation value ``wanted`` selects.
+
+    ``wanted`` is a port name or a port number. For a name, ``host_network`` selects the
+    host port instead of the container port. Return 0 if there is no such port.
+    """
     for container in pod.spec.containers:
         for port in container.ports:
             if port.name == wanted:

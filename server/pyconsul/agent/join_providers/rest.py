@@ -90,9 +90,10 @@ class Api:
 async def connect(
     provider: str, tls: ssl.SSLContext | None = None, *, proxies: bool = True
 ) -> AsyncGenerator[Api]:
-    """Yield an HTTP client for a cloud provider's API.
+    """Return an async context manager that provides an HTTP client for a cloud API.
 
-    If ``proxies`` is true, the client uses the proxy settings in the environment.
+    ``provider`` is the provider's name for error messages. If ``proxies`` is true, the
+    client uses the proxy settings in the environment.
     """
     try:
         # Loading the system's CA certificates would block the event loop.
@@ -112,7 +113,10 @@ async def connect(
 
 @contextlib.asynccontextmanager
 async def time_limit(provider: str, seconds: float) -> AsyncGenerator[None]:
-    """Raise ``DiscoverError`` if the block takes longer than ``seconds``."""
+    """Return an async context manager that limits its body to ``seconds`` seconds.
+
+    On timeout, it raises a ``DiscoverError`` that names the auto-join ``provider``.
+    """
     try:
         async with asyncio.timeout(seconds):
             yield
@@ -122,16 +126,16 @@ async def time_limit(provider: str, seconds: float) -> AsyncGenerator[None]:
 
 
 def bearer(token: str) -> Mapping[str, str]:
-    """Return the header that sends an access token."""
+    """Return the HTTP ``Authorization`` header for a bearer token, as a dict."""
     return {"Authorization": f"Bearer {token}"}
 
 
 def metadata_url(provider: str, settings: Settings, default: str) -> str:
-    """Return the URL of the cloud's instance metadata service, or ``""`` if it is
-    disabled.
+    """Return the URL of the cloud's instance metadata service.
 
-    The join entry's ``metadata`` setting is ``false`` (the default), ``true`` to use
-    the URL ``default``, or a URL.
+    The auto-join setting ``metadata`` decides the result. ``true`` gives the URL
+    ``default``, and a URL gives that URL. If the setting is ``false`` or absent, the
+    service is disabled and the result is ``""``.
     """
     given = settings.get("metadata", "false")
     if given.startswith(("http://", "https://")):

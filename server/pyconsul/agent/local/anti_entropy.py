@@ -291,11 +291,11 @@ class Pusher:
             self._pump()
 
     def _pump(self) -> None:
-        """Start as many pending RPCs that sync local state to the catalog as allowed.
+        """Start the pending RPCs that sync local services and checks to the catalog.
 
-        The constant ``MAX_CALLS`` limits the number of concurrent RPCs. If a call to
-        the method ``run_exclusive`` is waiting, no RPC starts, and that call proceeds
-        as soon as the RPCs in flight have finished.
+        At most ``MAX_CALLS`` RPCs run concurrently. A waiting ``run_exclusive`` call
+        has priority: no new RPC starts, and the call is resumed when the running RPCs
+        have finished.
         """
         if self._holder is not None or (self._exclusive_queue and self._calls):
             return
@@ -403,11 +403,11 @@ class Pusher:
         self._waiting.clear()
 
     def _settle(self, step: Step, *, ok: bool) -> None:
-        """Notify the callers of ``Pusher.push`` that a catalog sync RPC has ended.
+        """Report the result of the catalog sync RPC ``step`` to the waiting ``push``
+        calls.
 
-        ``step`` is the RPC, and ``ok`` is true if it succeeded. A service or check that
-        changed during a successful RPC is synced again before the callers are notified
-        about it.
+        ``ok`` is true if the RPC succeeded. If a service or check changed during a
+        successful RPC, it is synced again, and its result is reported only after that.
         """
         for entry in step.entries():
             if ok and self._local.needs_sync(entry):
@@ -433,11 +433,10 @@ class Pusher:
 
 
 class _Push:
-    """The state of one ``Pusher.push`` call that is waiting for a catalog sync.
+    """Tracks the services and checks that one ``Pusher.push`` call is waiting to sync.
 
-    The services and checks that are still being synced are identified by the Python
-    ``id()`` of their entries. This object holds references to the entries, so that
-    Python cannot reuse those IDs.
+    The dict ``left`` holds their local state records, keyed by Python ``id()``. Holding
+    the records keeps them alive, so that Python cannot reuse their IDs.
     """
 
     __slots__ = ("done", "left", "ok")

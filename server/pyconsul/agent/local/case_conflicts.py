@@ -23,12 +23,12 @@ def reject_services(
     server: bool,
     replace_checks: bool,
 ) -> None:
-    """Raise ``BadRequestError`` if a new ID differs from another only by case.
+    """Raise ``BadRequestError`` if a new ID differs from an existing ID only by case.
 
-    The service and check IDs in ``plans`` are compared with those in the agent's state
-    ``local``. If ``server`` is true, the ID of the built-in ``consul`` service also
-    counts as taken. Checks that the registration removes because of ``replace_checks``
-    cause no conflict.
+    For example, ``Web`` conflicts with ``web``. ``plans`` holds the new services and
+    checks, and ``local`` holds the existing ones. If ``server`` is true, the built-in
+    ``consul`` service also counts as existing. With ``replace_checks``, the checks that
+    this registration will remove are ignored.
     """
     ids = [plan.service.id for plan in plans]
     new = [one for one in ids if local.service(one) is None]

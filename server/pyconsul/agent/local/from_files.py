@@ -58,7 +58,10 @@ def with_token(definition: D, token: str) -> D:
 
 @contextlib.contextmanager
 def naming_service(service: ServiceDefinition) -> Generator[None]:
-    """Convert a ``ConsulError`` to a ``StartError`` that names the service."""
+    """Return a context manager that converts a ``ConsulError`` to a ``StartError``.
+
+    The new error message includes the name of ``service``.
+    """
     try:
         yield
     except ConsulError as error:
@@ -75,7 +78,10 @@ def naming_service(service: ServiceDefinition) -> Generator[None]:
 
 @contextlib.contextmanager
 def naming_check(check: CheckDefinition) -> Generator[None]:
-    """Convert a ``ConsulError`` to a ``StartError`` that names the check."""
+    """Return a context manager that converts a ``ConsulError`` to a ``StartError``.
+
+    The new error message includes the name of the health check ``check``.
+    """
     try:
         yield
     except ConsulError as error:

@@ -1,6 +1,6 @@
-"""Find the service or node whose ACL rules protect a record on this agent.
+"""Look up the service or node that a record on this agent belongs to, for ACLs.
 
-A request needs write permission for that service or node to overwrite the record.
+For example, overwriting an instance of ``web`` requires ``service:write`` on ``web``.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from pyconsul.agent.local.state import CONSUL_SERVICE_ID, LocalState
 
 
 class LocalOwners:
-    """Finds which service or node's ACL rules protect a record on this agent.
+    """Looks up which service or node a local record belongs to, for ACL checks.
 
-    This class implements the ``Owners`` interface. It maps a service ID to the
-    service's name, and a check ID to the ID of the check's service. It matches IDs
-    case-insensitively, as the catalog does. Otherwise a registration could overwrite,
-    and later remove, a catalog record whose ID differs only by case.
+    This class implements the ``Owners`` interface. It maps a service ID such as
+    ``web-1`` to the service name ``web``, and a check ID to the ID of the check's
+    service. IDs are case-insensitive, as in the catalog. Otherwise a client could
+    overwrite or remove ``web-1`` in the catalog by registering ``WEB-1``.
     """
 
     def __init__(self, local: LocalState) -> None:

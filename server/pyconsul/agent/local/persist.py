@@ -274,10 +274,15 @@ class Persistence:
     def _rename_consul_files(
         self, kind: str, record: type[T], id_of: Callable[[T], str]
     ) -> None:
-        """Rename the files that Consul 1.10 and older named by the MD5 of their ID.
+        """Rename the service or check files that Consul 1.10 or older left in
+        ``data_dir``.
 
-        Otherwise a deregistration would leave the file, and a restart would undo the
-        deregistration. If a record has both files, the more recent one is kept.
+        Those files are named by the MD5 hash of the ID instead of its SHA-256 hash.
+        Without the rename, a deregistration would not delete the file, and a restart
+        would register the record again. If both files exist, the newer file is kept.
+
+        ``kind`` is the subdirectory, ``record`` is the type of the files' contents, and
+        the function ``id_of`` returns a record's ID.
         """
         if not self._root:
             return

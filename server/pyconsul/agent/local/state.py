@@ -513,12 +513,11 @@ class LocalState:
                 del self._checks[key]
 
     def _storable(self, service: NodeService) -> NodeService:
-        """Return a service without the fields that some server in the cluster cannot
-        store.
+        """Return a service in a form that every server in the cluster can store.
 
-        These are the fields of Consul 1.11 and later. While a server lacks support for
-        them, the leader would reject the service and its health checks. The first full
-        sync after the last such server has left adds the fields.
+        If any server lacks support for the fields of Consul 1.11 and later, those
+        fields are removed. Otherwise the leader would reject the service and its health
+        checks. Once all servers support the fields, the next full sync sends them.
         """
         return service if self.older_servers.find() is None else without_newer(service)
 

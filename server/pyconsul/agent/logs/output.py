@@ -77,10 +77,9 @@ class _StreamHandler(logging.Handler):
 class LogOutput:
     """Manages the process's log handlers and live log streams.
 
-    A handler without a formatter gets one for JSON if the constructor argument
-    ``as_json`` is true, and otherwise one for text. If several agents share a process,
-    the constructor argument ``accept`` is a filter that selects this agent's log
-    records.
+    The constructor gives a default formatter to each handler that has none: JSON if
+    ``as_json`` is true, and otherwise text. ``accept`` is an optional filter for log
+    records. It selects this agent's records when several agents share a process.
     """
 
     def __init__(

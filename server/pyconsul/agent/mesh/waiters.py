@@ -7,10 +7,11 @@ from asyncio import Future
 
 
 async def wait_until(waiters: set[Future[None]], deadline: float) -> bool:
-    """Wait for a notification until the event loop time ``deadline``.
+    """Wait for a notification, at most until the event loop time ``deadline``.
 
-    A future is added to ``waiters``, and the notifier resolves it. Return ``True`` if
-    that happens, or ``False`` on timeout.
+    This function adds a future to the set ``waiters``. Another task sends the
+    notification by resolving that future. Return ``True`` if notified, or ``False`` on
+    timeout.
     """
     waiter: Future[None] = asyncio.get_running_loop().create_future()
     waiters.add(waiter)

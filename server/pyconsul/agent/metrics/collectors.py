@@ -53,7 +53,11 @@ class Collectors:
         )
 
     def add_limit_counter(self, name: str, source: Limit) -> None:
-        """Count in the metric ``name`` how often the limit ``source`` is reached."""
+        """Register the counter metric ``name``, which counts how often a limit is
+        reached.
+
+        ``source`` is the ``Limit`` object to observe.
+        """
         counter, seen = self.metrics.counter(name), source.times
 
         def collect(metrics: Metrics) -> None:

@@ -12,10 +12,10 @@ SAMPLE_INTERVAL_S = 0.1
 
 
 class LoopMonitor:
-    """Measures the event loop's load: how late timers run, and how long requests are
-    delayed.
+    """Measures how late the event loop runs timers and how long it delays requests.
 
-    Raft heartbeats and gossip probes are timers, so they have the same lag.
+    The measured timer delay also applies to Raft heartbeats and gossip probes, because
+    they run on timers.
     """
 
     def __init__(self, metrics: Metrics) -> None:

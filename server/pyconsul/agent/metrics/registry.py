@@ -132,10 +132,10 @@ class Filter:
         self._default = default
 
     def allows(self, name: str) -> bool:
-        """Return whether the metric with this name is reported.
+        """Return whether the filter allows the metric ``name`` to be reported.
 
-        Gauge names can have the form ``prefix.host.name``. The caller must remove the
-        host name before passing such a name.
+        ``name`` must not contain the host name. For example, pass ``consul.x`` for the
+        gauge ``consul.myhost.x``.
         """
         for prefix, verdict in self._rules:
             if name.startswith(prefix):
@@ -203,7 +203,11 @@ class Metrics:
     def with_host(
         self, gauges: Iterable[tuple[Key, float]], host: str
     ) -> Iterator[tuple[Key, float]]:
-        """Yield a copy of each gauge with ``host`` inserted after the prefix."""
+        """Yield a copy of each gauge with the host name ``host`` added to the metric
+        name.
+
+        For example, ``consul.x`` becomes ``consul.myhost.x``.
+        """
         for (name, labels), value in gauges:
             bare = name.removeprefix(self._prefix)
             yield (f"{self._prefix}{host}.{bare}", labels), value
@@ -263,13 +267,13 @@ class Metrics:
     ) -> tuple[list[tuple[Key, float]], list[tuple[Key, int, float]]]:
         """Return the totals since startup of the recently updated counters and samples.
 
-        Metrics are aggregated in consecutively numbered ten-second intervals. A series
-        is included if it was updated in the interval with the number ``since`` or in a
-        later interval. The result is two lists: (key, total) for each counter, and
-        (key, count, sum) for each sample series.
+        The result is two lists: (key, total) for each counter, and (key, count, sum)
+        for each sample series.
 
-        A declared series without labels is always included. Prometheus cannot compute
-        the increase of a counter that first appears with its first event.
+        ``since`` is the sequence number of a ten-second metrics interval. Metrics that
+        were last updated before that interval are omitted. However, a declared metric
+        without labels is always included, even if it is zero. Prometheus needs the zero
+        to detect a counter's first increase.
         """
 
         def recent(table: dict[Key, Series]) -> list[Series]:

@@ -167,15 +167,14 @@ class Proxies:
     def _authorize(
         self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
     ) -> list[Stream]:
-        """Return the xDS streams whose ACL tokens may read a proxy's configuration.
+        """Check the ACL tokens of a proxy's xDS streams, and return the allowed
+        streams.
 
-        ``one`` holds the proxy's open streams. A stream whose token was denied is
-        ended. A stream whose ACL check has no result yet stays open but is not
-        returned.
+        ``one`` holds the proxy's open streams. A denied stream is ended. A stream whose
+        ACL check is still pending stays open but is not returned.
 
-        The set ``keys`` identifies the data that the agent watches for this proxy. This
-        method adds each stream's ACL check to the set, so that the agent keeps
-        rechecking the token.
+        ``keys`` is the set of data that the agent watches for this proxy. Each stream's
+        ACL check is added to the set, so that the agent keeps rechecking the token.
         """
         allowed: list[Stream] = []
         for stream in list(one.streams):

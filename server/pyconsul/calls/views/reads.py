@@ -77,11 +77,12 @@ class ViewReads:
         return _when_loaded(found, lambda: self._block(found.view, args))
 
     def contact_ms(self) -> int:
-        """Return the ``X-Consul-LastContact`` value, in ms, for responses cached from
-        views.
+        """Return the ``X-Consul-LastContact`` value, in ms, for cached health
+        responses.
 
-        Return -1 if those responses must not be served now, because the server has no
-        leader or its last contact is being refreshed.
+        These responses are built from data that a server streams to this agent. A
+        result of -1 means that they must not be served now. That happens if the server
+        has no leader, or while the agent is asking it for its last contact time.
         """
         source = self._source
         if source.refresh_contact() is not None or not source.has_leader:
@@ -116,7 +117,11 @@ class ViewReads:
     def _wait(
         self, view: ServiceView, args: Query, reply: Reply
     ) -> Reply | Future[Reply]:
-        """Wait until the view's index changes, the view closes, or the wait ends."""
+        """Block a health query until the streamed copy of its service changes.
+
+        ``view`` is that copy, and ``reply`` is the query's current result. Blocking
+        also ends when ``view`` is closed or the query's wait time expires.
+        """
         return self._blocking.wait(
             repr((id(view), selection_key(args))).encode(),
             lambda: view.select(args) or Reply(None, _RELEASE_INDEX),
@@ -128,10 +133,13 @@ class ViewReads:
     def _answer(
         self, view: ServiceView, args: Query, seen_index: int = 0
     ) -> Reply | Future[Reply]:
-        """Answer from the view if it is current enough, and otherwise call a server.
+        """Answer a health query from ``view``, the streamed copy of a service's
+        instances.
 
-        ``seen_index`` is an index that the client already has. Only a server can tell
-        whether a lower index means that the view lags or that a snapshot was restored.
+        The query goes to a server instead if the copy is not current enough. It also
+        goes to a server if the copy's index is below ``seen_index``, the index that the
+        client already has. Only a server can tell whether the copy lags or a snapshot
+        was restored.
         """
 
         def answer(_: object = None) -> Reply | Future[Reply]:
@@ -175,9 +183,10 @@ class ViewReads:
         stale_if_error: bool,
         miss: Callable[[], Lookup],
     ) -> Lookup:
-        """Answer a lookup in the agent cache from a view, or else return ``miss()``.
+        """Answer a lookup in the agent cache from a streamed copy of service health.
 
-        The other arguments are those of ``QueryCache.get``.
+        If no such copy can answer the query, call the function ``miss`` and return its
+        result. The other arguments are the same as for ``QueryCache.get``.
         """
         found = self._find(args, is_watch=True) if method == METHOD else None
         if found is None:
@@ -228,10 +237,11 @@ class ViewReads:
     def _revalidate(
         self, view: ServiceView, args: Query, held: CacheResult | None
     ) -> Lookup:
-        """Query a server because the view's data might be too old.
+        """Send a health query to a server, because the streamed copy ``view`` may be
+        too old.
 
-        If the server is unavailable, return ``held``, the view's result. If ``held`` is
-        ``None``, the query fails instead.
+        ``held`` is the result from that copy, and is returned if the server is
+        unavailable. If ``held`` is ``None``, the query fails instead.
         """
 
         def fall_back(error: BaseException) -> CacheResult | BaseException:

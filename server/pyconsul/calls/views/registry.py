@@ -49,18 +49,25 @@ Both come from requests, so their size must be limited.
 
 
 class EventSource(Protocol):
-    """Delivers the servers' events to views."""
+    """The interface through which a client agent subscribes to service health changes.
+
+    An implementation receives the changes from a server and applies them to the agent's
+    local copies of the data, which are called views.
+    """
 
     @property
     def contact_at(self) -> float:
-        """The monotonic time when the subscribed server last had contact with a
-        leader.
+        """The monotonic time when the streaming server last heard from the Raft leader.
+
+        The streaming server is the server that sends health changes to this agent.
         """
         ...
 
     @property
     def has_leader(self) -> bool:
-        """Whether the subscribed server knows a leader."""
+        """Whether the server that streams health changes to this agent knows a
+        leader.
+        """
         ...
 
     @property
@@ -69,11 +76,17 @@ class EventSource(Protocol):
         ...
 
     def subscribe(self, view: ServiceView) -> None:
-        """Keep a view current until ``unsubscribe``, across reconnections."""
+        """Start streaming changes into ``view``, a local copy of a service's instances.
+
+        The subscription survives reconnections and lasts until ``unsubscribe`` is
+        called.
+        """
         ...
 
     def unsubscribe(self, view: ServiceView) -> None:
-        """Stop updating a view."""
+        """Stop streaming changes into ``view``, a local copy of a service's
+        instances.
+        """
         ...
 
     def refresh_contact(self) -> Future[None] | None:
@@ -88,8 +101,10 @@ class EventSource(Protocol):
 
 @dataclass(slots=True)
 class OpenView:
-    """An open service view, with its time of last use, load timer and ACL token
-    watch.
+    """A streamed copy of one service's instances, with the state needed to manage it.
+
+    That state is the time of last use, the timer that limits the initial load, and the
+    subscription to changes of the ACL token.
     """
 
     view: ServiceView
@@ -101,7 +116,10 @@ class OpenView:
 
 
 class ViewRegistry:
-    """The open views of a client agent; requires a running event loop."""
+    """Holds a client agent's views, which are streamed copies of service health.
+
+    It requires a running event loop.
+    """
 
     def __init__(self, source: EventSource, resolver: Resolver) -> None:
         self.size_bytes = 0
@@ -117,12 +135,13 @@ class ViewRegistry:
         return len(self._open)
 
     def get(self, key: ViewKey, *, is_watch: bool) -> OpenView | None:
-        """Return the view of the service in ``key``, opening it if possible, or
-        ``None``.
+        """Return the view (streamed copy) of the service in ``key``, opening it if
+        needed.
 
-        If ``is_watch`` is true, as for a blocking query, the first request opens the
-        view. Otherwise the second request does, so that a name that is looked up only
-        once costs no subscription.
+        Return ``None`` if no view is open and none can be opened now. If ``is_watch``
+        is true, as for a blocking query, the first request for a service opens its
+        view. Otherwise only the second request does, so that a one-time lookup needs no
+        subscription.
         """
         now = self._loop.time()
         found = self._open.get(key)
@@ -185,13 +204,21 @@ class ViewRegistry:
             succeed(found.loaded, None)
 
     def on_resized(self, view: ServiceView, added_bytes: int) -> None:
-        """Account for a view's new size, and close the view if it exceeds the limit."""
+        """Add ``added_bytes`` to the memory total of all streamed service copies
+        (views).
+
+        If ``view`` has grown and the total now exceeds the memory limit, ``view`` is
+        closed.
+        """
         self.size_bytes += added_bytes
         if added_bytes > 0 and VIEW_BYTES_MAX.is_below(self.size_bytes):
             self.close(view, UNSUITABLE_S)
 
     def close(self, view: ServiceView, retry_after_s: float = 0.0) -> None:
-        """Close a view, and do not open it again for ``retry_after_s`` seconds."""
+        """Close ``view``, the streamed copy of one service's instances.
+
+        It is not opened again for ``retry_after_s`` seconds.
+        """
         if view.is_closed:
             return
         self.on_loaded(view)
@@ -235,8 +262,9 @@ class ViewRegistry:
 def _might_be_filtered(key: ViewKey, authorizer: Authorizer) -> bool:
     """Return whether ACLs might hide some of a service's instances from the token.
 
-    The response would then need the header ``X-Consul-Results-Filtered-By-ACLs``, but a
-    subscription does not report that the server has omitted instances.
+    A response with hidden instances must have the header
+    ``X-Consul-Results-Filtered-By-ACLs``. The agent cannot set that header from
+    streamed data, because the stream does not say whether instances were omitted.
     """
     if is_anonymous(key.token):
         return False

@@ -1,4 +1,4 @@
-"""The part of a service's instances that one health query selects."""
+"""Filter a service's instances by the arguments of a health query, such as tags."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def instance_key(instance: CheckServiceNode) -> InstanceKey:
 
 
 def is_selectable(args: ServiceSpecificRequest) -> bool:
-    """Return whether a health query can be evaluated from the service's instances
-    alone.
+    """Return whether a health query can be answered from the service's instances alone.
 
-    Only the arguments that this function lists are supported. Any other argument needs
-    a server, such as ``source`` for sorting by RTT, so a newly added argument goes to
-    the servers by default.
+    The query may set only the supported arguments, such as tags and a filter
+    expression. Any other argument needs a server. An example is ``source``, which sorts
+    by RTT. An argument that is added to the request type later is unsupported by
+    default.
     """
     return (
         replace(
@@ -103,7 +103,11 @@ class Selection:
         return len(self._rows)
 
     def update(self, key: InstanceKey, row: Row | None) -> None:
-        """Add or replace an instance, or remove it if ``row`` is ``None``."""
+        """Apply a change of one service instance to the results of this health query.
+
+        ``key`` identifies the instance, and ``row`` is its new data, or ``None`` if it
+        was deregistered. An instance that no longer matches the query is removed.
+        """
         at = bisect_left(self._keys, key)
         was_selected = at < len(self._keys) and self._keys[at] == key
         if row is not None and self._selects(row.record):

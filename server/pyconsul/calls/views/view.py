@@ -36,7 +36,11 @@ _RESPONSE_SHARE = 0.25
 
 
 class ViewKey(NamedTuple):
-    """Identifies a view by its lowercase service name, mesh flag and ACL token."""
+    """Identifies a streamed copy of a service's instances.
+
+    ``service`` is the lowercase service name, ``connect`` is true for a service mesh
+    query, and ``token`` is the ACL token.
+    """
 
     service: str
     connect: bool
@@ -47,7 +51,10 @@ class ViewKey(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A registered, changed or deregistered instance, and its size on the wire."""
+    """A streamed change to one service instance: a registration, update or removal.
+
+    ``wire_bytes`` is the encoded size in bytes.
+    """
 
     instance: CheckServiceNode
     is_removed: bool
@@ -69,11 +76,18 @@ class ViewOwner(Protocol):
         ...
 
     def on_resized(self, view: ServiceView, added_bytes: int) -> None:
-        """Account for a change in the view's size; this can close the view."""
+        """Record that the memory use of a streamed service copy changed by
+        ``added_bytes``.
+
+        The implementation can close the copy, ``view``, to enforce a memory limit.
+        """
         ...
 
     def close(self, view: ServiceView, retry_after_s: float = 0.0) -> None:
-        """Close a view, and do not open it again for ``retry_after_s`` seconds."""
+        """Close ``view``, the streamed copy of one service's instances.
+
+        It is not opened again for ``retry_after_s`` seconds.
+        """
         ...
 
 
@@ -103,10 +117,11 @@ class _Instances:
 
 
 class ServiceView:
-    """The instances of one service, updated by the events of a subscription.
+    """A local copy of one service's instances, which a server updates by streaming.
 
-    A change costs time in proportion to the changed instances. A snapshot replaces the
-    instances only when it is complete, so readers never see a partial list.
+    Applying an update takes time in proportion to the number of changed instances. When
+    the server sends a full list (a snapshot), the old list stays in use until the new
+    list is complete. Readers therefore never see a partial list.
     """
 
     def __init__(self, key: ViewKey, owner: ViewOwner) -> None:
@@ -132,9 +147,11 @@ class ServiceView:
         self._selections: dict[Hashable, Selection] = {}
 
     def select(self, args: ServiceSpecificRequest) -> Reply | None:
-        """Evaluate a query. Equal queries share the reply until the next change.
+        """Answer the health query ``args`` from this local copy of a service's
+        instances.
 
-        Return ``None`` if the view has no data, or if the query's filter is invalid.
+        Identical queries get the same reply object until the instances change. Return
+        ``None`` if the copy has no data, or if the query's filter is invalid.
         """
         if not self.index:
             return None
@@ -162,12 +179,17 @@ class ServiceView:
         return reply
 
     def notify(self) -> None:
-        """Invalidate the cached responses and wake the blocking queries."""
+        """Invalidate the cached responses and wake the blocking queries for this
+        service.
+        """
         old, self.version = self.version, Version()
         old.fire()
 
     def discard(self) -> None:
-        """Drop the data of a view that its owner has closed."""
+        """Mark this copy of a service as closed, and free its instances.
+
+        The registry that owns the copy calls this when it closes the copy.
+        """
         self.is_closed, self.is_live, self.index = True, False, 0
         self._instances, self._snapshot = _Instances(), None
         self._selections.clear()
@@ -183,7 +205,10 @@ class ServiceView:
         self._snapshot = _Instances()
 
     def apply(self, index: int, changes: Iterable[Change]) -> None:
-        """Apply the changes of one event atomically."""
+        """Atomically apply the instance changes that a server streamed in one event.
+
+        ``index`` is the event's Raft index.
+        """
         target = self._snapshot or self._instances
         for count, change in enumerate(changes, 1):
             key = target.apply(change)
@@ -197,7 +222,11 @@ class ServiceView:
         self._account()
 
     def end_snapshot(self, index: int) -> None:
-        """Replace the instances with the collected snapshot."""
+        """Replace the service's instances with the full list that the server has just
+        sent.
+
+        ``index`` is the Raft index of that list.
+        """
         if self._snapshot is not None:
             self._instances, self._snapshot = self._snapshot, None
             self._selections.clear()
@@ -217,7 +246,12 @@ class ServiceView:
             self.notify()
 
     def interrupt(self, now: float, contact_at: float) -> None:
-        """Keep the instances, but record that changes are no longer arriving."""
+        """Record that the stream of changes for this service was interrupted at
+        ``now``.
+
+        The instances are kept. ``contact_at`` is the monotonic time when they were last
+        known to be current.
+        """
         self._snapshot = None
         self._account()
         if self.is_live:
@@ -230,7 +264,10 @@ class ServiceView:
         self._owner.close(self, retry_after_s)
 
     def _account(self) -> None:
-        """Estimate the view's size again, and report the difference to the owner."""
+        """Recompute the estimated memory use of this copy of a service.
+
+        The change in bytes is reported to the registry that enforces the memory limit.
+        """
         instances = self._instances
         selected = sum(map(len, self._selections.values()))
         responses = _RESPONSE_SHARE * selected / max(len(instances.rows), 1)

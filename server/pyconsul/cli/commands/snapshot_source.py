@@ -60,7 +60,11 @@ _CONFIG_KEYS = {
 
 
 def load_config(flags: Flags, overrides: Mapping[str, object]) -> Config:
-    """Load the snapshot agent's configuration from the files that the flags name."""
+    """Load the snapshot agent's configuration from the files that the flags name.
+
+    ``overrides`` maps dotted keys to values that take precedence over the files and
+    flags.
+    """
     from pyconsul.backup.config import load
 
     given = {key: flags.value(f) for f, key in _CONFIG_KEYS.items() if f in flags.given}
@@ -69,7 +73,11 @@ def load_config(flags: Flags, overrides: Mapping[str, object]) -> Config:
 
 @contextlib.contextmanager
 def opened(flags: Flags, location: str) -> Generator[BinaryIO]:
-    """Yield the archive at ``location``, downloaded and decrypted if necessary."""
+    """Return a context manager that provides the snapshot at ``location`` as a file.
+
+    ``location`` is a path or a storage URL. The archive is downloaded and decrypted if
+    necessary.
+    """
     from pyconsul.backup.encryption import MAGIC
 
     with contextlib.ExitStack() as stack:

@@ -117,7 +117,9 @@ class RecordType:
         return client.put(path, {}, body, failing=failing).record() or {}
 
     def delete(self, client: AgentClient, wanted: str) -> int:
-        """Delete a record, print a confirmation and return the exit status."""
+        """Delete the ACL record with the ID ``wanted``, print a confirmation and return
+        0.
+        """
         failing = f'Error deleting {self.noun} "{wanted}"'
         client.delete(f"{self.path}/{wanted}", {}, failing=failing)
         line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')

@@ -55,7 +55,11 @@ def given_policies(flags: Flags, prefix: str = "") -> list[Record]:
 
 
 def updated_policies(flags: Flags, current: object) -> list[Record]:
-    """Apply the ``-append-`` or ``-replace-`` flags to a list of templated policies."""
+    """Return a token's or role's templated policies after applying the update flags.
+
+    ``current`` is the existing list. ``-append-templated-policy`` adds to it, and
+    ``-replace-templated-policy`` replaces it. Each flag also has a ``-file`` form.
+    """
     verbs = [
         verb
         for verb in ("append", "replace")
@@ -88,7 +92,11 @@ def _policies(flags: Flags, name_flag: str, file_flag: str) -> list[Record]:
 
 
 def variables(given: Iterable[tuple[str, object]]) -> Record:
-    """Return the variables of a template in the form that the HTTP API accepts."""
+    """Convert a policy template's (key, value) variables to the API's ``{"Name":
+    value}``.
+
+    Raises ``CommandError`` if a key is not ``name`` or is given twice.
+    """
     found: Record = {}
     for key, value in given:
         if key.lower() != "name":

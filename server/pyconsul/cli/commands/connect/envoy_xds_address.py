@@ -188,7 +188,11 @@ def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEnd
 
 
 def read_ca(file: str, path: str) -> str:
-    """Return the PEM certificates of a CA file or, without one, of a directory."""
+    """Return the PEM text of the CA certificates in the file ``file``.
+
+    If ``file`` is empty, the directory ``path`` is read instead. If both are empty, the
+    result is ``""``.
+    """
     try:
         if not file:
             return read_ca_directory(path) if path else ""

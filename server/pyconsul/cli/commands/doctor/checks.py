@@ -85,7 +85,11 @@ def _names(names: Iterable[str]) -> str:
 def _on_nodes(
     severity: Severity, nodes: Iterable[str], message: str, fix: str
 ) -> Iterator[Finding]:
-    """Yield one finding that lists ``nodes``, unless there are none."""
+    """Yield one ``pyconsul doctor`` finding for a problem that affects ``nodes``.
+
+    The node names are appended to ``message``, and ``fix`` says how to solve the
+    problem. Nothing is yielded if ``nodes`` is empty.
+    """
     if ordered := tuple(sorted(nodes)):
         yield Finding(severity, f"{message}: {_names(ordered)}.", fix, ordered)
 

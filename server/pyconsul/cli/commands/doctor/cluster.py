@@ -169,7 +169,7 @@ class Cluster:
 
     @property
     def hides_members(self) -> bool:
-        """Whether ACLs removed members from ``members``."""
+        """Whether ACLs hid any gossip members from the token in the member list."""
         return _FILTERED in self._get(_MEMBERS)[1]
 
     @property
@@ -205,7 +205,9 @@ class Cluster:
 
     @property
     def hides_entries(self) -> bool:
-        """Whether ACLs removed nodes, services or checks from ``nodes``."""
+        """Whether ACLs hid any nodes, services or checks from the token in the
+        catalog.
+        """
         return _FILTERED in self._get("internal/ui/nodes")[1]
 
     @cached_property

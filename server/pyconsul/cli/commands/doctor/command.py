@@ -137,7 +137,11 @@ def _errors_are_unknown() -> Generator[None]:
 
 
 class _NagiosCommand(Command):
-    """A command whose own errors exit with status 3, because 1 means a warning."""
+    """A command that exits with status 3 (UNKNOWN in Nagios) if the command itself
+    fails.
+
+    The usual error status, 1, would mean WARNING to Nagios.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         with _errors_are_unknown():

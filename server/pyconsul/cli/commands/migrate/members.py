@@ -20,7 +20,11 @@ _MIXED_VERSIONS = ((1, 7), (1, 8), (1, 9), (1, 10))
 
 
 def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Finding]:
-    """Check the members' gossip tags. ``failed`` names the members that are down."""
+    """Yield migration findings for a datacenter's agents, such as unsupported versions.
+
+    ``members`` maps each node name to its gossip tags. ``failed`` lists the names of
+    the members that are down.
+    """
     consul = {
         name: tags
         for name, tags in members.items()
@@ -69,7 +73,10 @@ def _check_servers(servers: Mapping[str, Tags]) -> Iterator[Finding]:
 
 
 def _unmixable(members: Mapping[str, Tags]) -> list[str]:
-    """Return the names and versions of the members that pyconsul cannot join."""
+    """Return the members whose Consul version cannot share a cluster with pyconsul.
+
+    Each item has the form ``name (version)``.
+    """
     found: list[str] = []
     for name, tags in members.items():
         version = build_version(tags.get("build", "")) or (0, 0, 0)
