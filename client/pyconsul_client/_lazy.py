@@ -56,10 +56,10 @@ def _forget(module: ModuleType) -> None:
 def later(**names: str) -> Generator[None]:
     """Return a context manager that defers the import of the given modules.
 
-    Each keyword argument names a module, and its value lists, separated by spaces, the
-    classes and functions that the ``with`` block imports from it. Inside the block,
-    importing the module gives a placeholder that loads the real module on first use.
-    Modules that are already imported are not affected.
+    Each keyword argument names a module. Its value is a space-separated list of the
+    names that the block imports from that module, as in ``later(uuid="UUID")``. Inside
+    the block, importing the module gives a placeholder that loads the real module on
+    first use. Modules that are already imported are not affected.
     """
     placeholders: list[ModuleType] = []
     for module, objects in names.items():

@@ -47,12 +47,11 @@ CLI_SETTINGS = {
 
 
 def block_settings(block: str, flag: str) -> dict[str, str]:
-    """Return the names of the connection settings that error messages tell users to
-    check.
+    """Return the names of a tool's connection settings, for use in error messages.
 
-    The result maps a topic, such as ``token_file``, to the name of its setting in the
-    configuration block ``block``, such as ``source.token_file`` for the block
-    ``source``. ``flag`` is the command-line flag that sets the block's address.
+    ``block`` is the configuration block that holds the settings. For example, for the
+    block ``source``, the result maps ``token_file`` to ``source.token_file``. ``flag``
+    is the command-line flag that sets the block's address.
     """
     return {
         "address": f"{flag} or {block}.address",
@@ -208,7 +207,8 @@ def omission(
 def describe_omission(kind: str, path: str) -> str:
     """Return a warning that ACLs hid results of ``path``, naming the permission needed.
 
-    ``kind`` is ``FILTERED`` or ``ANONYMOUS``.
+    ``kind`` is ``FILTERED`` if the agent reported that it filtered the results. It is
+    ``ANONYMOUS`` if a request without a token got an empty result.
     """
     permission = read_permission(path)
     if kind == FILTERED:

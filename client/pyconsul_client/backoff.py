@@ -25,9 +25,10 @@ def backoff_delay(failures: int, base: float, cap: float) -> float:
 class Backoff:
     """Counts consecutive failures and computes the delay, in seconds, after each.
 
-    ``jitter`` returns a random number from 0 to 1, which shortens a delay by up to a
-    half, so that many clients do not retry together. ``retries`` is the number of
-    failures that may be retried, or ``None`` for no limit.
+    ``jitter`` is an optional function that returns a random number from 0 to 1. It is
+    used to shorten each delay by up to half, so that clients do not all retry at the
+    same time. ``retries`` is the number of failures that may be retried, or ``None``
+    for no limit.
     """
 
     __slots__ = ("_base", "_cap", "_jitter", "_retries", "failures")

@@ -145,11 +145,12 @@ class Client:
         name: str = "",
         rules: LockRules | None = None,
     ) -> T:
-        """Run ``work`` while this client is the leader of the election on ``key``.
+        """Compete in a leader election on ``key``, and run ``work`` while this client
+        leads.
 
-        ``work`` is called with the lock. ``work`` is cancelled if leadership is lost,
-        and called again when leadership is regained. When ``work`` returns, the lock is
-        released and the result of ``work`` is returned.
+        ``work`` is an async function that receives the held ``Lock``. It is cancelled
+        if leadership is lost, and called again when leadership is regained. When it
+        returns, this method releases the lock and returns its result.
         """
         return await lead(lambda: self.lock(key, value, name=name, rules=rules), work)
 

@@ -52,10 +52,11 @@ _HELP.help = "Show the command's help."
 class Kind(ParamType):
     """The type of a flag or argument, which defines its parsing and completion.
 
-    ``read`` parses a value and raises ValueError if it is invalid. The error's message
-    is shown only if ``explained`` is set, because some of Consul's flags report only
-    ``parse error``. ``offers`` is either a tuple of values for shell completion to
-    suggest, or the name of a source of suggestions in ``completion.py``.
+    ``read`` parses a value and raises ValueError if it is invalid. If ``explained`` is
+    true, the user sees that error's message. Otherwise the user sees only ``parse
+    error``, as with some of Consul's flags. ``offers`` is either a tuple of values for
+    shell completion to suggest, or the name of a source of suggestions in
+    ``completion.py``.
     """
 
     def __init__(
@@ -169,9 +170,9 @@ class Flag(click.Option):
     def about(self) -> str:
         """Return the flag's help text.
 
-        The text is the description, followed by the default value or by a note that the
-        flag can be repeated. This addition is left out if the description already
-        mentions it.
+        A repeatable flag gets the suffix "Can be repeated.", and any other flag gets
+        its default value, if it has one. Nothing is added if the flag's description
+        already says so.
         """
         text = self.help or ""
         lower = text.lower()
@@ -537,7 +538,7 @@ def did_you_mean(word: str, known: Mapping[str, str]) -> str:
     """Return a "Did you mean" hint for a mistyped ``word``, or ``""`` if nothing is
     similar.
 
-    ``known`` maps each candidate spelling to the text that the hint shows for it.
+    ``known`` maps each valid word to the text that the hint shows for it.
     """
     from difflib import get_close_matches
 

@@ -55,12 +55,11 @@ class ApiError(ClientError):
 
 
 def ends_single_read(error: ClientError) -> bool:
-    """Return whether a command that reads only once should exit on ``error`` instead of
-    retrying.
+    """Return whether a one-time read should give up on ``error`` instead of retrying.
 
-    This is true for errors that are not retryable, and for an unknown datacenter. A
-    daemon waits for an unknown datacenter to join, but a script that did so would hang
-    forever on a mistyped name.
+    The result is true if the error is not retryable, or if the datacenter is unknown. A
+    daemon can wait for an unknown datacenter to join, but a script would hang forever
+    on a mistyped datacenter name.
     """
     if isinstance(error, ApiError) and "No path to datacenter" in error.text:
         return True

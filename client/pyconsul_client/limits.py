@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 class Limit(int):
     """An integer limit with a name and a counter of how often it was reached.
 
-    The docstring of each limit states what it limits and, after a semicolon, what
-    happens at the limit. Comparisons are as fast as for a plain ``int``. Convert it
-    with ``int(limit)`` before encoding it with msgspec.
+    Give each ``Limit`` constant a docstring with two parts, separated by a semicolon:
+    what is limited, and what happens when the limit is reached. Comparisons are as fast
+    as for a plain ``int``. Convert it with ``int(limit)`` before encoding it with
+    msgspec.
     """
 
     known: ClassVar[dict[str, Limit]] = {}

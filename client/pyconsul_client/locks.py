@@ -79,8 +79,9 @@ def now() -> float:
 class Lease:
     """Tracks, on the local clock, until when a lock's session is known to be valid.
 
-    The lease lasts for one TTL after the last successful renewal request was sent. Once
-    the lease has been seen to be expired, a later renewal cannot revive it.
+    The lease lasts for one TTL after the last successful renewal request was sent.
+    After ``left`` has once reported that the lease expired, later renewals have no
+    effect.
     """
 
     __slots__ = ("_over", "_ttl", "_until")

@@ -217,8 +217,9 @@ def resolve(
     """Build connection options from the arguments, falling back to the environment.
 
     ``environ`` defaults to ``os.environ``. Raises OptionsError for an unknown scheme,
-    an invalid port or an unreadable token file. It also raises if ``token_file`` is
-    empty while another token is set.
+    an invalid port or an unreadable token file. It also raises OptionsError if the file
+    ``token_file`` contains no token but another token is set, so that the other token
+    is not used by accident.
     """
     env = os.environ if environ is None else environ
     options = Options()

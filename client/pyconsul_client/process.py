@@ -426,9 +426,10 @@ class Runner:
     ) -> Outcome:
         """Run a command to completion; ``timeout`` and ``grace`` are in seconds.
 
-        Processes that the command leaves behind are killed only if ``output`` is
-        captured. A failure of the command is reported in the result and is never
-        raised.
+        ``grace`` is the time between SIGTERM and SIGKILL. If the buffer ``output`` is
+        given, it captures the command's output, and any processes that the command
+        leaves behind are killed. A failure of the command is reported in the result and
+        is never raised.
         """
         assert not self.busy, "one command at a time"
         self._idle = anyio.Event()

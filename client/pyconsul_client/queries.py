@@ -164,7 +164,11 @@ _DECODERS: dict[Kind, Callable[[bytes], Any]] = {
 
 
 class Queries:
-    """Builds ``Query`` objects for ``Views``; ``datacenter`` is the default ``dc``."""
+    """Builds ``Query`` objects for common reads, such as a KV key or a service.
+
+    Pass the queries to ``Views`` to keep their results up to date. ``datacenter`` is
+    used for queries that do not specify ``dc``.
+    """
 
     def __init__(self, datacenter: str = "") -> None:
         self._datacenter = datacenter

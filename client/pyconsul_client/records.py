@@ -60,7 +60,7 @@ class Locality(Record, frozen=True, kw_only=True):
 
 
 class ServicePort(Record, frozen=True, kw_only=True):
-    """A named port of a service that has several."""
+    """One named port of a service that listens on several ports."""
 
     name: str = ""
     port: int = 0

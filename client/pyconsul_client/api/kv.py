@@ -81,7 +81,7 @@ class KVApi:
     async def delete(
         self, key: str, *, recurse: bool = False, cas: int | None = None, dc: str = ""
     ) -> bool:
-        """Delete a key, or with ``recurse`` all keys that begin with it.
+        """Delete a key, or all keys with the prefix ``key`` if ``recurse`` is true.
 
         Returns ``False`` if ``cas`` is given and does not match the key's ModifyIndex.
         """

@@ -47,10 +47,10 @@ class SessionApi:
         ``release`` or ``delete``, and applies to the locked keys when the session is
         invalidated.
 
-        ``node`` defaults to the agent's node. That node does not exist in other
-        datacenters, so a session with a TTL in another datacenter is attached to a
-        healthy server instead. Such a session has no node checks, and only its TTL
-        keeps it alive.
+        ``node`` defaults to the agent's node, which other datacenters do not know. If
+        you create a session with a TTL in another datacenter, it is therefore attached
+        to a healthy server there. That session has no node checks, and it lasts as long
+        as its TTL is renewed.
         """
         body = {
             "Name": name or None,

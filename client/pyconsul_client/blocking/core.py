@@ -104,10 +104,11 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """The effect of an HTTP response on the stored result of a watched query.
+    """Whether an HTTP response changed the result of a watched query.
 
-    The result is ``CHANGED`` if the response has new data, and ``SAME`` if it does not.
-    ``DISTRUSTED`` means that the response might be outdated and was discarded.
+    ``CHANGED`` means that the response has new data, and ``SAME`` means that it does
+    not. ``DISTRUSTED`` means that the response was discarded because it might be
+    outdated.
     """
 
     CHANGED = enum.auto()

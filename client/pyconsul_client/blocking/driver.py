@@ -116,9 +116,11 @@ class View:
             self._scope.cancel()
 
     async def run(self, transport: Transport, park: object = None) -> None:
-        """Run the query loop until it is stopped or cancelled; called by ``Views``.
+        """Keep this query's result up to date by sending requests until stopped or
+        cancelled.
 
-        ``park`` is accepted for compatibility and ignored.
+        The ``Views`` object that owns the query calls this method. The argument
+        ``park`` is ignored and exists only for backward compatibility.
         """
         if self._scope is not None:
             raise RuntimeError("the view is already running")

@@ -51,7 +51,11 @@ class Operator(StrEnum):
 
 @dataclass(slots=True, frozen=True)
 class Match:
-    """A comparison of a selector with a raw value; ``value`` is "" for ``is empty``."""
+    """A comparison in a parsed filter expression, such as ``Port == 80``.
+
+    ``selector`` is the field's path. ``value`` is the value's text, or ``""`` for the
+    operator ``is empty``.
+    """
 
     selector: tuple[str, ...]
     operator: Operator
@@ -433,9 +437,9 @@ def _unquote(text: str) -> str | None:
 def parse(text: str, *, lenient: bool = False) -> Expression:
     """Parse an expression into a tree; raise ``ExpressionError`` if it is invalid.
 
-    ``lenient`` accepts syntax that the tools' configuration allows but Consul rejects:
-    any unquoted word as a value (``app/web``), escaped quotes, and no whitespace next
-    to quotes and parentheses.
+    ``lenient`` is for filters in the companion tools' configuration files. It accepts
+    three things that Consul rejects: unquoted values such as ``app/web``, escaped
+    quotes, and missing whitespace next to quotes and parentheses.
     """
     if len(text) > EXPRESSION_CHARS_MAX:
         raise ExpressionError("the expression is too long")

@@ -58,5 +58,5 @@ def _error_offset(data: bytes, alphabet: bytes) -> int:
 
 
 def _next(data: bytes, at: int) -> int:
-    """Return the offset of the first byte from ``at`` that is not a CR or LF."""
+    """Skip any CR and LF bytes at offset ``at``, and return the offset after them."""
     return len(data) - len(data[at:].lstrip(_LINE_ENDS))

@@ -139,8 +139,9 @@ class Regex:
     def matches(self, text: str, *, beside: bool = False) -> Iterator[Spans]:
         """Yield the start and end offsets of each match in the text, and of its groups.
 
-        By default, an empty match directly after the previous match is skipped, as in
-        Go. If ``beside`` is true, such a match is included, as in Python.
+        ``beside`` controls empty matches that start where the previous match ended. By
+        default they are skipped, as in Go. If ``beside`` is true, they are included, as
+        in Python.
         """
         data = _encoded(text)
         size, at, last = len(data), 0, -1
@@ -243,8 +244,8 @@ def _in_chars(
     """Convert ``span``, a pair of byte offsets in the UTF-8 ``data``, to character
     offsets.
 
-    To avoid decoding from the start, the caller passes an earlier position, both as the
-    byte offset ``begin`` and as the character offset ``chars``.
+    ``begin`` is a byte offset at or before the span, and ``chars`` is the number of
+    characters before ``begin``. They avoid decoding ``data`` from its start.
     """
     if span[0] < 0:
         return span

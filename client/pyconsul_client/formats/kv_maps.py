@@ -26,10 +26,10 @@ class SourceScalar:
 
 
 def source_scalar(event: ScalarEvent) -> object:
-    """Convert a YAML scalar event to a value, preserving its original spelling.
+    """Convert a YAML scalar to a Python value, and keep its source text.
 
-    Strings and null are returned as they are. Any other value is wrapped in a
-    ``SourceScalar``.
+    A string or null is returned directly. Any other value, such as the number ``1.10``,
+    is returned as a ``SourceScalar`` that holds both the value and the text.
     """
     from .yaml_load import scalar
 

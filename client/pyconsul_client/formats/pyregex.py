@@ -42,8 +42,10 @@ Unicode plane 16.
 
 
 class PythonRegex:
-    """A compiled pattern with Python's semantics for classes, ``$`` and empty
-    matches.
+    """A compiled regular expression that matches as Python's ``re`` does.
+
+    It uses RE2 where possible, but keeps Python's behaviour for character classes,
+    ``$`` and empty matches.
     """
 
     def __init__(self, pattern: str, flags: re.RegexFlag) -> None:
@@ -86,7 +88,11 @@ class PythonRegex:
         return self._fast.search(text)
 
     def matches(self, text: str) -> Iterator[Spans]:
-        """Return an iterator over the spans of each match in the text."""
+        """Return an iterator over the matches in the text.
+
+        Each item lists the ``(start, end)`` offsets of the whole match and of its
+        groups.
+        """
         fast = self._fast
         if fast is None or (self._has_edge and not text.isascii()):
             return (found.regs for found in self._slow().finditer(text))
@@ -155,8 +161,8 @@ def compile_python(
 def _parts(regex: PythonRegex, replacement: str) -> Replacement:
     """Parse a replacement string into literal strings and group numbers.
 
-    Python's ``re`` does the parsing: it expands the string with a placeholder character
-    for each group.
+    To get exactly Python's syntax, this function lets ``re`` expand the string against
+    a dummy match, in which each group is one placeholder character.
     """
     names = {number: name for name, number in regex.names.items()}
     marks = [chr(_MARK + number) for number in range(regex.group_count + 1)]

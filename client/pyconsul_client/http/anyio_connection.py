@@ -23,7 +23,8 @@ T = TypeVar("T")
 class _StreamExchange:
     """An open HTTP/1.1 connection over an anyio stream.
 
-    It is the anyio equivalent of ``asyncio_connection.Exchange``.
+    Its ``ask`` method sends a request and reads the response.
+    ``asyncio_connection.Exchange`` does the same on asyncio.
     """
 
     __slots__ = ("_stream", "is_open")

@@ -361,7 +361,11 @@ class KeepAliveConnection(ABC):
     __slots__ = ("_exchange", "_headers", "max_body")
 
     def __init__(self, headers: Callable[[], bytes], max_body: int) -> None:
-        """Create the connection; ``headers`` returns each request's header lines."""
+        """Create the connection object without connecting yet.
+
+        ``headers`` is a function that returns the encoded header lines for each
+        request. ``max_body`` is the size limit of a response body, in bytes.
+        """
         self._headers = headers
         self._exchange: OpenConnection | None = None
         self.max_body = max_body
@@ -487,7 +491,7 @@ def encode_target(target: str) -> bytes:
 
 
 def connect_error(error: OSError) -> TransportError:
-    """Return the error to raise for a failed attempt to connect."""
+    """Convert a failed connection attempt's ``OSError`` to a ``TransportError``."""
     if isinstance(error, TimeoutError):
         return TransportError("connecting timed out")
     # A TLS error's errno is OpenSSL's, not the system's, so use its message.

@@ -29,9 +29,10 @@ class _AgentSelf(msgspec.Struct):
 
 
 def agent_limit(response: Response) -> int | None:
-    """Return the connection limit in ``/v1/agent/self``, or ``None`` if it is absent.
+    """Return the agent's limit of HTTP connections per client, where 0 means no limit.
 
-    The value 0 means that there is no limit.
+    ``response`` is the response to ``GET /v1/agent/self``. Return ``None`` if it does
+    not contain the limit.
     """
     try:
         return msgspec.json.decode(response.body, type=_AgentSelf).config.limit
@@ -42,9 +43,9 @@ def agent_limit(response: Response) -> int | None:
 def share_of(limit: int | None) -> int:
     """Return how many HTTP connections this client may use for blocking queries.
 
-    ``limit`` is the agent's limit of connections per client, and part of it is left
-    free for other requests. ``None`` stands for the agent's default limit, and 0 for no
-    limit.
+    ``limit`` is the agent's limit of connections per client. Pass ``None`` to assume
+    the agent's default limit, or 0 if there is no limit. Some connections are kept free
+    for other requests.
     """
     if limit is None:
         limit = AGENT_DEFAULT

@@ -261,7 +261,9 @@ class Http2Connection:
                 await anyio.sleep_forever()
 
     def _check_liveness(self, now: float) -> None:
-        """Send a PING to distinguish a slow request from a dead connection."""
+        """Send a PING, unless one is pending, to test whether the connection is still
+        alive.
+        """
         if self._ping_deadline == math.inf:
             self._ping_deadline = now + REPLY_TIMEOUT_S
             self._core.ping()

@@ -2,8 +2,8 @@
 
 With TLS, HTTP/2 is negotiated with ALPN. Without TLS, the pool sends the HTTP/2
 preface, which a pyconsul agent accepts and Consul rejects with a 400. After a
-rejection, the client uses HTTP/1.1 until the transport reports that the server might
-have been replaced.
+rejection, the client uses HTTP/1.1 until a request fails with a connection error. The
+server might then have been replaced, so the pool tries HTTP/2 again.
 """
 
 from __future__ import annotations
@@ -86,8 +86,10 @@ class Http2Pool:
             self._http1_until = min(self._http1_until, anyio.current_time())
 
     async def fetch(self, target: str, within: float) -> Response | None:
-        """Send a non-blocking ``GET``; the result and errors are the same as for
-        ``get``.
+        """Send a ``GET`` that is not a blocking query, and return the response.
+
+        Return ``None`` if the caller must use HTTP/1.1 instead. ``within`` is the
+        timeout in seconds. Raises the same errors as ``get``.
         """
         if self._is_http1():
             return None
@@ -160,9 +162,9 @@ class Http2Pool:
 
         If the handshake succeeds, the pool adopts the server's limit of concurrent
         streams. If the server supports only HTTP/1.1, the pool falls back to HTTP/1.1.
-        After any other handshake failure, the pool temporarily stops adding connections
-        if it has a working one, and otherwise temporarily uses HTTP/1.1. Raises
-        ``TransportError`` on timeout.
+        Any other handshake failure has an effect for ``RETRY_S`` seconds. During that
+        time, a pool with a working connection opens no more connections, and a pool
+        without one uses HTTP/1.1. Raises ``TransportError`` on timeout.
         """
         with anyio.move_on_after(within):
             await connection.settled.wait()

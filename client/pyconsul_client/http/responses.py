@@ -75,9 +75,11 @@ def is_connection_limit(response: Response) -> bool:
 
 
 def redirect_target(response: Response, base: str, target: str) -> str | None:
-    """Return the request target of a redirect, or ``None`` for other responses.
+    """Return the path and query string to which a response redirects.
 
-    Raises ProtocolError for a redirect to another origin, which could leak the token.
+    Return ``None`` if the response is not a redirect. ``base`` is the agent's base URL,
+    and ``target`` is the path that was requested. Raises ProtocolError for a redirect
+    to another origin, which could leak the token.
     """
     if response.status not in REDIRECTS:
         return None

@@ -79,7 +79,11 @@ class Handler(Protocol):
         ...
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """Handle a stream that the peer reset, or on which it violated the protocol."""
+        """Handle the reset of a stream; ``code`` is the HTTP/2 error code.
+
+        Either the peer reset the stream, or this side did because the peer violated the
+        protocol.
+        """
         ...
 
     def on_drained(self, stream_id: int) -> None:
@@ -197,10 +201,10 @@ class Connection:
 
     @property
     def can_open(self) -> bool:
-        """Whether the connection is not closing and has unused stream IDs left.
+        """Whether a new stream can be opened on this connection.
 
-        Both are needed to open a stream. The caller must check the peer's limit of
-        concurrent streams separately.
+        This is false if the connection is closing or has run out of stream IDs. The
+        caller must check the peer's limit of concurrent streams separately.
         """
         return not self.is_closing and self._last_stream_id < MAX_31_BITS
 
@@ -235,8 +239,8 @@ class Connection:
     def send_headers(self, stream_id: int, block: bytes, *, is_last: bool) -> None:
         """Send a header block, as encoded by ``hpack.encode``, on a stream.
 
-        If the stream has queued body data, the block holds trailers and is sent after
-        it.
+        If body data is still queued on the stream, the block is treated as trailers and
+        is sent after that data.
         """
         stream = self._streams.get(stream_id)
         if stream is None or not stream.is_sending:
@@ -647,9 +651,10 @@ class Connection:
         return stream
 
     def _receiving_stream(self, stream_id: int) -> _Stream | None:
-        """Return the stream with this ID, or ``None`` if the peer cannot send on it.
+        """Return the stream with this ID if the peer can still send on it.
 
-        A stream that the peer has already ended is reset.
+        The result is ``None`` if the stream is closed or the peer has already ended it.
+        In the second case, this method also resets the stream.
         """
         stream = self._find_stream(stream_id)
         if stream is None or stream.is_receiving:

@@ -99,7 +99,10 @@ def encode(fields: Iterable[Field]) -> bytes:
 
 
 def encode_field(name: bytes, value: bytes) -> bytes:
-    """Return one encoded field. A header block is a concatenation of these."""
+    """Return the HPACK encoding of one header field.
+
+    Encoded fields can be concatenated to form a header block.
+    """
     index = _FIELD_INDEX.get((name, value))
     if index is not None:
         return bytes((0x80 | index,))

@@ -107,8 +107,10 @@ def parse_spiffe_uri(uri: str) -> Name:
 
 
 def _parts(form: re.Pattern[str], path: str) -> list[str]:
-    """Return the unescaped groups of a path, or ``[]`` if it does not match
-    ``form``.
+    """Match a SPIFFE URI's ``path`` against the regex ``form``; return the decoded
+    groups.
+
+    Return ``[]`` if the path does not match or a group contains an escaped slash.
     """
     found = form.fullmatch(path)
     parts = [unquote(part) for part in found.groups()] if found else []

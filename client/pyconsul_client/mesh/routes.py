@@ -98,11 +98,11 @@ class Target:
         return Query(path, tuple(params), Kind.SERVICE)
 
     def search(self, here: str) -> Query:
-        """Return a query that finds mesh gateways whatever their service name is.
+        """Return a query that finds all services of the kind ``mesh-gateway``.
 
-        It selects services of the kind ``mesh-gateway``. ``here`` is the local
-        datacenter. The query scans the whole catalog, so use it only if no gateway is
-        found by name.
+        This is the fallback if no gateway is registered under the expected service
+        name. Use it only then, because the query scans the whole catalog. ``here`` is
+        the local datacenter.
         """
         params = (
             ("dc", self._gateway_datacenter(here)),

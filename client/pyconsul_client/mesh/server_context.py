@@ -53,8 +53,8 @@ def _use_current_context(
 class _ConnectionAuthorizer:
     """Authorizes one connection at its handshake and after each intention change.
 
-    The context has no access to the socket, so a connection that is no longer allowed
-    fails on its next read or write.
+    An ``SSLContext`` cannot close the socket. If the intentions no longer allow a
+    connection, its next read or write therefore fails instead.
     """
 
     __slots__ = ("_checked_version", "_guard", "_is_denied", "_uri")

@@ -47,9 +47,9 @@ class _PreparedQueryResult(Record, frozen=True, kw_only=True):
 class Upstream:
     """Selects healthy instances of an upstream service or prepared query.
 
-    Instances with fewer open connections are preferred. To keep these counts, the
-    caller increments the counter ``Upstream.open`` for the address of each new
-    connection, and calls ``Upstream.connection_closed`` when the connection closes.
+    Instances with fewer open connections are preferred. The caller must report its
+    connections: increment ``open[address]`` after connecting, and call
+    ``connection_closed`` after closing.
     """
 
     def __init__(

@@ -174,7 +174,12 @@ class WatchedFiles:
 
 
 def _add_resolving_dirs(path: str, found: set[str]) -> None:
-    """Add to ``found`` each directory whose entries affect how ``path`` resolves."""
+    """Add to ``found`` the directories in which a change could affect the file
+    ``path``.
+
+    These are the directories that contain a symlink along the path, and the last
+    existing directory on the resolved path.
+    """
     for _ in range(LINKS_MAX):
         directory, names = "/", path.split("/")[1:]
         for at, name in enumerate(names):

@@ -123,9 +123,7 @@ class ToolUsageError(click.UsageError, FlagError):
     exit_code = exits.BAD_FLAGS
 
     def show(self, file: Any = None) -> None:
-        """Log this usage error with ``Tool.report_error``, which logs all fatal
-        errors.
-        """
+        """Log this usage error with ``Tool.report_error``, like any fatal error."""
         assert isinstance(self.ctx, ToolArguments)
         assert isinstance(self.ctx.command, Tool)
         self.ctx.command.report_error(self.ctx, self.message)

@@ -31,7 +31,9 @@ def walk(directory: str) -> Iterator[str]:
 
 
 def is_regular(path: str) -> bool:
-    """Return whether a file has a configuration extension and is not a link."""
+    """Return whether a path has a configuration extension, such as ``.hcl``, and is not
+    a symlink.
+    """
     return path.lower().endswith(SUFFIXES) and not os.path.islink(path)
 
 
@@ -53,10 +55,9 @@ def select(
 ) -> list[str]:
     """Choose which of the files ``found`` in a configuration directory to read.
 
-    A file is always chosen if the caller's test ``is_required`` accepts its path. Any
-    other file is chosen only if its name looks like that of a configuration file and
-    the test ``is_valid`` accepts it. ``warn`` is called with a message for each skipped
-    file, except for hidden files and duplicates.
+    A file is always chosen if ``is_required(path)`` is true. Any other file must have a
+    likely name, such as ``app.conf``, and ``is_valid(path)`` must be true. ``warn`` is
+    called with a message for each skipped file, except for hidden files and duplicates.
     """
     paths = list(found)
     # A Kubernetes volume has each file twice: in a hidden directory, and as a link.

@@ -69,7 +69,7 @@ MAX_FILES = 1000
 
 
 class Entry:
-    """The base class of a block's entries: keys and nested blocks."""
+    """The base class of the items in a configuration schema: keys and nested blocks."""
 
     flag: str | None = None
     """The flag name; ``None`` derives it from the path, and ``""`` means no flag."""
@@ -101,7 +101,10 @@ class Key(Entry):
 
 
 class Blocks(Entry):
-    """An entry for nested blocks, described by a ``Block`` class or a plain schema."""
+    """The base class of schema entries that declare a nested configuration block.
+
+    ``kind`` defines the nested block's keys, as a ``Block`` subclass or a schema dict.
+    """
 
     def __init__(self, kind: Schema | type[Block], default: object = None) -> None:
         self.schema = kind.keys if isinstance(kind, type) else kind
@@ -124,7 +127,7 @@ class Many(Blocks):
     """A schema entry for a nested block that can be repeated to form a list."""
 
     def to_attribute(self, value: Any) -> Any:
-        """Convert validated values to a list of blocks."""
+        """Convert a repeated block's validated values to ``Block`` objects."""
         return [self.kind(one) for one in value]
 
 
@@ -134,7 +137,9 @@ class Named(Blocks):
     """
 
     def to_attribute(self, value: Any) -> Any:
-        """Convert validated values to a dict of blocks by name."""
+        """Convert the validated values of labelled blocks to a dict of ``Block``
+        objects by label.
+        """
         return {name: self.kind(one) for name, one in value.items()}
 
 
@@ -217,7 +222,10 @@ def maybe(
 
 
 def one(kind: type[B], *, flag: str | None = None, group: str = "") -> B:
-    """Declare a nested block that has its default values if it is not set."""
+    """Declare a single nested configuration block of the ``Block`` class ``kind``.
+
+    If the configuration omits the block, all of its keys have their defaults.
+    """
     return _marked(One(kind, kind()), flag, group)
 
 
@@ -238,7 +246,10 @@ def many(kind: type[B]) -> list[B]:
 
 
 def named(kind: type[B]) -> dict[str, B]:
-    """Declare a labelled nested block that occurs once per name."""
+    """Declare a nested configuration block with a label, such as ``notify "name" {}``.
+
+    The attribute's value is a dict that maps each label to an instance of ``kind``.
+    """
     found: Any = Named(kind, {})
     return found
 
@@ -337,7 +348,11 @@ def check(
 
 
 def _blocks(value: object, at: Blocks, name: str, key_path: str, text: str) -> Any:
-    """Validate the nested block or blocks given for one key."""
+    """Validate the raw ``value`` of a nested configuration block, and return it parsed.
+
+    ``at`` is the block's schema entry. For error messages, ``name`` is the file's name,
+    ``key_path`` is the block's dotted path, and ``text`` is the file's content.
+    """
     parts: list[Any] = as_list(value)
     if not all(isinstance(part, dict) for part in parts):
         key = key_path.rpartition(".")[2]
@@ -479,6 +494,9 @@ def expand(
 ) -> list[str]:
     """Return ``paths`` with each directory replaced by its configuration files.
 
+    ``walk`` lists a directory's files. A file is always included if
+    ``is_required(path)`` is true. Other files, such as ``app.conf``, are included only
+    if they are valid under ``schema`` after ``arrange`` has normalized their values.
     ``warn`` is called with a message for each file that is skipped.
     """
 
@@ -499,9 +517,10 @@ def expand(
 
 
 def parse(words: str, name: str) -> Values:
-    """Parse a configuration file's text, in the format that ``name``'s extension gives.
+    """Parse the configuration text ``words``, which was read from the file ``name``.
 
-    TOML and YAML are selected by extension. Any other file is HCL 1 or JSON.
+    The extension ``.toml`` selects TOML, and ``.yaml`` or ``.yml`` selects YAML. Any
+    other file is parsed as HCL 1 or JSON.
     """
     suffix = os.path.splitext(name)[1].lower()
     if suffix == ".toml":

@@ -65,7 +65,8 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
 
 
 def with_shell_traps(argv: list[str]) -> list[str]:
-    """Add signal traps to a ``sh -c`` command, so that the shell outlives its program.
+    """Add signal traps to a ``sh -c`` command, so that the shell waits for its program
+    to exit.
 
     A signal to the process group reaches both the shell and the program. If the shell
     exited first, the program would be killed in the middle of its shutdown or reload.

@@ -40,9 +40,11 @@ PARTLY_USED_TYPES = frozenset(
 
 
 def describe_unused(number: int, body: Any) -> str:
-    """Return a plural noun phrase for an unused record, or ``""`` if it is used.
+    """Describe a snapshot record that belongs to a feature that pyconsul lacks.
 
-    ``number`` is one of ``PARTLY_USED_TYPES``, and ``body`` is the decoded record.
+    The result is a phrase such as ``nodes imported from peers``, or ``""`` if pyconsul
+    uses the record. ``number`` is the record's type code, one of ``PARTLY_USED_TYPES``.
+    ``body`` is the decoded record.
     """
     if number == CONFIG_ENTRY:
         kind = _entry_kind(body)

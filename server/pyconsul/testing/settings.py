@@ -95,8 +95,8 @@ def locked(token: str) -> Mapping[str, Any]:
 def configuration(spec: Spec, told: Mapping[str, Any] | None = None) -> AgentConfig:
     """Build a test agent's configuration from the name, flags and ports in ``spec``.
 
-    ``told`` holds the settings that servers sent through auto-config, if any. Raises
-    ``ConfigError`` if the configuration is invalid.
+    If the agent uses ``auto_config``, ``told`` holds the settings that it received from
+    the servers. Raises ``ConfigError`` if the configuration is invalid.
     """
     ports = dict.fromkeys(("https", "grpc"), -1) | spec.ports
     argv = [

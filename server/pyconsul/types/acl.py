@@ -170,8 +170,9 @@ class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
 class TokenResponse(Record, frozen=True, kw_only=True):
     """Reply of ``ACL.TokenRead`` (``ACLTokenResponse`` on the wire).
 
-    ``redacted`` means that the secret ID is hidden. The fields from
-    ``expanded_policies`` on are set only if the request has ``expanded``.
+    ``redacted`` means that the secret ID is hidden. ``expanded_policies`` and the
+    fields that are declared after it are filled in only if the request sets
+    ``expanded``.
     """
 
     token: ACLToken | None = None

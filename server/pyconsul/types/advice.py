@@ -25,10 +25,11 @@ class AdviceRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class RecordedUsesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for a page of recorded permission uses, which are grouped by token.
+    """Request for one page of the ACL permissions that tokens were recorded using.
 
-    ``ACL.AdviceUses`` and ``Intention.AdviceUses`` accept it. ``after`` is the ID of
-    the group after which the page starts, and ``subject`` selects one group by its ID.
+    ``ACL.AdviceUses`` and ``Intention.AdviceUses`` accept this request. The records are
+    grouped by token. To continue a listing, set ``after`` to the ``next`` value of the
+    previous page. To read only one group, set ``subject`` to its ID.
     """
 
     subject: str = ""
@@ -36,9 +37,10 @@ class RecordedUsesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class RecordedUses(Record, frozen=True, kw_only=True):
-    """A page of recorded permission uses, with one encoded item per token.
+    """One page of the ACL permissions that tokens were recorded using.
 
-    ``next`` is the cursor of the next page, and is empty on the last page.
+    ``subjects`` has one encoded record per token. ``next`` is the cursor of the next
+    page, and is empty on the last page.
     """
 
     subjects: list[bytes] = msgspec.field(default_factory=list[bytes])
@@ -46,14 +48,21 @@ class RecordedUses(Record, frozen=True, kw_only=True):
 
 
 class UseReport(WriteOptions, frozen=True, kw_only=True):
-    """Request for ``ACL.AdviceReport``: the permissions ``token`` used on an agent."""
+    """Request for ``ACL.AdviceReport``, which reports an ACL token's use to the
+    servers.
+
+    ``uses`` holds the encoded permissions that the request's token used on the agent
+    ``node``.
+    """
 
     node: str = ""
     uses: bytes = b""
 
 
 class ServerCoverage(Record, frozen=True, kw_only=True):
-    """The number of servers that were asked for records, and of those that answered."""
+    """How many servers were asked for their recorded ACL usage, and how many
+    responded.
+    """
 
     asked: int = 0
     answered: int = 0
@@ -62,9 +71,9 @@ class ServerCoverage(Record, frozen=True, kw_only=True):
 class Evidence(Record, frozen=True, kw_only=True):
     """One proposed ACL rule and the recorded requests that justify it.
 
-    ``names`` counts the resource names that the token used and the rule covers.
-    ``opens`` counts the existing names that the rule would allow although the token did
-    not use them.
+    The rule can cover several resources, such as all services with a name prefix.
+    ``names`` is the number of covered resources that the token used. ``opens`` is the
+    number of existing resources that the rule covers but the token never used.
     """
 
     resource: str = ""
@@ -85,7 +94,8 @@ class Evidence(Record, frozen=True, kw_only=True):
 
 
 class RecordedUse(Record, frozen=True, kw_only=True):
-    """A permission that a request needed and that a policy does not allow.
+    """An ACL permission that a recorded request needed but that a policy does not
+    grant.
 
     ``effect`` is ``refused`` if the request fails without the permission, and
     ``filtered`` if it only loses results.
@@ -135,7 +145,11 @@ class AdviceSummary(Record, frozen=True, kw_only=True):
 
 
 class IntentionAdvice(Record, frozen=True, kw_only=True):
-    """One proposed intention; ``marks`` contains ``unused`` if it was never used."""
+    """An intention that is proposed on the basis of recorded service mesh activity.
+
+    ``marks`` lists labels for the reviewer, such as ``unused`` if the intention was
+    never used.
+    """
 
     source_name: str = ""
     destination_name: str = ""

@@ -88,7 +88,7 @@ def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
 
 
 class NewerField(NamedTuple):
-    """A field of a config entry that Consul 1.10 lacks, with its non-zero value."""
+    """A config entry field that was added after Consul 1.10, with its value."""
 
     path: str
     """The field's location, such as ``Sources[0].Peer``."""
@@ -106,10 +106,11 @@ class NewerField(NamedTuple):
 def newer_fields(
     fields: tuple[Field, ...], stored: Plain, where: str = ""
 ) -> Iterator[NewerField]:
-    """Yield the fields that are set in ``stored`` and were added after Consul 1.10.
+    """Yield the fields of a config entry that are set and were added after Consul 1.10.
 
-    ``fields`` defines the fields of ``stored``. The members of a struct are yielded
-    after the struct, unless the whole struct is unsupported.
+    ``stored`` holds the entry's values, and ``fields`` holds their definitions.
+    ``where`` is a prefix for the reported field paths. Nested fields are yielded after
+    their parent field, and are skipped if pyconsul does not support the parent.
     """
     known = {field.name: field for field in fields}
     for name, value in stored.items():
@@ -191,7 +192,11 @@ FIXED_NAMES = {"proxy-defaults": "global", "mesh": "mesh"}
 
 
 class ConfigEntry(Record, frozen=True, kw_only=True):
-    """A config entry; ``fields`` holds all fields of its kind except Raft indexes."""
+    """A stored config entry.
+
+    ``fields`` is a dict of the entry's contents, such as a resolver's ``Subsets``. The
+    Raft indexes are separate attributes and are not in that dict.
+    """
 
     kind: str = ""
     name: str = ""

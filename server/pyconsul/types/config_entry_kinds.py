@@ -46,7 +46,10 @@ def invalid_kind_error(kind: object) -> str:
 
 
 def _newer(*fields: Field) -> tuple[Field, ...]:
-    """Mark fields, and all of their members, as added after Consul 1.10."""
+    """Return copies of config entry fields, marked as added after Consul 1.10.
+
+    Their nested fields are marked too.
+    """
     return tuple(
         replace(
             field,
@@ -58,7 +61,11 @@ def _newer(*fields: Field) -> tuple[Field, ...]:
 
 
 def _unsupported(feature: str, *fields: Field) -> tuple[Field, ...]:
-    """Mark newer fields as settings of a feature that pyconsul lacks."""
+    """Return copies of config entry fields, marked as unsupported by pyconsul.
+
+    ``feature`` names the missing feature that the fields configure. The copies are also
+    marked as added after Consul 1.10.
+    """
     return tuple(replace(field, unsupported=feature) for field in _newer(*fields))
 
 

@@ -171,8 +171,8 @@ class ServiceSplit(Record, frozen=True, kw_only=True):
 class DiscoverySplit(Record, frozen=True, kw_only=True):
     """One traffic split: a weight in percent and the ID of the next graph node.
 
-    ``definition`` is set only if the split modifies headers. It includes the
-    modifications of the splits that enclose it.
+    ``definition`` is set only if the split modifies headers. If splitters are nested,
+    ``definition`` also includes the header modifications of the outer splits.
     """
 
     definition: Annotated[ServiceSplit | None, Trait.NEWER] = None

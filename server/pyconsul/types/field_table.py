@@ -43,8 +43,9 @@ class Trait(Flag):
 
 @dataclass(frozen=True, slots=True)
 class Details:
-    """A field annotation for properties that have a value, unlike the ``Trait``
-    flags.
+    """An annotation that gives a struct field extra settings, such as alias names.
+
+    Use it in ``Annotated``. On/off properties of a field are ``Trait`` flags instead.
     """
 
     go_type: str = ""

@@ -214,10 +214,11 @@ def decode(data: bytes | memoryview, kind: type[T]) -> T:
 
 
 def try_decode(data: bytes | memoryview, kind: type[T]) -> T | None:
-    """Decode ``data`` like ``decode``, but only with the fast msgspec decoder.
+    """Decode msgpack into the struct type ``kind``, using only the fast msgspec
+    decoder.
 
-    Return ``None`` for unusual or invalid data, which the caller must pass to the
-    general decoder (``unpack`` and ``from_plain``).
+    Return ``None`` if the data is invalid or the fast decoder cannot handle it. The
+    caller must then fall back to ``unpack`` and ``from_plain``.
     """
     return _typed_decoders[kind](data)
 
@@ -286,8 +287,9 @@ def _getter(
 ) -> Callable[[Any], tuple[Any, ...]]:
     """Return a function that reads the keys ``names`` of a dict as a tuple.
 
-    ``kind`` works like ``itemgetter``. Unlike that, the returned function gives a tuple
-    even for a single name.
+    ``kind`` builds the underlying getter, and is ``itemgetter`` or a function like it.
+    The result is a tuple even for a single name, where ``itemgetter`` would give a bare
+    value.
     """
     if len(names) > 1:
         return kind(*names)

@@ -104,7 +104,10 @@ def intention_hash(intention: Intention) -> bytes:
 
 
 class SourceIntention(Record, frozen=True, kw_only=True):
-    """An intention inside the config entry of its destination."""
+    """One item of the ``Sources`` list in a ``service-intentions`` config entry.
+
+    It is the intention from the source service ``name`` to the entry's service.
+    """
 
     name: str = ""
     action: str = ""
@@ -174,7 +177,7 @@ class IntentionListRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class IntentionMatchEntry(Record, frozen=True, kw_only=True):
-    """A service whose matching intentions are requested."""
+    """The name of a service for which ``Intention.Match`` looks up intentions."""
 
     namespace: str = ""
     name: str = ""

@@ -46,7 +46,8 @@ class Change(Record, frozen=True, kw_only=True):
     - ``state`` is a check's new status. For the other kinds, it says what happened:
       ``registered``, ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or
       ``elected``.
-    - ``after`` is how long the previous state lasted, or 0 if that is unknown.
+    - ``after`` is how long the previous state lasted before this event, or 0 if
+      unknown.
     - ``check_id`` is set if the kind is ``check``.
     """
 

@@ -111,8 +111,8 @@ class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     instead of by service name. In ``Health.ServiceNodes``, ``ingress`` selects the
     gateways that expose the service. ``passing_only`` implements the HTTP parameter
     ``?passing`` and is not sent on the wire, because older servers cannot apply it.
-    Consul agents of 1.19 and later send ``health_filter_type`` instead, and rely on
-    the server to apply it.
+    Consul agents of 1.19 and later send ``?passing`` as ``health_filter_type``, and
+    rely on the server to filter the results.
     """
 
     service_name: str = ""
@@ -298,10 +298,10 @@ class Row(msgspec.Struct, eq=False, gc=False):
 
 
 class Cell(Protocol):
-    """A change notification, which tells subscribers that a read's data has changed.
+    """The interface for subscribing to changes of the data that a query has read.
 
-    Blocking queries and response caches subscribe to the notifications for the data
-    that they read.
+    Blocking queries subscribe so that they wake up on a change. Response caches
+    subscribe so that they notice outdated responses.
     """
 
     def subscribe(self, waiter: Any) -> None:

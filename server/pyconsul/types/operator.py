@@ -228,7 +228,10 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
 
 class UpgradeStatus(StrEnum):
-    """The stage of an upgrade migration."""
+    """The stage of an autopilot upgrade migration.
+
+    In a migration, autopilot replaces the voters with servers that run a newer version.
+    """
 
     IDLE = "idle"
     AWAIT_NEW_VOTERS = "await-new-voters"
@@ -258,7 +261,10 @@ class UpgradeProgress(Record, frozen=True, kw_only=True):
 
 
 class AutopilotStep(Record, frozen=True, kw_only=True):
-    """A planned change: ``promote``, ``demote`` or ``transfer-leader``."""
+    """A change that autopilot plans for one server.
+
+    ``action`` is ``promote``, ``demote`` or ``transfer-leader``.
+    """
 
     action: str = ""
     id: str = msgspec.field(name="ID", default="")
@@ -266,7 +272,7 @@ class AutopilotStep(Record, frozen=True, kw_only=True):
 
 
 class AutopilotSummary(Record, frozen=True, kw_only=True):
-    """The part of autopilot's reports that describes the whole cluster."""
+    """The cluster-wide fields of autopilot's reports, such as the failure tolerance."""
 
     healthy: bool = False
     failure_tolerance: int = 0
@@ -292,7 +298,11 @@ class ServerState(Record, frozen=True, kw_only=True):
 
     @property
     def node_type(self) -> str:
-        """The server's type: ``read-replica``, ``voter`` or its role in its zone."""
+        """The server's autopilot type, such as ``voter`` or ``read-replica``.
+
+        A server in a redundancy zone has the type ``zone-voter``, ``zone-extra-voter``
+        or ``zone-standby``, unless it is a read replica.
+        """
         if self.read_replica:
             return "read-replica"
         return self.health.zone_node_type or "voter"
@@ -325,7 +335,12 @@ class AutopilotState(AutopilotSummary, frozen=True, kw_only=True):
 
     @property
     def optimistic_failure_tolerance(self) -> int:
-        """How many servers can fail one after another, while standbys replace them."""
+        """How many servers can fail, one at a time, without the cluster losing quorum.
+
+        This assumes that autopilot has time to promote a standby after each failure. It
+        is the failure tolerance plus the number of healthy standbys in redundancy
+        zones.
+        """
         servers = (one for zone in self.zones.values() for one in zone)
         standbys = sum(one.healthy and not one.voter for one in servers)
         return self.failure_tolerance + standbys

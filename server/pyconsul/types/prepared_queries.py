@@ -20,7 +20,11 @@ class QueryTemplate(Record, frozen=True, kw_only=True):
 
 
 class QueryFailoverTarget(Record, frozen=True, kw_only=True):
-    """One failover destination. Only a restored query can have a ``peer``."""
+    """A datacenter or cluster peer to which a prepared query fails over.
+
+    pyconsul does not support peering, so ``peer`` can be set only in a query that was
+    restored from a snapshot.
+    """
 
     peer: str = ""
     datacenter: str = ""

@@ -2,7 +2,7 @@
 
 Records are immutable and are updated with ``msgspec.structs.replace``, so a shallow
 copy of a table is a point-in-time view. Durations are integer nanoseconds, as in Go.
-The annotations of nodes, services and checks form the field table (``field_table.py``).
+``field_table.py`` reads the type annotations of the node, service and check records.
 
 JSON omits the fields that Go's ``omitempty`` omits. Where an HTTP response differs from
 the record, as ``ServiceNode`` does, the ``http`` package converts it.
@@ -58,7 +58,7 @@ class Locality(Record, frozen=True, kw_only=True):
 
 
 class ServicePort(Record, frozen=True, kw_only=True):
-    """A named port of a service that has several."""
+    """One named port of a service that listens on several ports."""
 
     name: str = ""
     port: int = 0
@@ -103,17 +103,18 @@ class ServiceFields(Record, frozen=True, kw_only=True):
 
     @property
     def default_port(self) -> int:
-        """The port that clients use if they name none."""
+        """The service's ``port`` if it is set, or else the default among ``ports``."""
         if self.port or not self.ports:
             return self.port
         return next((one.port for one in self.ports if one.default), 0)
 
 
 class NodeService(ServiceFields, frozen=True, kw_only=True):
-    """A service instance registered on a node; ``connect`` is a dict like ``proxy``.
+    """A service instance registered on a node.
 
-    If the service has ``ports``, then ``port`` repeats the default port, so that every
-    reader that knows only one port keeps working.
+    ``connect`` holds the ``Connect`` block as a dict keyed by Consul's field names. If
+    the service has several named ``ports``, ``port`` holds the default one, for clients
+    that support only a single port.
     """
 
     service: str = ""
@@ -190,9 +191,10 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     modify_index: _RaftIndex = 0
 
     def follows(self, session: Session) -> bool:
-        """Return whether this is a check of type ``session`` that names ``session``.
+        """Return whether this health check tracks ``session``.
 
-        The caller must pass a session of the check's node.
+        It does if the check's type is ``session`` and its ``SessionName`` equals the
+        session's name. The caller must pass a session of the check's node.
         """
         return (
             self.type == SESSION_CHECK

@@ -5,8 +5,9 @@ and a string for bytes. A *wire struct* is therefore derived from each record cl
 declares the fields that msgspec can check, and holds every other field as raw msgpack
 for the general decoder in ``gomsgpack.py``.
 
-A wire struct accepts only input for which the general decoder has the same result. The
-caller passes all other input to the general decoder, which also produces the errors.
+A wire struct rejects any input that it might decode differently from the general
+decoder. The caller then falls back to the general decoder, which also reports the
+errors.
 """
 
 from __future__ import annotations
@@ -44,14 +45,17 @@ class _WireStruct(NamedTuple):
 
 
 class TypedDecoders(dict[type, Callable[[Any], Any]]):
-    """Maps each record class to its decoder, which is created on first use.
+    """Maps each record class to a fast msgpack decoder, which is created on first use.
 
-    A decoder returns ``None`` for input that the general decoder must handle.
+    A fast decoder returns ``None`` if it cannot handle its input. The caller must then
+    use the slower, general decoder in ``gomsgpack.py``. The constructor's arguments
+    are:
 
-    - ``field_decoder(kind, field)`` returns the general decoder of one field's msgpack.
-    - ``unsigned`` holds the wire names of the unsigned integers.
-    - ``irregular`` holds the record classes that are not decoded field by field.
-    - ``invalid`` is the error that the general decoder raises.
+    - ``field_decoder``: a function that takes a record class and a field, and returns
+      the general decoder for that field.
+    - ``unsigned``: the wire names of the fields that are unsigned integers.
+    - ``irregular``: the record classes that only the general decoder can handle.
+    - ``invalid``: the exception type that the general decoder raises.
     """
 
     def __init__(
@@ -114,7 +118,11 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         return _WireStruct(wire_type, to_record)
 
     def _checked_type(self, hint: Any, field: FieldInfo) -> Any:
-        """Return the type of a field that needs no conversion, or ``None``."""
+        """Return the type as which msgspec can decode a record's field directly.
+
+        ``hint`` is the field's type hint. Return ``None`` if the field's value needs
+        further conversion.
+        """
         if hint is int:
             return _UNSIGNED if field.encode_name in self._unsigned else _SIGNED
         if hint in (str, bool):
@@ -122,7 +130,11 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         return hint if hint in _STRING_COLLECTIONS and field.default is None else None
 
     def _nested(self, hint: Any) -> _WireStruct | None:
-        """Return the wire type of a record or a list of records, or ``None``."""
+        """Return the msgspec type and converter for a field that holds nested records.
+
+        ``hint`` is the field's type hint. Return ``None`` unless it is a record, or a
+        list of records, that the fast decoder supports.
+        """
         if get_origin(hint) is types.UnionType:
             hint = get_args(hint)[0]
         if get_origin(hint) is list:
@@ -156,7 +168,11 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
 
 
 def _default_of(field: FieldInfo, scope: dict[str, Any]) -> str:
-    """Return an expression for a field's default, and add its names to ``scope``."""
+    """Return Python source code that evaluates to the default value of ``field``.
+
+    The code is part of a generated decoder. The variable that it refers to is added to
+    ``scope``, the decoder's namespace.
+    """
     name = f"default_{field.name}"
     if field.default is not msgspec.NODEFAULT:
         scope[name] = field.default

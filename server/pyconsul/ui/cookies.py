@@ -1,9 +1,10 @@
 """The UI's cookies: the ACL token, the CSRF token and the colour theme.
 
 The ACL token cookie has no ``Path``, so the browser scopes it to the directory of the
-URL that set it. That is the UI's directory behind any proxy, so other applications on
-the host do not receive the token. The CSRF cookie has ``Path=/`` because forms can post
-outside their directory. All cookies are ``HttpOnly`` and ``SameSite=Strict``.
+URL that set it. The browser therefore sends the token only to the UI and not to other
+applications on the host, even behind a reverse proxy. The CSRF cookie has ``Path=/``
+because forms can post outside their directory. All cookies are ``HttpOnly`` and
+``SameSite=Strict``.
 """
 
 from __future__ import annotations

@@ -67,7 +67,10 @@ class Redirect:
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """A file download. Only pages without live updates can return one."""
+    """A UI response that makes the browser download ``data`` as the file ``name``.
+
+    Only a page that is declared with ``live=False`` can return it.
+    """
 
     name: str
     data: bytes

@@ -53,7 +53,11 @@ watches the data for changes.
 
 @dataclass(frozen=True, slots=True)
 class PageSource:
-    """Everything that is needed to render a page and to watch its data and token."""
+    """The inputs that the page cache needs for one UI page.
+
+    ``render`` is the function that renders the page. The other fields let the cache
+    notice when the page's data or the user's ACL token changes.
+    """
 
     caller: Caller
     resolver: Resolver

@@ -67,7 +67,10 @@ class Rendered:
 
 
 class Library:
-    """The UI's pages, templates and static files, loaded once off the event loop."""
+    """Holds the UI's page definitions, templates and static files.
+
+    The constructor reads files, so it runs once, outside the event loop's thread.
+    """
 
     def __init__(self) -> None:
         modules = [

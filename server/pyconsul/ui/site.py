@@ -151,7 +151,8 @@ class Site:
         The handler is ``view`` if given, and otherwise ``page.view``. Return the
         request ``visit`` together with the resulting content. If the handler raises
         ``ConsulError``, the content is an error page. ``strict`` forbids stale reads.
-        If ``version`` is given, it watches the data that the handler reads for changes.
+        ``version`` is an optional object that is notified when any data that the
+        handler read changes.
         """
         visit.replies = []
         visit.version = version

@@ -27,9 +27,11 @@ Other parameters refer to one datacenter's data or reveal a secret.
 
 
 async def datacenters(visit: PageRequest) -> Sequence[str]:
-    """Return the sorted names of all datacenters, or nothing if no server responds.
+    """Return the sorted names of all datacenters, or an empty list if no server
+    responds.
 
-    The local servers are queried, so that users can leave an unreachable datacenter.
+    The request always goes to the agent's own datacenter. The datacenter menu therefore
+    still works while the user is viewing an unreachable datacenter.
     """
     names = await visit.read_or(
         list[str](),

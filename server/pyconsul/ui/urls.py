@@ -42,7 +42,9 @@ def escape_path(name: str) -> str:
 
 
 def relative_root(path: str) -> str:
-    """Return the relative URL of the UI's root from a page's path."""
+    """Return the relative URL, such as ``../../``, from the page at ``path`` to the
+    UI's root.
+    """
     return "../" * path.count("/") or "./"
 
 

@@ -129,7 +129,9 @@ class Session:
 
     @property
     def went_away(self) -> bool:
-        """Whether new streams are disallowed by a GoAway or a failure."""
+        """Whether new streams are disallowed, because either side sent GoAway or the
+        session failed.
+        """
         return self._remote_away or self._local_away or bool(self.failed)
 
     @property
@@ -284,11 +286,10 @@ class Session:
         return self._last_received
 
     def ping_silence_s(self, now: float) -> float:
-        """Return how long the peer has been silent since an unanswered ping, in
-        seconds.
+        """Return how many seconds the peer has been silent while a ping is unanswered.
 
-        Any received byte restarts the count. Return 0 if no ping is waiting for its
-        response.
+        The time is measured from the ping or from the last received byte, whichever is
+        later. Return 0 if no ping is unanswered.
         """
         if self._ping_sent is None:
             return 0.0
@@ -382,7 +383,11 @@ class Session:
             self._on_fin(ident, stream, events)
 
     def _on_syn(self, ident: int, events: list[Event]) -> bool:
-        """Handle a stream opened by the peer; return ``False`` if the session fails."""
+        """Handle the peer's request (SYN) to open the stream with the ID ``ident``.
+
+        Resulting events are appended to ``events``. Return ``False`` if the request
+        made the session fail, for example because the ID is already in use.
+        """
         ours = ident % 2 == (1 if self._client else 0)
         if ours or ident == 0 or ident in self._streams:
             self._fail("duplicate stream initiated", events)

@@ -89,19 +89,20 @@ _LIMIT = 64 << 20
 
 
 def _row_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Row | None:
-    """Return the row of a config entry, or ``None``.
+    """Return the row of a config entry, or ``None`` if there is no such entry.
 
-    The exact name is tried before the lowercase name, because names are case-sensitive
-    under version 1 of the rules for applying Raft commands.
+    The name is looked up as given, and then in lowercase. Both lookups are needed
+    because older Raft logs are replayed with case-sensitive names (version 1 of the log
+    rules).
     """
     return rows.get((kind, name)) or rows.get(entry_key(kind, name))
 
 
 def _fields_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Plain | None:
-    """Return the fields of a config entry, or ``None``.
+    """Return a config entry's fields, or ``None`` if the entry is not in ``rows``.
 
-    This is a module-level function, because storing a bound method of the table would
-    create a reference cycle.
+    This is not a method, because the table would form a reference cycle if it stored
+    its own bound method.
     """
     row = _row_in(rows, kind, name)
     return None if row is None else row.record.fields
@@ -140,10 +141,11 @@ class ConfigEntryTable(Table[ConfigEntry]):
             yield from find_conflicts(kind, "", names[kind])
 
     def use_rules(self, rules: Rules) -> None:
-        """Switch to another version of the rules for applying Raft commands.
+        """Switch this table to another version of the rules for applying Raft commands.
 
-        The config entries are re-keyed. Their names must remain unique under the new
-        version's case sensitivity.
+        The version decides whether config entry names are case-sensitive, so this
+        method recomputes each entry's lookup key. The caller must ensure that no two
+        entries get the same key.
         """
         self.rules, self.schema = rules, _schema(rules)
         for key, row in [*self.rows.items()]:
@@ -363,10 +365,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
 
 def configured_services(entry: ConfigEntry) -> list[str]:
-    """Return the names of the services that a config entry configures, without ``*``.
+    """Return the names of the services that a config entry configures.
 
-    These are the linked services of a terminating gateway, and otherwise the entry's
-    own name.
+    For a terminating gateway, these are the services that its entry lists. For any
+    other kind, the result is the entry's own name. The wildcard ``*`` is left out.
     """
     names = [entry.name]
     if entry.kind == "terminating-gateway":

@@ -42,11 +42,11 @@ _IDENTIFYING_FIELDS: Final = frozenset(
 
 
 class _UndecodableRecord:
-    """Stands in for an ACL or CA record that has a field of an unexpected type.
+    """A placeholder for a stored ACL or CA record that cannot be decoded.
 
-    The commands that replace or delete the record must work on every server, so the
-    fields that they read are available. Reading any other field raises the decoding
-    error. A token or policy that cannot be decoded therefore authorizes no request.
+    Decoding fails if a field has an unexpected type. The placeholder exposes only the
+    fields that are needed to replace or delete the record. Reading any other field
+    raises the decoding error, so such a token or policy authorizes no request.
     """
 
     def __init__(self, kind: type[Struct], body: Plain, error: MsgpackError) -> None:
@@ -72,7 +72,9 @@ def _record_schema(
     """Return the schema of a table of ACL or CA records of the type ``kind``.
 
     ``name`` is the table's name, and ``number`` is the type code of its records in a
-    snapshot. Each of ``indexes`` returns a record's value in that secondary index.
+    snapshot. ``key`` is a function that returns a record's primary key. Each keyword
+    argument defines a secondary index, as a function that returns the record's indexed
+    value.
     """
 
     def read(body: Any) -> S:

@@ -111,11 +111,11 @@ def check_unique_sources(sources: Iterable[Plain]) -> None:
 def _check_legacy_allowed(
     new: Plain, sources: Iterable[Plain], destination: str
 ) -> None:
-    """Reject a write through the pre-1.9 intention API that conflicts with newer data.
+    """Reject a write through the pre-1.9 intention API if the newer API is in use.
 
-    ``new`` is the intention to write. If it has a ``LegacyID``, all existing
-    ``sources`` of the destination must also have one. Otherwise ``CommandError`` is
-    raised.
+    ``new`` is the intention to write, and ``sources`` are the existing intentions of
+    the service ``destination``. Raises ``CommandError`` if ``new`` has a ``LegacyID``
+    but one of the existing intentions does not.
     """
     if new.get("LegacyID") and not all(one.get("LegacyID") for one in sources):
         raise CommandError(

@@ -45,8 +45,8 @@ class FindSession(Protocol):
 class KVTable:
     """Stores KV entries, their session locks and the tombstones of deleted keys.
 
-    The Raft indexes of the last writes are recorded under the names ``kvs`` and
-    ``tombstones``.
+    The state store records the Raft index of the last KV write as ``kvs``, and that of
+    the last tombstone write as ``tombstones``.
     """
 
     __slots__ = (
@@ -105,7 +105,7 @@ class KVTable:
         return self.rows.values()
 
     def list(self, prefix: str) -> Read:
-        """Return the rows below a prefix, in key order."""
+        """Return a query result (``Read``) with the KV rows under a prefix, by key."""
         prefix = to_byte_key(prefix)
         below = self.rows.values(prefix)
         if hidden := self.hidden_below(prefix):
@@ -156,8 +156,8 @@ class KVTable:
     def _remove_hidden(self, keys: list[str]) -> None:
         """Remove the internal ``.pyconsul/`` keys from a sorted key listing, in place.
 
-        Names that were truncated at a separator are also removed if they match only
-        internal keys.
+        A listing with a separator also contains key prefixes. Such a prefix is removed
+        if all keys under it are internal.
         """
         at = end = bisect_left(keys, HIDDEN_PREFIX)
         while end < len(keys) and keys[end].startswith(HIDDEN_PREFIX):
@@ -318,11 +318,10 @@ class KVTable:
             self._bump_index(index)
 
     def _locks_in(self, taken: list[Chunk[Row]]) -> list[tuple[str, str]]:
-        """Return the locks on keys that a recursive delete removed.
+        """Return ``(session ID, key)`` for each locked key in a deleted KV subtree.
 
-        ``taken`` holds the removed rows, in chunks. Each lock is a ``(session, key)``
-        pair. This method scans either all locks or all removed rows, whichever are
-        fewer.
+        ``taken`` holds the removed rows, in chunks. For speed, this method scans either
+        all locks or all removed rows, whichever are fewer.
         """
         if self._lock_count < sum(len(chunk.keys) for chunk in taken):
             first, last = taken[0].keys[0], taken[-1].keys[-1]

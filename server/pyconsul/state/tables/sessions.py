@@ -1,7 +1,8 @@
 """The session table, including session invalidation and the release of locks.
 
-A catalog check of type ``session`` passes while its node has a session with the name in
-``Definition.SessionName``. Logs of earlier releases never contain that field.
+This module also updates health checks of the type ``session``. Such a check passes
+while its node has a session whose name equals the check's ``Definition.SessionName``.
+Raft logs written by earlier releases never contain ``SessionName``.
 """
 
 from __future__ import annotations

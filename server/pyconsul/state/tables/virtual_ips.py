@@ -57,9 +57,10 @@ class VirtualIP(NamedTuple):
 
 
 class _Change(msgspec.Struct, rename="pascal"):
-    """A set of virtual IP assignments and releases.
+    """The virtual IPs to assign to services, and the services that lose theirs.
 
-    It is the body of the Raft command, and also the table's form in a snapshot header.
+    This struct is the body of the virtual IP Raft command. Snapshot headers store the
+    whole virtual IP table in the same format.
     """
 
     assign: dict[str, int] = {}
@@ -90,7 +91,8 @@ def offset_of(address: str) -> int:
 def is_readable(number: int, body: Plain) -> bool:
     """Return whether a virtual IP snapshot record (type 32 or 33) is valid.
 
-    It needs a valid address and, unless it is the allocation counter, a service name.
+    Every record needs a valid address. A type 32 record, which assigns the address to a
+    service, also needs a service name.
     """
     return _offset_in(body) > 0 and (number == FREE_VIRTUAL_IP or bool(_name_in(body)))
 
@@ -125,7 +127,10 @@ class VirtualIPTable:
         return Read(address, journal.index(_TABLE), (cell,))
 
     def apply(self, index: int, body: Any) -> bool:
-        """Apply the command of ``encode_change``; raises ``MsgpackError``."""
+        """Apply a Raft command that assigns and releases virtual IPs.
+
+        Raises ``MsgpackError`` if the command is malformed.
+        """
         watch = self._journal.watch
         for name in self._change(index, body):
             watch.touch(watch.tables, f"{_TABLE} {name.lower()}")
@@ -133,7 +138,9 @@ class VirtualIPTable:
         return True
 
     def _change(self, index: int, body: Any) -> list[str]:
-        """Apply a change and return the names of the services that it affects."""
+        """Assign and release the virtual IPs in ``body``; return the affected service
+        names.
+        """
         try:
             change = msgspec.convert(body, _Change)
         except msgspec.ValidationError as error:
@@ -183,7 +190,12 @@ class VirtualIPTable:
             self.last = max(self.last, _offset_in(body))
 
     def capture(self) -> tuple[Callable[[], Plain], Callable[[], Iterator[bytes]]]:
-        """Return functions that produce the table's header fields and its records."""
+        """Capture the current virtual IPs for a snapshot, and return two functions.
+
+        The first function returns the fields to add to the snapshot header. The second
+        yields the encoded snapshot records. At most one of them produces data, because
+        the table is stored in only one of these places.
+        """
         rows, last, as_records = [*self.by_name.values()], self.last, self.as_records
 
         def header() -> Plain:

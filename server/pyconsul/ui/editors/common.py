@@ -58,9 +58,9 @@ async def attempt_if_unchanged(
 ) -> WriteResult:
     """Run ``write`` to save a record, unless another client has changed the record.
 
-    ``began`` is a hash of the record's current version. It is compared with the hash
-    that was put in ``form`` when the form was loaded. If the two hashes differ, nothing
-    is written, and the result has the error message given in ``changed``.
+    The argument ``began`` is a hash of the record as it is stored now. ``form`` carries
+    a hash of the record as it was when the user opened the form. If the hashes differ,
+    nothing is written, and the result holds the error message ``changed``.
     """
     if form.get("began") != began:
         return WriteResult(error=changed)

@@ -149,8 +149,8 @@ async def delete_tree(
 ) -> Sequence[Edit]:
     """Delete all KV keys under the prefix ``folder`` atomically.
 
-    ``back`` must hold one edit per existing key, which would recreate that key. The
-    return value is the list of edits that undo the deletion.
+    ``back`` lists the existing keys, each as an ``Edit`` that would recreate the key.
+    Return the edits that undo the deletion.
 
     If the keys fit in one transaction, each is deleted with check-and-set. A larger
     prefix is deleted with the ``delete-tree`` operation, which also deletes any keys

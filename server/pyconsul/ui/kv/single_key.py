@@ -231,9 +231,9 @@ async def write(
     """Write ``value`` to a KV key with check-and-set, and remember how to undo the
     write.
 
-    ``entry`` is the key's existing entry, or ``None`` for a new key. Return an ID with
-    which the next page looks up the confirmation message and any edits that undo the
-    write.
+    ``entry`` is the key's existing entry, or ``None`` for a new key. A confirmation
+    message and any undo edits are saved in ``UNDO_STORE``. Return the ID under which
+    they are saved.
     """
     limit = visit.options.kv_max_value_size
     if len(value) > limit:

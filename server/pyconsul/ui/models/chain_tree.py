@@ -44,8 +44,8 @@ class Step:
 class ChainTree:
     """A service's discovery chain as a tree for display.
 
-    ``entries`` lists the config entries that affect the chain but are not shown at any
-    node of the tree.
+    Tree nodes name the config entries that define them. ``entries`` lists the other
+    config entries that affect the chain.
     """
 
     start: Step

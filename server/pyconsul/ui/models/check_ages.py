@@ -33,10 +33,11 @@ class CheckAges:
         return max(map(self._since, checks), default=0)
 
     def lasts(self, checks: Iterable[HealthCheck], state: str) -> int:
-        """Return since when the health status ``state`` has lasted among ``checks``.
+        """Return the earliest time at which one of ``checks`` entered the status
+        ``state``.
 
-        The result is the earliest time at which one of the checks that now have this
-        status changed to it. The time is in Unix nanoseconds, or 0 if it is unknown.
+        Only checks that still have this status are considered. The time is in Unix
+        nanoseconds, or 0 if it is unknown.
         """
         return min(
             (self._since(one) for one in checks if one.status == state), default=0

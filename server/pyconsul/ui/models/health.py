@@ -34,7 +34,10 @@ def failing_checks(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
 
 
 def proxied_id(service: NodeService) -> str:
-    """Return the ID of the instance that a sidecar serves, or ``""`` for others."""
+    """Return the ID of the service instance that the sidecar proxy ``service`` serves.
+
+    Return ``""`` if ``service`` is not a sidecar proxy.
+    """
     if service.kind != PROXY:
         return ""
     return str((service.proxy or {}).get("DestinationServiceID") or "")

@@ -201,10 +201,10 @@ def _project(
 def _principal_component(
     rows: list[list[float]], without: Sequence[float]
 ) -> list[float]:
-    """Return the first principal component of ``rows`` that is orthogonal to
-    ``without``.
+    """Return the direction in which the points ``rows`` vary most, as a unit vector.
 
-    It is computed by power iteration.
+    If the vector ``without`` is not empty, only directions orthogonal to it are
+    considered. The result is computed by power iteration.
     """
     size = len(rows[0])
     columns = list(zip(*rows, strict=True))

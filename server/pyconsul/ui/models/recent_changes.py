@@ -20,7 +20,10 @@ One failure and its recovery are only two changes.
 
 @dataclass(slots=True)
 class Line:
-    """One line of the recent changes, which stands for ``count`` changes."""
+    """One line in the overview page's list of recent changes.
+
+    A line can summarize several related changes, and ``count`` is their number.
+    """
 
     change: Change
     """The newest of the changes."""
@@ -37,9 +40,10 @@ class Line:
 
 
 def fold_changes(changes: Sequence[Change]) -> list[Line]:
-    """Convert changes to display lines, newest first.
+    """Convert cluster changes to lines for the overview page, newest first.
 
-    The changes of a flapping check become one line, and so do those of a bulk write.
+    Repeated status changes of one health check are combined into one line. A burst of
+    similar changes, such as many key writes, is also combined into one line.
     """
     lines: list[Line] = []
     for run in _runs(changes):
@@ -59,7 +63,11 @@ def fold_changes(changes: Sequence[Change]) -> list[Line]:
 
 
 def _runs(changes: Sequence[Change]) -> list[list[Change]]:
-    """Group the closely spaced changes of each check; other changes stay single."""
+    """Split the change history into groups that might show a flapping health check.
+
+    A group holds successive status changes of one check that are at most
+    ``FLAP_INTERVAL_NS`` apart. Any other kind of change forms a group of one.
+    """
     runs: list[list[Change]] = []
     by_check: dict[tuple[str, str], list[Change]] = {}
     for change in changes:

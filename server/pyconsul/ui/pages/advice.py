@@ -63,9 +63,10 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def _token(visit: PageRequest) -> ACLToken | None:
-    """Return the token whose accessor ID is in the URL, or ``None`` if there is none.
+    """Return the ACL token whose accessor ID is in the page's URL.
 
-    The ID in the URL can also name a group of tokens, such as those of an auth method.
+    Return ``None`` if the token does not exist, or if the URL names a group of tokens
+    instead, such as the tokens of an auth method.
     """
     if len(visit.names[0]) != 36 or ":" in visit.names[0] or "@" in visit.names[0]:
         return None
@@ -126,7 +127,11 @@ async def _review(
 
 
 async def accept(visit: PageRequest, form: Form) -> Outcome:
-    """Create a policy from the selected rules and, if asked, give it to the token."""
+    """Create an ACL policy from the proposed rules that the user selected in ``form``.
+
+    If the user checked the ``replace`` option, the new policy replaces all of the
+    token's policies, roles and identities.
+    """
     rules = "".join(f"{rule}\n" for rule in form.all("rule"))
     token = await _token(visit) if "replace" in form else None
     if not rules:

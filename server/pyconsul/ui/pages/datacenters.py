@@ -130,7 +130,12 @@ async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
 def _median_rtt(
     servers: Mapping[str, Mapping[str, Coord]], start: str, end: str
 ) -> float:
-    """Return the median round trip between the servers of two datacenters."""
+    """Return the median RTT between the servers of the datacenters ``start`` and
+    ``end``.
+
+    The result is in seconds. It is infinite if there are no coordinates to compare or
+    if both datacenters are the same.
+    """
     trips = [
         estimate_rtt(one, other)
         for one in servers.get(start, {}).values()

@@ -57,7 +57,10 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 def _find(rows: Sequence[Row], node: str, service_id: str) -> CheckServiceNode | None:
-    """Return an instance's record. Node names are case-insensitive."""
+    """Return the service instance in ``rows`` that has this node and service ID.
+
+    Return ``None`` if there is no such instance. Node names are case-insensitive.
+    """
     for row in rows:
         one: CheckServiceNode = row.record
         if one.service.id == service_id and one.node.node.lower() == node.lower():
@@ -79,7 +82,10 @@ def _sidecar(
 
 
 async def tab(visit: PageRequest) -> Outcome:
-    """Redirect the URL of an instance tab in Consul's UI to the matching section."""
+    """Redirect a URL of Consul's UI to the matching section of the instance page.
+
+    Consul's UI has a separate URL for each tab of a service instance.
+    """
     name, node, service_id, rest = visit.names
     section = _SECTIONS_BY_TAB.get(rest.split("/")[0])
     address = visit.link("services", name, "instances", node, service_id)

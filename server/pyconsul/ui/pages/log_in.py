@@ -25,7 +25,11 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def act(visit: PageRequest, form: Form) -> Outcome:
-    """Set or clear the token or theme cookie, then redirect to the previous page."""
+    """Handle the form that logs in, logs out or selects a colour theme.
+
+    This sets or clears the token or theme cookie, and then redirects to the page that
+    the user came from.
+    """
     next_page = Redirect("./" + escape_path(form.get("next").lstrip("/")))
     if "theme" in form:
         return Redirect(next_page.address, {THEME: form.get("theme")})

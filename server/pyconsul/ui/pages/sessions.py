@@ -46,7 +46,8 @@ class SessionLocks:
 async def _locks(visit: PageRequest) -> Sequence[Row]:
     """Return all KV entries, so that the sessions page can find the locked keys.
 
-    The entries are watched for changes only on a server agent, where the data is local.
+    Changes to the entries update the page only on a server agent, because only servers
+    have the KV data locally.
     """
     nothing: Sequence[Row] = ()
     return await visit.read_or(

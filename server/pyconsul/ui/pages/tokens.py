@@ -108,7 +108,11 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def read_token(visit: PageRequest, wanted: str) -> ACLToken:
-    """Return the token with an accessor ID; raises ``NotFoundError``."""
+    """Return the ACL token whose accessor ID is ``wanted``.
+
+    If ``wanted`` is ``self``, return the user's own token. Raises ``NotFoundError`` if
+    the token does not exist.
+    """
     by, rule = ("secret", "") if wanted == OWN else ("accessor", READ)
     answer: TokenResponse = await visit.read(
         "ACL.TokenRead",
