@@ -257,9 +257,11 @@ class _Compiler:
         return entry["Splits"] or [] if entry else []
 
     def _flatten_splits(self, service: str) -> list[DiscoverySplit]:
-        """Return a service's splits, with nested splitters flattened.
+        """Return a service's traffic splits as one list, expanding nested splitters.
 
-        Nested weights are rounded from the outermost splitter inward, as in Consul.
+        A nested split's weight is multiplied by the weight of its parent split. As in
+        Consul, the product is rounded at each level, starting at the outermost
+        splitter.
         """
         found: list[DiscoverySplit] = []
         path = {service: _Splitting(_ALL, iter(self._splits(service)), {})}
@@ -448,7 +450,11 @@ class _Compiler:
 
 
 def _subsets(resolver: Fields | None) -> Fields:
-    """Return the subsets that a service's targets can select, by name."""
+    """Return the subsets that the ``service-resolver`` entry defines, keyed by name.
+
+    If the resolver redirects outside the federated datacenters, the result is a single
+    placeholder subset that matches no instances.
+    """
     subsets: Fields = (resolver and resolver["Subsets"]) or {}
     if resolver and resolver["Redirect"] and not is_local(resolver["Redirect"]):
         return {_NOT_LOCAL: _NO_INSTANCES}
@@ -511,9 +517,10 @@ def _has_settings(resolver: Fields) -> bool:
 
 
 def _balancer(resolver: Fields | None) -> LoadBalancer | None:
-    """Return the load balancer settings of a ``service-resolver`` entry, or ``None``.
+    """Return the load balancer settings of a ``service-resolver`` entry.
 
-    Splitter nodes also carry these settings, because requests are hashed before they
+    Return ``None`` if there is no such entry or it has no such settings. The compiler
+    also copies the settings to splitter nodes, because requests are hashed before they
     are split.
     """
     balancer = resolver and resolver["LoadBalancer"]

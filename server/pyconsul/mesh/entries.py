@@ -16,7 +16,10 @@ HTTP_FAMILY = frozenset(("http", "http2", "grpc"))
 
 
 class Entries:
-    """Looks up config entries and records every lookup, including misses."""
+    """Looks up config entries and records each lookup in the ``seen`` attribute.
+
+    Lookups that find no entry are also recorded.
+    """
 
     __slots__ = ("_find", "seen")
 
@@ -57,8 +60,9 @@ class Entries:
 def failover_targets(failover: Fields) -> list[Fields]:
     """Return the destinations of one ``Failover`` item of a resolver, in order.
 
-    Each has the keys ``Service``, ``ServiceSubset`` and ``Datacenter``. Destinations
-    outside this cluster are omitted, so that a local service never takes their place.
+    Each has the keys ``Service``, ``ServiceSubset`` and ``Datacenter``. Destinations in
+    a cluster peer, a sameness group or another admin partition are omitted. Otherwise
+    they would be mistaken for local services of the same name.
     """
     listed: list[Fields] = failover.get("Targets") or [
         {**failover, "Datacenter": name} for name in failover["Datacenters"] or ("",)
@@ -73,7 +77,9 @@ def failover_targets(failover: Fields) -> list[Fields]:
 def is_local(destination: Fields) -> bool:
     """Return whether a redirect or failover stays within the federated datacenters.
 
-    Only a config entry from a restored snapshot can lead elsewhere.
+    The result is false if ``destination`` names a cluster peer, a sameness group or a
+    non-default admin partition. Those settings occur only in config entries that were
+    restored from a snapshot.
     """
     return (
         not (destination.get("Peer") or destination.get("SamenessGroup"))

@@ -129,10 +129,14 @@ def _is_overruled(
 ) -> bool:
     """Return whether a higher-precedence wildcard intention overrides ``one``.
 
-    Return ``False`` if ``wildcard`` is ``None``. Otherwise the wildcard overrides
-    ``one``, with a single exception: connections are allowed by default, ``one`` denies
-    its source, and the wildcard denies or has L7 permissions. In that case the denial
-    in ``one`` stays in effect, because Consul's proxies also deny that source.
+    Return ``False`` if ``wildcard`` is ``None``. Also return ``False`` if all of these
+    conditions hold, because Consul's proxies then deny the source of ``one``:
+
+    - Connections are allowed by default.
+    - The intention ``one`` denies its source.
+    - The wildcard denies or has L7 permissions.
+
+    Return ``True`` in all other cases.
     """
     if wildcard is None:
         return False

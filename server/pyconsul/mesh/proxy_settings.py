@@ -100,10 +100,11 @@ def _with_settings(upstream: Plain, central: Plain) -> Plain:
 
 
 def _implied(upstreams: list[Plain], settings: dict[str, Plain]) -> list[Plain]:
-    """Return the upstreams that config entries define but a proxy's registration does
-    not.
+    """Return the upstreams that are defined only in config entries.
 
-    Only transparent proxies get these upstreams.
+    ``settings`` maps service names to their upstream settings from config entries. The
+    services in ``upstreams``, which the proxy's registration lists, are skipped. Only
+    transparent proxies get the returned upstreams.
     """
     named = {one["DestinationName"] for one in upstreams if _is_service(one)}
     return [

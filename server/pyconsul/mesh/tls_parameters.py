@@ -29,7 +29,11 @@ _SUITES = {
 
 
 def tls_problem(settings: Plain) -> str:
-    """Return why TLS settings are invalid, starting with a field's name, or ``""``."""
+    """Validate TLS versions and cipher suites, and return an error message.
+
+    The message starts with the name of the invalid field. Return ``""`` if the settings
+    are valid.
+    """
     for name in ("TLSMinVersion", "TLSMaxVersion"):
         if settings.get(name) and settings[name] not in (_AUTO, *_VERSIONS):
             choices = ", ".join((_AUTO, *_VERSIONS))

@@ -143,7 +143,11 @@ class ServerSnapshots:
         return self._reply(self._driver.last_log_index)
 
     def _admit(self, report: SnapshotReport) -> None:
-        """Raise ``ConsulError`` if this cluster must not restore the snapshot."""
+        """Raise ``ConsulError`` if this cluster cannot restore a snapshot.
+
+        ``report`` lists the snapshot's unsupported data. The restore is also rejected
+        if a server is too old to read the snapshot's records.
+        """
         reasons = list(report.rejections)
         older = self._server.older_servers.find()
         if older is not None and report.needs_newer_servers:

@@ -303,8 +303,8 @@ async def connect(
 def source_address(source_host: str, host: str) -> tuple[str, int] | None:
     """Return the local address to bind for a connection to ``host``.
 
-    This is ``source_host`` with port 0. Return ``None``, which lets the operating
-    system choose, if ``source_host`` is unspecified or cannot reach ``host``.
+    The result is ``(source_host, 0)``. If ``source_host`` is unspecified or cannot
+    reach ``host``, return ``None``. The operating system then chooses the address.
     """
     try:
         source, target = ip_address(source_host), ip_address(host)

@@ -326,11 +326,10 @@ class Raft(Node):
         return None if ready == _NOTHING else ready
 
     def _is_idle(self) -> bool:
-        """Return whether this is the leader of a single-server cluster with no work to
-        do.
+        """Return whether this is an idle leader of a single-server cluster.
 
-        This is the most frequent case, and testing for it takes a fifth of the time of
-        collecting all pending work.
+        This is a fast path for the most frequent case. The test is five times as fast
+        as collecting the pending work.
         """
         lead, log = self.leadership, self.log
         return (
@@ -349,8 +348,9 @@ class Raft(Node):
         driver.
 
         ``ready.standing`` is set if the leader has changed. If this server has lost
-        leadership, ``ready.lost_after`` is set to the last log index that is certain to
-        survive.
+        leadership, ``ready.lost_after`` is set to the index of the last entry that is
+        known to be committed from its term or earlier. A new leader might overwrite
+        later entries.
         """
         known = self._soft_state
         if self.lost_term:
@@ -456,19 +456,19 @@ class Raft(Node):
     def hold(self) -> None:
         """Make the leader reject proposals while a user's snapshot is restored.
 
-        This sets ``self.held``. The caller must reset that attribute to false
+        This method sets ``self.held`` to true. The caller must set it back to false
         afterwards, even if the restore fails. Raises ``NotLeaderError`` if this server
-        is not the leader or the attribute is already set.
+        is not the leader or ``self.held`` is already true.
         """
         if self.leadership is None or self.held:
             raise NotLeaderError
         self.held = True
 
     def restored(self, meta: SnapshotMeta) -> None:
-        """Record that the leader's log and state were replaced by a snapshot.
+        """Record that a user's restore has replaced the leader's log and state.
 
-        The leader then sends the snapshot to its followers, whose state might differ
-        from the restored state.
+        ``meta`` describes the restored snapshot. The leader then sends it to the
+        followers, because their state might differ.
         """
         self.log.restore(meta.index, meta.term)
         self.snapshot = meta

@@ -111,9 +111,10 @@ class Node:
     def is_voter(self) -> bool:
         """Return whether this server can start an election.
 
-        Voters can. So can a server that an uncommitted configuration change demotes or
-        removes, because the other servers might lack that entry and be unable to elect
-        anyone else (Raft thesis, section 4.2.2).
+        The result is true for a voter. It is also true for a former voter whose
+        demotion or removal is not committed yet. The other servers might lack that log
+        entry, and then only this server could win an election (Raft thesis, section
+        4.2.2).
         """
         if self.id in self.configuration.voters():
             return True

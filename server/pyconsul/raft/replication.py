@@ -68,9 +68,10 @@ class Leadership:
         self._reads: deque[tuple[int, int, int]] = deque()
 
     def adopt(self, configuration: Configuration, now: float) -> None:
-        """Start replicating to the servers that a new Raft configuration adds.
+        """Update the set of followers to match a new Raft configuration.
 
-        Regular replication to the servers that it removes stops.
+        The leader starts replicating to added servers and stops regular replication to
+        removed servers.
         """
         if self.is_only_voter():
             # A sole voter sends no rounds, so give new voters a full lease period.
@@ -122,11 +123,11 @@ class Leadership:
             )
 
     def has_lost_quorum(self, now: float) -> bool:
-        """Return whether the leader must step down because its followers are silent.
+        """Return whether the leader must step down because no quorum responds.
 
-        An expired lease alone can mean that this process was stalled, and so sent no
-        heartbeats or has not read the responses. The followers then get the usual time
-        to respond. That is safe, because reads require the lease.
+        An expired leader lease is not sufficient, because the cause might be a pause of
+        this process. After a pause, the followers get the usual time to respond to new
+        heartbeats. The extra wait is safe, because reads require a valid lease.
         """
         settings, silent_s = self.settings, now - self.lease_start
         if self.is_only_voter() or silent_s <= settings.lease_timeout:
@@ -139,9 +140,10 @@ class Leadership:
         return now - asked_at >= settings.lease_timeout - settings.heartbeat_interval
 
     def want_read(self, context: int) -> None:
-        """Queue a consistent read until the next heartbeats confirm this leadership.
+        """Queue a consistent read until a quorum confirms this server's leadership.
 
-        ``context`` identifies the read.
+        The responses to the next heartbeats provide the confirmation. ``context``
+        identifies the read.
         """
         self._unsent_reads.append(context)
 
@@ -213,8 +215,8 @@ class Leadership:
     def appends(self, now: float, snapshot: SnapshotMeta | None) -> list[Message]:
         """Return all AppendEntries and snapshot requests that the leader can send now.
 
-        ``snapshot`` describes the snapshot for followers that need compacted log
-        entries.
+        ``snapshot`` describes the latest snapshot. It is sent to followers that need
+        entries which log compaction has deleted.
         """
         out: list[Message] = []
         tell_commit = now >= self.commit_due

@@ -1,8 +1,9 @@
-"""Serf's broadcast queue, in which messages never replace each other.
+"""Serf's queue of messages to broadcast.
 
-Messages are ordered by fewest transmissions, then longest, then newest. A message that
-does not fit is skipped in favour of shorter messages. The cost of ``take`` depends on
-the number of messages taken, not on the queue length.
+A new message never replaces a queued message. The message with the fewest transmissions
+is sent first. Ties go to the longest message, and then to the newest. A message that
+does not fit in the packet is skipped in favour of shorter messages. The cost of
+``take`` depends on the number of messages taken, not on the queue length.
 """
 
 from __future__ import annotations

@@ -171,9 +171,11 @@ def wan_tags(server: ServerTags) -> dict[str, str]:
 
 
 def stores_newer_fields(server: ServerInfo) -> bool:
-    """Return whether a server stores the record fields of Consul 1.11 to 1.22.
+    """Return whether a server can store the record fields added in Consul 1.11 to 1.22.
 
-    pyconsul has a feature flag for this, because operators can override its version.
+    The result is true if the server advertises version 1.22 or later, or the feature
+    flag ``nf``. pyconsul servers use the flag, because operators can change the version
+    that they advertise.
     """
     return "nf" in server.feature_flags or server.build >= (1, 22, 0)
 
@@ -262,8 +264,9 @@ def build_version(text: str) -> tuple[int, int, int] | None:
 def pyconsul_version(member: Member) -> tuple[int, int, int] | None:
     """Return the version of pyconsul that a member runs, as (major, minor, patch).
 
-    Return ``None`` if the member runs Consul or pyconsul 0.1. The ``build`` tag cannot
-    identify the program, because the key ``version`` sets it to any value.
+    Return ``None`` if the member runs Consul or pyconsul 0.1. The version comes from a
+    pyconsul-specific tag. The ``build`` tag is not used, because operators can set it
+    to any value with the config key ``version``.
     """
     return build_version(member.tags.get(PYCONSUL_TAG, ""))
 
@@ -288,14 +291,12 @@ def lan_merge_check(
 ) -> Callable[[Sequence[Member]], None]:
     """Return a function that checks whether members may join a LAN gossip pool.
 
-    The function raises ``MergeRefusedError`` for members of another datacenter or
-    segment, and for duplicate node IDs. ``node_id`` and ``node_name`` identify the
-    local agent.
+    The function raises ``MergeRefusedError`` for a member of another datacenter or
+    segment. It also rejects a member that has the node ID of another live member,
+    because a duplicate ID in the pool would prevent all further joins.
 
-    ``known`` is a function that looks up a current pool member by name. It is used to
-    reject a joining node that has the ID of a live member. If such a node were
-    admitted, the pool would contain a duplicate ID, and no new node could join the
-    pool.
+    ``node_id`` and ``node_name`` identify the local agent. ``known(name)`` returns the
+    current pool member with that name, or ``None``.
     """
     holders: dict[str, str] = {}
 

@@ -67,9 +67,9 @@ class PoolDelegate:
         """Create the object that handles memberlist's callbacks for a Serf node.
 
         ``meta`` holds the node's encoded tags. ``merge`` is an optional function that
-        rejects members that must not join the pool. ``ignores_old`` is a function that
-        returns whether a join in progress asked to ignore the user events that were
-        sent before that join.
+        rejects members that must not join the pool. ``ignores_old()`` returns true
+        while a join with the ``ignore_old`` option is in progress. User events from
+        before that join are then not delivered.
         """
         self.meta = meta
         self.ignores_old = ignores_old

@@ -37,23 +37,27 @@ class AgentReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 def fingerprint(kind: str, entry_id: str) -> bytes:
-    """Return a two-byte hash of a ``service`` or ``check`` ID.
+    """Return a two-byte hash (fingerprint) of a service ID or check ID.
 
-    IDs would not fit a response. A collision can only hide an entry that the agent
-    lacks; it never makes a registered entry appear to be missing.
+    ``kind`` is ``service`` or ``check``. Agents report fingerprints because their full
+    IDs would not fit in a Serf query response. A hash collision can make a missing
+    service or check appear to be registered, but never the reverse.
     """
     text = f"{kind}:{entry_id}".encode("utf-8", "surrogatepass")
     return (crc32(text) & 0xFFFF).to_bytes(2, "big")
 
 
 def join_fingerprints(services: Iterable[str], checks: Iterable[str]) -> bytes:
-    """Return the ``entries`` field for these service and check IDs."""
+    """Return the concatenated two-byte hashes of the given service and check IDs.
+
+    The result is the value for ``AgentReport.entries``.
+    """
     found = {fingerprint("service", one) for one in services}
     return b"".join(sorted(found | {fingerprint("check", one) for one in checks}))
 
 
 def split_fingerprints(entries: bytes) -> set[bytes]:
-    """Return the fingerprints in an ``entries`` field."""
+    """Split ``AgentReport.entries`` into two-byte hashes of service and check IDs."""
     return {entries[at : at + 2] for at in range(0, len(entries), 2)}
 
 

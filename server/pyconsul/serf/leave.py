@@ -16,8 +16,8 @@ from pyconsul.serf.outputs import LeaveDone
 class GracefulLeave:
     """Runs the steps of a graceful leave in order, each with a timeout.
 
-    The leave intent must be sent before memberlist's dead message, or other nodes would
-    treat the leave as a failure.
+    The node must announce that it is leaving (the *leave intent*) before memberlist
+    reports it as dead. Otherwise other nodes would treat the leave as a failure.
     """
 
     def __init__(self, host: Host, table: MemberTable) -> None:

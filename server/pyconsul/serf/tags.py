@@ -25,10 +25,11 @@ def encode_tags(tags: Mapping[str, str]) -> bytes:
 
 
 def decode_tags(meta: bytes) -> Mapping[str, str]:
-    """Decode node metadata to tags. Members share their equal keys and values.
+    """Decode memberlist node metadata into a map of Serf tags.
 
-    If the metadata does not start with the byte 255, all of it is the value of the
-    ``role`` tag. Malformed metadata yields no tags.
+    Metadata that does not start with the byte 255 is returned whole as the ``role``
+    tag. Malformed metadata yields no tags. To save memory, equal keys and values reuse
+    one string object across members.
     """
     if not meta or meta[0] != MAGIC:
         return {"role": meta.decode("utf-8", "surrogateescape")}
@@ -47,8 +48,9 @@ def decode_tags(meta: bytes) -> Mapping[str, str]:
 
 @lru_cache(maxsize=256)
 def _shared(text: str) -> str:
-    """Return one object for equal strings, which saves 1 kB per member.
+    """Return a cached string that equals ``text``, so that members share tag strings.
 
-    ``sys.intern`` is not used, because Python 3.12 never frees interned strings.
+    This saves 1 kB per member. ``sys.intern`` is not used, because Python 3.12 never
+    frees interned strings.
     """
     return text

@@ -68,7 +68,10 @@ T = TypeVar("T")
 
 
 class _BatchFields(NamedTuple):
-    """The fields that list the records to write and the keys to delete."""
+    """The field names in the Raft commands that write or delete one type of ACL record.
+
+    For tokens, ``records`` is ``Tokens`` and ``keys`` is ``TokenIDs``.
+    """
 
     records: str
     keys: str
@@ -131,9 +134,11 @@ def _dated(body: Plain, created: int, modified: int) -> Plain:
 
 
 def _is_stale(stored: _Indexed | None, body: Plain) -> bool:
-    """Return whether ``stored`` was modified or deleted after ``body`` was read.
+    """Return whether a check-and-set write of the record ``body`` must fail.
 
-    This is the check-and-set comparison of the two ``ModifyIndex`` values.
+    ``stored`` is the current version of the record, or ``None`` if there is none. The
+    write must fail if the record was modified or deleted after the ``ModifyIndex`` in
+    ``body``.
     """
     known = body.get(_MODIFIED, 0)
     return (stored.modify_index if stored else 0) > known or bool(known and not stored)

@@ -277,10 +277,10 @@ def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
 
 
 def encode_log_rules(version: int) -> bytes:
-    """Encode the Raft command that upgrades how later commands are applied.
+    """Encode the Raft command that switches the state store to new log rules.
 
-    The effect of each Raft command is defined by a numbered set of rules. ``version``
-    is the number of the set to use from this command on.
+    Log rules define the effect of each Raft command, such as whether service IDs are
+    case-sensitive. All later commands are applied with the rules numbered ``version``.
     """
     return encode_plain(LOG_RULES | IGNORE_UNKNOWN, {"Version": version})
 

@@ -27,10 +27,12 @@ class InstanceChanges(NamedTuple):
 
 
 class ServiceTracker:
-    """Tracks the result of ``StateStore.check_service_nodes`` for one service.
+    """Tracks which instances of one service, or their health checks, have changed.
 
-    ``on_change`` is called when ``changes`` might have something new. It can be called
-    in the middle of a Raft command, so it must not read the state.
+    The tracked data is the result of ``StateStore.check_service_nodes``. The callback
+    ``on_change`` signals that the ``changes`` method might return new data. The
+    callback can run in the middle of a Raft command, so it must not read the state
+    store.
     """
 
     def __init__(
@@ -50,15 +52,18 @@ class ServiceTracker:
         self._on_change()
 
     def on_instance_written(self, key: InstanceKey) -> None:
-        """Record a write to an instance, which might still be rolled back."""
+        """Record that the service instance identified by ``key`` was written.
+
+        The write is not committed yet, so it might still be rolled back.
+        """
         self._keys[key] = None
         self._on_change()
 
     def changes(self) -> InstanceChanges:
-        """Return the changes since the previous call.
+        """Return the service instances that might have changed since the previous call.
 
-        The whole service is returned by the first call, after a snapshot restore, and
-        when the service's terminating gateways change.
+        The first call returns all instances. So does the first call after a snapshot
+        restore or after a change to the service's terminating gateways.
         """
         read = self._state.instance_groups(self._name, self._connect)
         groups: Sequence[WatchedGroup] = read.value

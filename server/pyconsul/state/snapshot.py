@@ -312,9 +312,10 @@ class _Loader:
             )
 
     def _adopt_index(self, prefixed: str, value: int) -> None:
-        """Rename a restored Raft index entry by removing Consul's ``peer.~:`` prefix.
+        """Remove Consul's ``peer.~:`` prefix from the name of a restored Raft index.
 
-        The entry is left unchanged if pyconsul does not use an index with that name.
+        For example, the Raft index ``value`` moves from the name ``peer.~:service.web``
+        to ``service.web``. Nothing changes if pyconsul does not use the shorter name.
         """
         name = prefixed.removeprefix(_LOCAL_PEER)
         if name.startswith("service."):

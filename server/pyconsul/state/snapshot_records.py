@@ -1,7 +1,8 @@
 """Split ``state.bin`` into its header and records, without decoding the records.
 
-A record that pyconsul does not use must be written again byte for byte, and Python
-cannot decode some of them, because Go allows a map as the key of a map.
+Records that pyconsul does not use must be copied unchanged into later snapshots. Some
+of those records cannot be decoded into Python dicts, because they contain maps whose
+keys are also maps.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def _pairs(values: Iterator[bytes]) -> Iterator[RawRecord]:
 
 
 def unpack_for_display(packed: bytes) -> Any:
-    """Decode a value like ``unpack``, but turn map and list keys into strings."""
+    """Decode a msgpack value for display, even if a dict cannot hold its map keys.
+
+    A map key that is itself a map or a list is replaced by its ``repr`` string.
+    """
     try:
         return unpack(packed)
     except MsgpackError as error:

@@ -1,7 +1,8 @@
 """Report the data in a snapshot that pyconsul rejects or does not use.
 
-``report_archive`` is the entry point for tools. A server calls ``report_state`` before
-a restore, so both reach the same verdict.
+Tools call ``report_archive``, and a server calls ``report_state`` before a restore. The
+two functions share their checks, so a tool predicts whether a server will accept a
+snapshot.
 """
 
 from __future__ import annotations
@@ -67,9 +68,10 @@ class SnapshotReport:
 
 
 def report_archive(archive: BinaryIO) -> SnapshotReport:
-    """Report on the snapshot archive in a file, which is read from its position on.
+    """Report the data in a snapshot archive that pyconsul rejects or ignores.
 
-    The state is also restored into temporary tables. Raises ``ArchiveError`` or
+    The file ``archive`` is read from its current position. If nothing is rejected, the
+    state is also loaded into temporary tables to verify it. Raises ``ArchiveError`` or
     ``MsgpackError`` if the snapshot is corrupt.
     """
     with tempfile.TemporaryFile() as temporary:
@@ -82,7 +84,10 @@ def report_archive(archive: BinaryIO) -> SnapshotReport:
 
 
 def report_state(chunks: Iterable[bytes]) -> SnapshotReport:
-    """Report on a ``state.bin``; raises ``MsgpackError`` if it is corrupt."""
+    """Return a report of the data in a ``state.bin`` that pyconsul rejects or ignores.
+
+    Raises ``MsgpackError`` if the data is corrupt.
+    """
     survey = _Survey()
     for number, packed in split_state(chunks)[2]:
         # Most records are keys, which need decoding only in Enterprise snapshots.
@@ -100,7 +105,7 @@ def _chunks(state: BinaryIO) -> Iterator[bytes]:
 
 
 class _Survey:
-    """Collects the findings about the records of one snapshot."""
+    """Collects the data in a snapshot's records that pyconsul rejects or ignores."""
 
     def __init__(self) -> None:
         self.malformed: dict[int, str] = {}
@@ -191,7 +196,11 @@ class _Survey:
 
 
 def _ignored_settings(number: int, fields: Plain) -> Iterator[str]:
-    """Describe the settings without effect in a record that is otherwise used."""
+    """Yield a description of each setting in a snapshot record that pyconsul ignores.
+
+    An example is ``EnvoyExtensions`` in a proxy registration. ``number`` is the
+    record's type byte, and ``fields`` is its decoded body.
+    """
     service = as_map(fields.get("Service"))
     if number == REGISTER:
         proxy = as_map(service.get("Proxy"))
@@ -229,7 +238,11 @@ def _has_deny(value: Any) -> bool:
 
 
 def _tenant_name(body: Any) -> Any:
-    """Return the name in a namespace or partition record, a map or a protobuf value."""
+    """Return the name of the namespace or admin partition in a snapshot record.
+
+    ``body`` is either a msgpack map or an encoded protobuf message. Return ``None`` if
+    it has no name.
+    """
     if not isinstance(body, str | bytes):
         return as_map(body).get("Name")
     packed = raw_bytes(body)

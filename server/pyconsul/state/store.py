@@ -336,7 +336,7 @@ class StateStore:
 
     @property
     def has_newer_records(self) -> bool:
-        """Whether snapshots have records that Consul 1.10 and older cannot read."""
+        """Whether the state has records that Consul 1.10 and older cannot restore."""
         return bool(self._tables.unused) or self._tables.virtual_ips.as_records
 
     def free(self) -> None:
@@ -374,9 +374,9 @@ class StateStore:
         return self._kv.rows.first_keys(prefix, limit)
 
     def hidden_keys(self, prefix: str) -> Sequence[DirEntry]:
-        """Return the internal KV entries under ``prefix`` that a key listing omits.
+        """Return the internal KV entries that are omitted from a listing of ``prefix``.
 
-        These are the entries under ``.pyconsul/``.
+        Internal entries have keys that start with ``.pyconsul/``.
         """
         return self._kv.hidden_below(prefix)
 
@@ -496,11 +496,11 @@ class StateStore:
         return read
 
     def instance_groups(self, name: str, connect: bool) -> Read:
-        """Read the groups of instances that ``check_service_nodes`` returns for a
-        service.
+        """Read a service's instances as a list of ``WatchedGroup`` objects.
 
-        With ``connect``, the groups include those of the service's gateways. Each
-        ``WatchedGroup`` also says where to watch for writes to its instances.
+        The instances are the same as those of ``check_service_nodes``. Each group also
+        lets the caller subscribe to writes to its instances. If ``connect`` is true,
+        the list has one more group for each of the service's terminating gateways.
         """
         reads = self._reads.instance_groups
         read = reads(name, connect)
@@ -551,11 +551,10 @@ class StateStore:
         return self._tables.virtual_ips
 
     def virtual_ip_users(self) -> Read:
-        """Read the names of the services that need a virtual IP because of a config
-        entry.
+        """Read the names of services that need a virtual IP due to a config entry.
 
-        The result also watches the catalog's services, because registered mesh services
-        need virtual IPs as well.
+        Registered mesh services also need virtual IPs. A blocking query on the result
+        therefore also wakes when any service in the catalog changes.
         """
         read = self._config.service_names(ADDRESSED_KINDS)
         read.cells += self._journal.table_cells("services")

@@ -72,7 +72,10 @@ def _logged(inputs: Inputs, config: AccessLogsConfig, part: Fragment) -> list[Pl
 
 
 def _logged_listener(listener: Plain, config: AccessLogsConfig) -> Plain:
-    """Add the log to a listener. A user-supplied listener keeps its own logs."""
+    """Return a copy of an Envoy listener with access logging added.
+
+    Access logs that a user-supplied listener already defines are not replaced.
+    """
     log = _access_log(config)
     chains = [
         {**chain, "filters": [_logged_filter(one, log) for one in chain["filters"]]}

@@ -191,10 +191,11 @@ class ConfigBuilder:
         )
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
-        """Return the functions that must run to build a proxy's xDS resources.
+        """Choose the functions that must run to build a proxy's xDS resources.
 
-        The result is a pair. The first item records which cluster data was read to
-        choose the functions, and the second item is the list of functions.
+        Return a pair of a ``BuiltFragment`` and the list of functions. The
+        ``BuiltFragment`` holds no resources. It only records which cluster data the
+        choice depends on.
         """
         parts: list[Fragment] = []
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
@@ -272,7 +273,7 @@ def _patched(
     ``before`` is the previous configuration, and ``built`` holds the current results of
     the functions that build its resources. This is a fast path for changes that affect
     only the contents of existing resources, such as health changes, which affect many
-    proxies. Resource types without changes keep their dict objects.
+    proxies. The dict of each unchanged resource type is shared with ``before``.
 
     Return the updated copy, or ``None`` if a full rebuild is needed, for example
     because a resource was added or removed.

@@ -97,12 +97,13 @@ def active_target(
     """Return the discovery chain target whose SNI an Envoy cluster must use now.
 
     ``all_targets`` lists the primary target and then its failover targets. The result
-    is normally the primary target. However, mesh gateways route by SNI, and an Envoy
-    cluster has only one SNI, so failover through a gateway cannot use Envoy priorities.
-    In that case, the result is the first target that has healthy instances.
+    is the primary target unless failover uses a mesh gateway.
 
-    Return ``None`` if failover uses a gateway, no target is known to be healthy, and
-    the instances of at least one target could not be fetched.
+    Mesh gateways route by SNI, and an Envoy cluster has only one SNI. Envoy therefore
+    cannot fail over through a gateway by itself, so this function picks the first
+    target that has healthy instances. If no target has any, it returns the primary
+    target. It returns ``None`` instead if the instances of some target could not be
+    fetched.
     """
     default: DiscoveryTarget | None = all_targets[0]
     if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):

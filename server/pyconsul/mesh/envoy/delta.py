@@ -263,7 +263,10 @@ class DeltaStream:
         return clusters.all or cluster in clusters.names
 
     def _removed(self, kind: str) -> list[str]:
-        """Return the resources that Envoy must delete now; mark them as removed."""
+        """Return the names of the resources of type ``kind`` that Envoy must delete.
+
+        The resources are marked as removed, so that each name is returned only once.
+        """
         one = self._subscribed.get(kind)
         if one is None or not self._is_complete:
             return []

@@ -88,7 +88,11 @@ def _listener_settings(entry: Plain, port: int) -> Plain:
 
 
 def _service_settings(holder: Plain, name: str) -> Plain:
-    """Return the item of a gateway's ``Services`` list that applies to a service."""
+    """Return the settings for the service ``name`` from a gateway's ``Services`` list.
+
+    ``holder`` is the map that contains the list. If the service is not listed, return
+    the settings of the wildcard ``*``, or else an empty dict.
+    """
     listed: list[Plain] = holder.get("Services") or []
     by_name = {one["Name"].lower(): one for one in listed}
     return by_name.get(name.lower()) or by_name.get("*") or {}
@@ -173,8 +177,8 @@ def _domains(behind: Behind, port: int) -> list[list[str]]:
 
     Each host is listed both with and without the listener's port. Envoy rejects all
     routes of a port if two domains are equal when case is ignored, so duplicates are
-    dropped. For example, a configured host ``web:8080`` takes precedence over the same
-    domain derived from the host ``web``.
+    dropped. For example, if one service has the host ``web:8080`` and another has the
+    host ``web``, only the first service gets the domain ``web:8080``.
     """
     listed = [
         ("*",) if "*" in hosts else hosts or (f"{to.name}.ingress.*",)
@@ -314,10 +318,9 @@ def _cluster(
     ``read_instances`` returns the service instances, and ``more`` holds extra fields
     for the Envoy cluster.
 
-    The cluster normally gets its endpoints by EDS. Envoy resolves host names only in a
-    DNS cluster, so a DNS cluster is built instead if a healthy instance has a host name
-    as its address. If no instance is healthy, an unhealthy instance with a host name
-    also leads to a DNS cluster.
+    The cluster normally gets its endpoints by EDS, which cannot resolve host names. A
+    DNS cluster is therefore built if the address of a healthy instance is a host name.
+    If no instance is healthy, the addresses of all instances are considered.
     """
     more = more or {}
     instances = unless_unavailable(read_instances)

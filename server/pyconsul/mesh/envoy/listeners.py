@@ -51,7 +51,11 @@ def tcp(statistics: str, cluster: str) -> Plain:
 
 
 def connection_limit(most: int) -> list[Plain]:
-    """Return the filters that close connections above a limit; 0 means no limit."""
+    """Return a list with the Envoy filter that allows at most ``most`` connections.
+
+    The filter closes any further connections. If ``most`` is 0, there is no limit and
+    the list is empty.
+    """
     if not most:
         return []
     name = "envoy.filters.network.connection_limit"

@@ -107,7 +107,11 @@ def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
 
 
 def header_modifications(given: ServiceRouteDestination | ServiceSplit | None) -> Plain:
-    """Return the header fields of an Envoy route, split or virtual host."""
+    """Return the Envoy fields that add, set or remove request and response headers.
+
+    ``given`` holds the configured header changes. The fields can be used in an Envoy
+    route, weighted cluster or virtual host.
+    """
     if given is None:
         return {}
     return {

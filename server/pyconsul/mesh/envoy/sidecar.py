@@ -181,9 +181,10 @@ def _public(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
 
 
 def _permissive_port(settings: Plain) -> int:
-    """Return the port on which a sidecar accepts connections without mTLS, or 0.
+    """Return the port on which a sidecar accepts connections without mTLS.
 
-    Only a transparent proxy receives the connections to the application's own port.
+    This is the application's own port if the sidecar is a transparent proxy in
+    permissive mTLS mode. For any other sidecar, return 0.
     """
     if (settings.get("Mode"), settings.get("MutualTLSMode")) != (
         "transparent",
@@ -259,11 +260,11 @@ def _exposed(proxy: Proxy) -> list[_Path]:
 
 
 def _uses_local_cluster(one: _Path, settings: Plain) -> bool:
-    """Return whether an exposed HTTP path can use the application's Envoy cluster.
+    """Return whether the exposed HTTP path ``one`` can use the application's cluster.
 
-    It can if the path is served on the local application's port, unless the path needs
-    HTTP/2 and the application's protocol does not use HTTP/2. Otherwise the path needs
-    a separate cluster. ``settings`` holds the proxy's settings.
+    The path needs a separate Envoy cluster in two cases: it is served on a port other
+    than the application's, or it needs HTTP/2 and the application does not use HTTP/2.
+    ``settings`` holds the proxy's settings.
     """
     if one.local != settings.get("LocalServicePort"):
         return False
@@ -480,7 +481,11 @@ def _host(one: CheckServiceNode) -> str:
 
 
 def _tagged(inputs: Inputs, to: Upstream, tag: str) -> list[str]:
-    """Return the addresses that the instances of an upstream have under ``tag``."""
+    """Return one tagged address from each instance of the upstream ``to``.
+
+    ``tag`` is the key in the instance's ``TaggedAddresses``. Instances without that
+    address are skipped.
+    """
     found = (one.service.tagged_addresses or {} for one in inputs.instances(to.name))
     return [tags[tag].address for tags in found if tag in tags and tags[tag].address]
 

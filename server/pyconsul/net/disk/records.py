@@ -187,8 +187,8 @@ def _has_empty_sector(data: bytes, start: int, end: int) -> bool:
 def _is_complete(data: bytes, at: int) -> bool:
     """Return whether all bytes of the invalid record at ``at`` reached the disk.
 
-    A damaged record that contains a whole sector of zeros, or ends with eight zeros,
-    cannot be distinguished from a torn write.
+    Unwritten parts of the file contain zeros. A record therefore looks incomplete if it
+    contains a whole sector of zeros or ends with eight zero bytes.
     """
     start = at + RECORD_BYTES
     if start > len(data) or _has_unwritten_sector(data, at, start):

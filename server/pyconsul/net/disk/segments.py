@@ -338,15 +338,14 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: RecoveredState,
     ) -> None:
-        """Discard the Raft log before a damaged record, or raise an error.
+        """Recover from a damaged Raft log record by discarding the log before it.
 
-        The log is discarded if the newest snapshot covers the lost entries. Otherwise
-        ``CorruptLogError`` is raised.
+        This is possible only if the newest snapshot (``found.snapshot``) covers the
+        lost entries. Otherwise ``CorruptLogError`` is raised.
 
         ``what`` describes the damage for the warning or error message. ``resumes_at``
-        is the first valid log index after the damage, or the list of later segment
-        files. ``found`` is the Raft state loaded so far, which includes the newest
-        snapshot.
+        is the first valid log index after the damage. It can also be the list of later
+        segment files, and the index is then taken from the first file.
         """
         if not isinstance(resumes_at, int):
             resumes_at = _first_of(resumes_at[0]) if resumes_at else 0

@@ -39,11 +39,14 @@ _REALTIME_OFF = "performance.raft_realtime_priority is false"
 
 
 def _raise_priority() -> str:
-    """Give the calling thread real-time priority; return the reason if that fails.
+    """Give the calling thread real-time priority.
 
-    The log writer thread runs for microseconds and then waits for the disk. At normal
-    priority on a busy machine, its wait for a CPU would be ten times as long as a disk
-    sync, which would delay every write. Threads that it starts have normal priority.
+    Return an error message, or ``""`` on success. New threads do not inherit the
+    priority.
+
+    The log writer thread runs for only microseconds between disk syncs. At normal
+    priority on a busy machine, it would wait ten times as long for a CPU as for the
+    disk, which would delay every write.
     """
     if sys.platform != "linux":
         return "real-time priority requires Linux"

@@ -134,10 +134,11 @@ class StreamExchanges:
             await writer.drain()
 
     async def _process(self, message: bytes, work: SlicedWork[T]) -> T:
-        """Run ``work``, which processes ``message``, in time slices.
+        """Run the generator ``work`` to process ``message``, and return its result.
 
-        Large messages are processed one at a time. If they shared the slices, all of
-        them could miss their timeout.
+        The generator runs in short steps, so that it does not block the event loop.
+        Large messages are processed one at a time, because concurrent processing could
+        make all of them time out.
         """
         if len(message) <= _SMALL_BYTES:
             return await await_sliced(work)

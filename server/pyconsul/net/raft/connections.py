@@ -216,14 +216,17 @@ class OutboundConnection:
                 self.owner.deliver(wire.implicit_pre_vote_grant(dropped), self.address)
 
     def _unsupported_pre_vote(self) -> wire.RequestContext | None:
-        """Return the pending pre-vote request if the peer seems not to support
-        pre-votes.
+        """Return the pending pre-vote if the peer seems not to support pre-votes.
 
-        Otherwise return ``None``. HashiCorp Raft before 1.7 closes the connection on an
-        unknown request, and waiting for such a peer's pre-vote would leave a mixed
-        cluster without a leader. A peer that is merely shutting down also closes the
-        connection. It is not mistaken for an old peer, because it has either responded
-        to a pre-vote before or refuses the next connection.
+        Otherwise return ``None``. This method is called when the connection has closed.
+
+        HashiCorp Raft before 1.7 closes the connection when it receives a pre-vote.
+        Waiting for that peer's response would leave a mixed-version cluster without a
+        leader.
+
+        A peer that is shutting down also closes the connection. A peer therefore counts
+        as old only if it has dropped repeated pre-votes and has not responded to one
+        before.
         """
         context = self._pending[0][1] if self._pending and not self._out else None
         if context is None or context.kind != wire.PRE_VOTE:
@@ -354,7 +357,10 @@ class _Connection(asyncio.Protocol):
 
 
 class ResponseSlot:
-    """A placeholder that keeps a response in request order on its connection."""
+    """A place in a connection's response queue, reserved for one Raft request.
+
+    Reserving the place ensures that responses are sent in the order of their requests.
+    """
 
     __slots__ = ("connection", "data", "kind", "tag")
 

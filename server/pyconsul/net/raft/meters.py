@@ -23,18 +23,23 @@ class RaftMeters:
         self._unanswered: dict[str, float] = {}
 
     def heartbeat_sent(self, follower: str, now: float) -> None:
-        """Start timing a follower, unless an earlier heartbeat has no response yet."""
+        """Record when a heartbeat was sent to a follower, to measure its response time.
+
+        If an earlier heartbeat is still unanswered, the earlier time is kept.
+        """
         self._unanswered.setdefault(follower, now)
 
     def heartbeat_answered(self, follower: str, now: float) -> None:
-        """Report the time since the oldest heartbeat without a response.
+        """Report a follower's heartbeat response time to the ``on_contact`` callback.
 
-        The idle time between heartbeats is excluded. It exceeds the 200 ms at which
-        operators alert on ``raft.leader.lastContact``, even in a healthy cluster.
+        The time is measured from the oldest unanswered heartbeat, so it excludes the
+        idle time between heartbeats. Including the idle time would push
+        ``raft.leader.lastContact`` above the usual alert threshold of 200 ms, even in a
+        healthy cluster.
         """
         if (sent := self._unanswered.pop(follower, None)) is not None:
             self.on_contact((now - sent) * 1000)
 
     def leadership_changed(self) -> None:
-        """Forget the heartbeats of the previous term."""
+        """Discard the send times of unanswered heartbeats after a leadership change."""
         self._unanswered.clear()

@@ -156,8 +156,8 @@ class RaftPump:
     ) -> None:
         """Run a log store operation and wait until it completes; raises ``OSError``.
 
-        ``start`` begins the operation and receives the callback that reports its
-        result.
+        ``start(done)`` must begin the operation. The store then calls ``done`` with the
+        error, or with ``None`` on success.
         """
         done: asyncio.Future[OSError | None] = self._loop.create_future()
         start(partial(self._call_on_loop, succeed, done))

@@ -132,8 +132,8 @@ class Host(Protocol):
     ) -> None:
         """Run a log store operation and wait until it completes; raises ``OSError``.
 
-        ``start`` begins the operation and receives the callback that reports its
-        result.
+        ``start(done)`` must begin the operation. The store then calls ``done`` with the
+        error, or with ``None`` on success.
         """
         ...
 
@@ -210,12 +210,13 @@ class RaftSnapshots:
     # --- local snapshots ---
 
     def maybe_take(self, core: Raft) -> None:
-        """Start a Raft snapshot if enough of the log was applied since the last
-        snapshot.
+        """Start a Raft snapshot if the log has grown enough since the last snapshot.
 
-        The entry count must reach ``limits.threshold``, with ``limits.interval_s``
-        seconds elapsed. Alternatively, the size of the entries must reach
-        ``limits.threshold_bytes``.
+        Either of these conditions starts a snapshot:
+
+        - At least ``limits.threshold`` entries were applied, and ``limits.interval_s``
+          seconds have passed.
+        - The applied entries total at least ``limits.threshold_bytes`` bytes.
         """
         limits = self.limits
         if self._taking is not None or core.held:

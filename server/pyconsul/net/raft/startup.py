@@ -114,7 +114,10 @@ def _reject_consul_log(directory: Path) -> None:
 
 
 def find_consul_log(directory: Path) -> Path | None:
-    """Return the path of Consul's Raft log if it is the directory's only log."""
+    """Return the path of a Raft log that HashiCorp Consul wrote in ``directory``.
+
+    Return ``None`` if there is no such log, or if pyconsul's own log also exists.
+    """
     if os.path.exists(directory / "log"):
         return None
     paths = (directory / "raft.db", directory / "wal")

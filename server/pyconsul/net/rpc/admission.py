@@ -1,8 +1,8 @@
-"""Accept connections on the RPC port, and admit their TLS handshakes a few at a time.
+"""Accept connections on the RPC port and limit their concurrent TLS handshakes.
 
-After a restart, every agent of the datacenter connects together, and each handshake
-takes milliseconds of CPU. The handshakes run in a thread, because OpenSSL releases the
-GIL. If all were admitted together, all would miss their timeout.
+After a server restarts, all agents of the datacenter reconnect at the same time. Each
+handshake takes milliseconds of CPU, so all of them would time out if they ran
+concurrently. The handshakes run in a worker thread, because OpenSSL releases the GIL.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
 class Listener:
-    """A listening socket that accepts a batch of connections per loop iteration.
+    """A listening socket that accepts many connections per event loop iteration.
 
-    uvloop accepts only one. A Raft connection would then wait in the kernel's backlog
-    for as long as the connections before it need to be served.
+    uvloop's own listener accepts only one connection per iteration. With that listener,
+    a new Raft connection would wait in the kernel's backlog until all earlier
+    connections had been served.
     """
 
     def __init__(
@@ -46,7 +47,10 @@ class Listener:
         make: Callable[[], asyncio.BaseProtocol],
         spawn: Spawn,
     ) -> None:
-        """Start listening, or raise ``OSError``. ``make`` creates each protocol."""
+        """Start listening on ``host`` and ``port``, or raise ``OSError``.
+
+        ``make`` creates the asyncio protocol for each accepted connection.
+        """
         self._loop = asyncio.get_running_loop()
         self._make = make
         self._spawn = spawn
@@ -101,13 +105,14 @@ Listen = Callable[[str, int, Callable[[], asyncio.BaseProtocol], Spawn], Listene
 
 
 class HandshakeQueue:
-    """The connections that wait to start their TLS handshake.
+    """A queue of connections that wait to start their TLS handshake.
 
-    The newest is admitted first. In a long queue, the client of the oldest is about to
-    give up, so serving in arrival order would complete almost no handshake.
+    The queue limits the number of concurrent handshakes. A handshake does not count
+    toward the limit while it waits for its peer, so slow peers do not delay other
+    peers.
 
-    A handshake that waits for its peer does not count toward the limit, so distant or
-    idle peers do not delay the others.
+    The newest connection starts first. In a long queue, the oldest clients are about to
+    time out, so almost no handshake would complete in arrival order.
     """
 
     def __init__(self, spawn: Spawn) -> None:
@@ -120,7 +125,7 @@ class HandshakeQueue:
         return len(self._waiting)
 
     def add(self, handshake: PendingHandshake) -> None:
-        """Start a handshake now, or as soon as fewer are running."""
+        """Start a TLS handshake, or queue it if too many handshakes are running."""
         self._waiting[handshake] = None
         if not HANDSHAKES_MAX.is_full(self._running):
             self._admit()
@@ -130,7 +135,7 @@ class HandshakeQueue:
         self._waiting.pop(handshake, None)
 
     def close(self) -> None:
-        """Admit none of the waiting connections, and stop the thread."""
+        """Discard the queued TLS handshakes and stop the handshake worker thread."""
         self._waiting.clear()
         self._thread.shutdown(wait=False)
 
@@ -156,10 +161,10 @@ class HandshakeQueue:
 
 
 class PendingHandshake(asyncio.Protocol):
-    """The protocol of a connection from its request for TLS until it is admitted.
+    """The asyncio protocol of a connection that waits to start its TLS handshake.
 
-    The connection joins the queue when its ClientHello arrives. It is still read, so
-    that it leaves the queue if the client gives up.
+    The connection joins the ``HandshakeQueue`` when its ClientHello arrives. The socket
+    is still read while it is queued, so that a client's disconnect is noticed.
     """
 
     def __init__(
@@ -170,10 +175,11 @@ class PendingHandshake(asyncio.Protocol):
         handshake: Callable[[bytes, Offload], Coroutine[Any, Any, None]],
         forget: Callable[[asyncio.Transport], None],
     ) -> None:
-        """Wait ``timeout_s`` seconds for the ClientHello.
+        """Wait up to ``timeout_s`` seconds for the client's TLS ClientHello.
 
-        ``handshake`` receives the bytes that were read before admission. ``forget`` is
-        called if the connection closes before then.
+        ``handshake`` is the function that later performs the TLS handshake. It is
+        called with the bytes received so far. ``forget`` is called if the connection
+        closes before the handshake starts.
         """
         self._transport = transport
         self._queue = queue
@@ -183,7 +189,7 @@ class PendingHandshake(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(timeout_s, transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Buffer the start of the handshake, and join the queue."""
+        """Buffer the TLS ClientHello and add this connection to the handshake queue."""
         is_first = not self._hello
         self._hello += data
         if len(self._hello) > _HELLO_BYTES_MAX:
@@ -193,12 +199,15 @@ class PendingHandshake(asyncio.Protocol):
             self._queue.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Leave the queue."""
+        """Remove the closed connection from the TLS handshake queue."""
         self._timer.cancel()
         self._queue.discard(self)
         self._forget(self._transport)
 
     async def run(self, offload: Offload) -> None:
-        """Perform the handshake, unless the connection has closed."""
+        """Perform the TLS handshake, unless the connection has closed.
+
+        ``offload`` runs one CPU-intensive step of the handshake in a worker thread.
+        """
         if not self._transport.is_closing():
             await self._handshake(self._hello, offload)

@@ -300,7 +300,11 @@ class RpcDispatcher:
         reply: Reply,
         cache_key: bytes = b"",
     ) -> bool:
-        """Send a reply, and offer it to the cache if ``cache_key`` is given."""
+        """Send the reply to an RPC; return whether the next RPC can be served now.
+
+        ``name`` and ``seq`` are the request's method name and sequence number. If
+        ``cache_key`` is given, the encoded reply might be cached under that key.
+        """
         service = self._service
         try:
             body = service.encoder.encode(method, reply, args)
@@ -320,9 +324,9 @@ class RpcDispatcher:
         return False
 
     def _send_large(self, header: bytes, chunks: Chunks) -> SlicedWork[None]:
-        """Send a large reply within a time slice.
+        """Send a large RPC reply. This generator yields once before it writes.
 
-        Encrypting one shared reply for thousands of clients would otherwise block the
+        Encrypting the same reply for thousands of clients in one step would block the
         event loop.
         """
         yield
@@ -331,7 +335,10 @@ class RpcDispatcher:
         self._channel.flush()
 
     def _on_sent(self, name: str, seq: int, sent: asyncio.Future[None]) -> None:
-        """Continue after a large reply, or send the error if its encoding failed."""
+        """Resume serving requests after a large reply's future ``sent`` completes.
+
+        If the reply could not be encoded, the client is first sent an error response.
+        """
         if self._encoding is not sent:
             return
         self._encoding = None

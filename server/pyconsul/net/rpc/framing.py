@@ -32,7 +32,7 @@ class RpcMethod(Protocol):
 
     @property
     def rows(self) -> RowFormat | None:
-        """The format of the items in the field ``many``, if they are rows."""
+        """The format of the reply's ``Row`` list, or ``None`` if it has none."""
         ...
 
     def decode_args(self, body: Body, /) -> Any:
@@ -83,8 +83,9 @@ def new_unpacker(
     """Return a streaming decoder for Go's msgpack format.
 
     The decoder accepts values of at most ``limit`` bytes. It reads from the file-like
-    object ``source`` if that is given, and must otherwise be fed. ``array_items``
-    limits the arrays that are decoded, but not those that are skipped.
+    object ``source``. Without ``source``, the caller passes data to its ``feed``
+    method. ``array_items`` is the maximum length of a decoded array; it does not apply
+    to arrays that the caller skips.
     """
     return msgpack.Unpacker(
         source,

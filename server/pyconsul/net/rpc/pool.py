@@ -88,8 +88,8 @@ class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
 class _Call(EagerFuture):
     """The future of an RPC in flight, along with its connection and stream.
 
-    ``cancel`` is overridden because a done callback would cost every call an extra
-    event loop iteration.
+    The class overrides ``cancel`` to detect cancellation. Detecting it with a done
+    callback would add an event loop iteration to every call.
     """
 
     __slots__ = ("args", "deadline", "link", "method", "name", "request", "stream")
@@ -217,7 +217,10 @@ class RpcPool:
         await asyncio.gather(*(link.lost for link in links))
 
     def retire_connections(self) -> None:
-        """Use new connections for future calls, as needed after TLS settings change."""
+        """Make future calls open new connections instead of reusing the current ones.
+
+        Call this after the TLS settings have changed.
+        """
         self._by_address.clear()
 
     def forget(self, link: _ClientLink) -> None:

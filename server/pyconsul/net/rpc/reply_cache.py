@@ -1,9 +1,12 @@
 """The cache of encoded RPC replies on a server.
 
-The cache maps the bytes of a request's arguments, which include its token, to the body
-of its reply. It follows the same rules as the HTTP response cache: ``calls/cache.py``
-removes a reply when its data or token changes, and a read in the default consistency
-mode is served only under the leader lease. A hit therefore equals a new evaluation.
+The key is the encoded request, which includes the ACL token, and the value is the
+encoded reply. A cached reply is always the same as a freshly computed reply, because
+the cache follows the rules of the HTTP response cache:
+
+- ``calls/cache.py`` removes a reply when its data or token changes.
+- A read in the default consistency mode is served from the cache only while this server
+  holds the leader lease.
 """
 
 from __future__ import annotations
@@ -62,10 +65,11 @@ class ReplyCache(Cache[_CachedReply]):
         self._repeats = RepeatFilter()
 
     def find(self, method: str, request: bytes) -> bytes | Reply | None:
-        """Return the cached body of the reply to ``request``, if it can be served now.
+        """Return the cached, encoded reply to an RPC request.
 
-        If the body of a stale read has an outdated ``LastContact``, return the updated
-        reply instead, which the caller must encode.
+        Return ``None`` if no reply is cached or it cannot be served now. A cached reply
+        to a stale read can have an outdated ``LastContact``. In that case, return an
+        updated ``Reply`` object, which the caller must encode.
         """
         entry = self.entries.get((method, request))
         if entry is None:
@@ -92,7 +96,11 @@ class ReplyCache(Cache[_CachedReply]):
     def offer(
         self, method: str, request: bytes, args: Any, reply: Reply, body: bytes
     ) -> None:
-        """Cache a reply that was read from the state store in this loop iteration."""
+        """Cache the encoded reply ``body`` if it is cacheable and its request recurs.
+
+        The reply must have been read from the state store in the current event loop
+        iteration.
+        """
         key = method, request
         if (
             reply.cells

@@ -1,12 +1,13 @@
-"""Decode the bodies of RPC replies.
+"""Decode the bodies of RPC replies, reusing the results for unchanged data.
 
-Successive replies mostly repeat the same rows. The decoder therefore remembers recent
-replies and rows by their msgpack. An unchanged row keeps its JSON, and an unchanged
-list of rows keeps its finished HTTP body (``Reply.encoded``). The key is the data that
-the server has just sent, so a hit is never stale and never reveals more than the server
-returned for this request's token.
+Successive replies mostly contain the same records (``Row`` objects), so the decoder
+caches recent replies and rows. A cached row also keeps its JSON encoding, and a cached
+list of rows keeps its HTTP response body (``Reply.encoded``).
 
-A large body is decoded in time slices.
+The cache key is the msgpack data that the server has just sent. A cache hit is
+therefore never stale, and never contains data that the request's token may not read.
+
+A large body is decoded in short steps, so that it does not block the event loop.
 """
 
 from __future__ import annotations
@@ -83,7 +84,10 @@ class ReplyDecoder:
     def _decode_list(
         self, method: RpcMethod, rows: RowFormat, body: Body, args: Any, key: Hashable
     ) -> SlicedWork[Reply]:
-        """Decode a reply that lists rows, and cache it unless ``key`` is ``None``."""
+        """Decode an RPC reply that contains a list of ``Row`` objects.
+
+        The result is cached under ``key``, unless ``key`` is ``None``.
+        """
         plain, offsets = yield from _split(body, method.many)
         reply = method.reply_from_plain(plain, args)
         if not offsets:
@@ -190,7 +194,10 @@ def _split(body: Body, member: str) -> SlicedWork[tuple[Plain, array[int]]]:
 
 
 def _decode_items(method: RpcMethod, body: Body, args: Any) -> SlicedWork[Reply]:
-    """Decode a reply whose list does not consist of rows."""
+    """Decode an RPC reply that contains a list of items other than ``Row`` objects.
+
+    The generator yields between the batches of a long list.
+    """
     plain, offsets = yield from _split(body, method.many)
     if not offsets:
         return method.reply_from_plain(plain, args)

@@ -1,8 +1,9 @@
 """Encode the bodies of RPC replies.
 
-Each row caches its msgpack, so a list of rows is a join of finished pieces. A long list
-is encoded in time slices. It is also encoded only once for all replies that contain the
-same items, such as the replies to many blocking queries with different tokens.
+Each record (``Row`` object) caches its msgpack encoding, so encoding a list only
+concatenates cached bytes. A long list is encoded in short steps, so that it does not
+block the event loop. Replies that contain the same long list share one encoding. An
+example is the replies to many blocking queries with different tokens.
 """
 
 from __future__ import annotations
@@ -36,7 +37,11 @@ Chunks = list[bytes]
 
 
 class _SharedList(CacheEntry):
-    """A list and its encoding, which is a future while the encoder runs."""
+    """A cached list of reply items and its msgpack encoding, which replies share.
+
+    The ``chunks`` attribute holds the encoding, or a future until the encoding is
+    complete.
+    """
 
     __slots__ = ("chunks", "items")
 

@@ -350,8 +350,9 @@ class RpcServer:
     ) -> None:
         """Upgrade the unencrypted RPC connection ``plain`` to TLS.
 
-        After the handshake, the client normally sends a byte that selects the protocol.
-        If ``new`` is true, the client is an agent that has no certificate yet. Such a
+        ``hello`` holds the handshake bytes that were already received. After the
+        handshake, the client normally sends a byte that selects the protocol. If
+        ``new`` is true, the client is an agent that has no certificate yet. Such a
         client does not send that byte, and can call only the methods in
         ``INSECURE_METHODS``.
         """

@@ -91,14 +91,18 @@ class Subscriber:
         )
 
     def refresh_contact(self) -> Future[None] | None:
-        """Update ``contact_at`` from the server if the value is getting old.
+        """Ask the server when it last heard from the leader, if the known time is old.
 
-        Return a shared future if the caller must wait for the update, or else ``None``.
+        The response updates ``contact_at``. If the current value is too old to use,
+        return a future that the caller must wait for. Otherwise return ``None``.
         """
         return self._contact.refresh() if self._contact else None
 
     def subscribe(self, view: ServiceView) -> None:
-        """Keep a view current until ``unsubscribe``, across reconnections."""
+        """Keep ``view``, the agent's copy of a service's instances, up to date.
+
+        Updates continue across reconnections until ``unsubscribe`` is called.
+        """
         self._views[view] = None
         if self._client is not None:
             self._start(view)
@@ -106,7 +110,7 @@ class Subscriber:
             self._task = self._loop.create_task(self._run())
 
     def unsubscribe(self, view: ServiceView) -> None:
-        """Stop updating a view."""
+        """Stop updating ``view``, the agent's copy of a service's instances."""
         if (subscription := self._views.pop(view, None)) is not None:
             subscription.stop()
 
@@ -201,7 +205,11 @@ class Subscriber:
             raise outcome
 
     async def _choose(self, addresses: list[str]) -> tuple[str, LeaderContact] | None:
-        """Return the first server that has a leader, or else one that responds."""
+        """Choose one of ``addresses``; return it with the server's ``LeaderContact``.
+
+        The first server that knows a leader is preferred, followed by the first server
+        that responds. Return ``None`` if no server responds.
+        """
         fallback = None
         for address in addresses:
             contact = LeaderContact(lambda address=address: self._probe(address))
@@ -229,10 +237,13 @@ class Subscriber:
         return client
 
     async def _supervise(self, receiving: Task[None], contact: LeaderContact) -> None:
-        """Wait until the connection should be closed.
+        """Wait until the connection to the current server should be closed.
 
-        That is when it is lost or unused, when a reconnect or rebalance is due, or when
-        its server has no leader but another server has one.
+        The method returns in each of these cases:
+
+        - The connection is lost or has no subscriptions.
+        - A reconnect or a rebalance is due.
+        - The server knows no leader, but another server does.
         """
         rebalance_at = self._loop.time() + REBALANCE_S * random.uniform(0.5, 1.5)
         while True:
@@ -256,7 +267,10 @@ class Subscriber:
                     return
 
     async def _sleep(self, seconds: float) -> bool:
-        """Wait for a change of the servers; return whether the time ran out first."""
+        """Sleep for ``seconds``, or until this subscriber is woken by a change.
+
+        Return ``True`` if the full time has passed, and ``False`` if it was woken.
+        """
         try:
             async with asyncio.timeout(seconds):
                 await self._wake.wait()

@@ -115,9 +115,9 @@ class OrderedTable(Generic[V]):
         return value
 
     def _replaced(self, chunk: Chunk[V], old: V, index: int) -> None:
-        """Update a chunk's cached ``max_index`` after the value ``old`` was replaced.
+        """Update a chunk's cached ``max_index`` after replacing or removing ``old``.
 
-        ``index`` is the Raft index of the new value, or 0 if ``old`` was removed.
+        ``index`` is the Raft index of the new value, or 0 for a removal.
         """
         newest = chunk.max_index
         if newest is None:
@@ -270,9 +270,12 @@ class OrderedTable(Generic[V]):
     ) -> tuple[list[str], list[str]]:
         """List the keys under a prefix, each truncated after the next separator.
 
-        Keys that truncate to the same name are listed once. The scan stops after about
-        ``limit`` names. Returns the names found and the keys that were not scanned yet,
-        which ``finish_truncated_list`` can process.
+        For example, with the prefix ``a/`` and the separator ``/``, the keys ``a/b/c``
+        and ``a/b/d`` give the single name ``a/b/``.
+
+        The scan stops after about ``limit`` names. Returns a pair of the names found
+        and the keys not scanned yet. Pass both to ``finish_truncated_list`` to complete
+        the listing.
         """
         found: list[str] = []
         known, start, last_prefix = prefix.count(separator), len(prefix), ""

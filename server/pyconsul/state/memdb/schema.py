@@ -277,7 +277,11 @@ class Table(Generic[R]):
             self.journal.raise_index(name, index)
 
     def snapshot_records(self) -> Callable[[], Iterator[bytes]]:
-        """Capture the table and return a function that yields its snapshot records."""
+        """Copy the table's current contents for a snapshot.
+
+        Return a function that yields the encoded records of that copy. Later writes to
+        the table do not affect the copy.
+        """
         rows, verbatim, unparsed = (
             self.rows.copy(),
             self._verbatim.copy(),

@@ -35,9 +35,10 @@ class Read:
     - ``value`` is the data that was read.
     - ``index`` is the data's Raft index, which is at least 1.
     - ``cells`` holds the change notifications to subscribe to.
-    - ``cacheable`` is true if ``index`` cannot change without such a notification. It
-      is false for many reads of missing objects, because they report the index of a
-      whole table but do not watch that table.
+    - ``cacheable`` is true if every change of ``index`` triggers one of ``cells``.
+
+    Many reads of missing objects are not cacheable, because they report the index of a
+    whole table without watching that table.
     """
 
     __slots__ = ("cacheable", "cells", "filtered", "index", "value")
@@ -139,7 +140,10 @@ class InstanceTracker(Protocol):
     """A subscriber that is notified of each write to an instance of a service."""
 
     def on_instance_written(self, key: InstanceKey) -> None:
-        """Record a write to an instance, which might still be rolled back."""
+        """Record that the service instance identified by ``key`` was written.
+
+        The write is not committed yet, so it might still be rolled back.
+        """
         ...
 
 

@@ -174,9 +174,9 @@ def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
 
 
 class _ToleratedError(Exception):
-    """A discovery chain has a problem, such as a cycle, that does not reject a write.
+    """Raised for a discovery chain problem that is tolerated, such as a cycle.
 
-    Validation of that chain stops when this error is raised.
+    Validation of that chain stops, but the config entry write is accepted.
     """
 
 

@@ -264,15 +264,13 @@ class Catalog:
         entry.invalidate_rows()
 
     def _check_name(self, node: Node, known: NodeEntry | None) -> None:
-        """Raise ``CommandError`` if the name of ``node`` belongs to a node with another
-        ID.
+        """Raise ``CommandError`` if a node with another ID has the name of ``node``.
 
         ``known`` is the registered node that has the same ID as ``node``, if any.
 
-        A new node may take the name of a dead node, which is a node whose
-        ``serfHealth`` check is missing or critical. An existing node may be renamed to
-        a dead node's name only if the current version of the rules for applying Raft
-        commands allows that.
+        There is an exception for the name of a dead node, whose ``serfHealth`` check is
+        missing or critical. A new node can always take that name. An existing node can
+        be renamed to it only if ``self.rules.renames_replace_dead_nodes`` is true.
         """
         holder = self.nodes.get(node.node.lower())
         if holder is None or not holder.node.id or holder is known:

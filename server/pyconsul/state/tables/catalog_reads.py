@@ -33,9 +33,10 @@ _HEX = frozenset("0123456789abcdefABCDEF")
 
 
 class WatchedGroup(NamedTuple):
-    """The instances of a service, with what is needed to watch them.
+    """The instances of a service (``members``), and the means to watch them for writes.
 
-    ``space`` reports each write to these instances under the service name ``name``.
+    To be notified of each write, call ``space.add_tracker(name, tracker)``, where
+    ``name`` is the service name.
     """
 
     space: ServiceCellIndex
@@ -130,7 +131,9 @@ class CatalogReads:
     def instance_groups(self, name: str, connect: bool) -> Read:
         """Read the instances of a service in constant time, without copying them.
 
-        The value is a list of one ``WatchedGroup``.
+        The returned ``Read`` holds a list with a single ``WatchedGroup``, which
+        contains the instances. If ``connect`` is true, they are the instances that
+        accept mesh traffic for the service.
         """
         catalog, name = self._catalog, name.lower()
         watch = catalog.journal.watch
@@ -163,7 +166,7 @@ class CatalogReads:
     def services_at(self, address: str) -> Read:
         """Return the instances with this service address, sorted by service name.
 
-        Different spellings of the same IP address match.
+        IP addresses are compared by value, so ``::1`` matches ``0:0:0:0:0:0:0:1``.
         """
         wanted = _address(address)
         groups = sorted(self._catalog.groups.values(), key=_group_name)

@@ -227,9 +227,9 @@ class InstanceGroup:
         return ordered
 
     def tags(self) -> dict[str, list[str]]:
-        """Return a map from each spelling of the service name to its distinct tags.
+        """Return the distinct tags of the group's instances, keyed by service name.
 
-        The instances of a group can spell the name with different case.
+        Names that differ only by case, such as ``web`` and ``Web``, are separate keys.
         """
         if self._tags is None:
             self._tags = distinct_tags(self.ordered())

@@ -51,7 +51,11 @@ def failover_services(entry: ConfigEntry) -> set[str]:
 
 
 def with_failover_callers(table: Table[ConfigEntry], names: Iterable[str]) -> list[str]:
-    """Return ``names`` and the services that reach them through failover targets."""
+    """Return the service ``names`` plus all services that can fail over to them.
+
+    This includes services that reach them indirectly, through other routes or
+    failovers.
+    """
     found = {name.lower(): name for name in names}
     todo = [*found]
     while todo:

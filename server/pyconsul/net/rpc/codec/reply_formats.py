@@ -41,12 +41,16 @@ It exists since Consul 1.11 and is sent only when it is true.
 
 @dataclass(frozen=True, slots=True)
 class ReplyFormat:
-    """The encoder and decoder for one RPC method's reply.
+    """The encoder (``write``) and decoder (``read``) for one RPC method's reply.
 
-    ``absent`` creates the empty value that a client returns when the server responds
-    with the error ``QUERY_NOT_FOUND``. If the reply is a list, ``many`` is the name of
-    the field that holds its items, and ``rows`` is their format if they are rows. If
-    the reply is just one record, ``kind`` is its type, which enables the typed decoder.
+    The other fields are optional:
+
+    - ``absent`` creates the empty value that a client returns when the server responds
+      with the error ``QUERY_NOT_FOUND``.
+    - ``many`` is the name of the reply field that holds a list.
+    - ``rows`` is the format of that list's items if they are ``Row`` objects.
+    - ``kind`` is the struct type of a reply that is a single record. It enables a
+      faster decoder.
     """
 
     write: ToPlain
@@ -147,10 +151,11 @@ def row_list(
     read: Callable[[Any], Any],
     kind: type[Any] | None = None,
 ) -> ReplyFormat:
-    """Return the wire format of a reply whose field ``member`` is a list of rows.
+    """Return the wire format of a reply whose field ``member`` lists ``Row`` objects.
 
-    ``write`` and ``read`` convert one row's record. ``kind`` is the record's type, if
-    the wire has the same fields as that type.
+    ``write`` encodes one row's record and ``read`` decodes it. Pass the record's struct
+    type as ``kind`` if its fields match the fields on the wire, to enable a faster
+    decoder.
     """
     plain = indexed(member, lambda value: plain_rows(value, write), rows(member, read))
     return replace(plain, rows=RowFormat(write, row_decoder(read, kind)))

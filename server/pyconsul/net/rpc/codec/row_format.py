@@ -1,7 +1,7 @@
-"""The description of an RPC reply that lists rows of the state store.
+"""The wire format of RPC replies that list state store records (``Row`` objects).
 
-Such a reply is encoded and decoded one row at a time, so that unchanged rows are
-reused (``reply_encoder.py`` and ``reply_decoder.py``).
+These replies are encoded and decoded one row at a time, so that the work for unchanged
+rows is not repeated. See ``reply_encoder.py`` and ``reply_decoder.py``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ RowFilter = Callable[[Row], bool]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowFormat:
-    """The wire format of the rows in a reply."""
+    """How to encode and decode the records (``Row`` objects) in an RPC reply."""
 
     write: Callable[[Any], Any]
     """Converts a row's record to plain msgpack values."""

@@ -168,10 +168,11 @@ def rows(what: str, read: Read) -> Callable[[Any], list[Row]]:
 
 
 def row_decoder(read: Read, kind: type[Any] | None) -> Callable[[bytes], Any]:
-    """Return a function that decodes the msgpack of one row's record.
+    """Return a function that decodes one record from its msgpack bytes.
 
-    ``read`` converts the record's plain form. If that form is the regular encoding of
-    the struct type ``kind``, the faster typed decoder is tried first.
+    If the struct type ``kind`` is given, the function first tries to decode directly
+    into that type, which is faster. If that fails or ``kind`` is ``None``, it unpacks
+    the bytes to dicts and lists and converts them with ``read``.
     """
 
     def decode(data: bytes) -> Any:

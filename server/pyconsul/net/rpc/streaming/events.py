@@ -49,7 +49,10 @@ class Event(NamedTuple):
 
 
 def subscribe_request(key: ViewKey, index: int, datacenter: str) -> bytes:
-    """Encode a request for the events after ``index``, or for a snapshot if it is 0."""
+    """Encode a ``SubscribeRequest`` for a service's events after Raft index ``index``.
+
+    If ``index`` is 0, the request asks for a snapshot of all instances first.
+    """
     return (
         number(1, 2 if key.connect else 1)
         + text(2, key.service)
@@ -98,7 +101,11 @@ def _change(data: bytes) -> Change:
 
 
 def _record(data: bytes, kind: type[S], *, is_exact: bool = True) -> S:
-    """Decode a record; if ``is_exact``, raise ``IncompleteError`` if data is lost."""
+    """Decode the protobuf message ``data`` into a struct of type ``kind``.
+
+    If ``is_exact`` is true, raise ``IncompleteError`` when the struct cannot be
+    reconstructed completely, for example because the message has unknown fields.
+    """
     known = FIELDS[kind]
     values: dict[str, Any] = {"passing": 0, "warning": 0} if kind is Weights else {}
     extended: dict[str, Any] | None = None
@@ -163,7 +170,11 @@ def _number(value: int) -> int:
 
 
 def _is_zero(value: int | bytes, depth: int) -> bool:
-    """Return whether a field is 0 or a message that holds only empty messages."""
+    """Return whether a protobuf field's value is empty.
+
+    Zero and empty bytes are empty, and so is a nested message whose fields are all
+    empty. ``depth`` is the current recursion depth.
+    """
     if not value:
         return True
     if isinstance(value, int) or depth > _DEPTH_MAX:

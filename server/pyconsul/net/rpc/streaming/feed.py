@@ -1,8 +1,8 @@
 """The event feed of one service, which all of the service's subscribers share.
 
-Each change is computed and encoded once. Events form a linked list, and a subscriber's
-position is the last event that it was sent. An event is freed when it has left the
-feed's short history and no subscriber is behind it.
+Each change is computed and encoded once. The events form a linked list, and each
+subscriber points to the last event that it received. The feed itself keeps only recent
+events. An older event is freed once no subscriber needs it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ class Update(msgspec.Struct, gc=False):
     _encoded: bytes | None = None
 
     def encoded(self) -> bytes:
-        """Return the protobuf event without its index, which can be prepended."""
+        """Return this update as a protobuf event without the Raft index field.
+
+        The caller can add the index by prepending the encoded field.
+        """
         if self._encoded is None:
             encode = (
                 messages.deregister_event
@@ -56,7 +59,10 @@ class Update(msgspec.Struct, gc=False):
 
 
 class UpdateList:
-    """Updates as of one Raft index: either a change or a snapshot of the service."""
+    """A list of service instance updates at one Raft index.
+
+    The list describes either one change to a service or all of the service's instances.
+    """
 
     __slots__ = ("index", "services", "updates")
 
@@ -93,9 +99,10 @@ class Source(Protocol):
     """Provides a service's instances and their changes to a ``Feed``."""
 
     def changes(self) -> InstanceChanges | None:
-        """Return the changes since the last call, or ``None`` if no data has arrived.
+        """Return the changes to the service's instances since the last call.
 
-        Raises ``StatusError`` to end all subscriptions.
+        Return ``None`` if the instances have not been fetched yet. If this method
+        raises ``StatusError``, the feed ends all its subscriptions.
         """
         ...
 
@@ -145,7 +152,9 @@ class Feed:
 
     @property
     def latest(self) -> Event:
-        """The most recent event. It exists once ``start`` was called on a
+        """The feed's most recent event.
+
+        It is available only after the feed has called ``start`` on its first
         subscriber.
         """
         return self._history[-1]
@@ -164,11 +173,14 @@ class Feed:
             self._close()
 
     def find(self, index: int) -> Event | None:
-        """Return the event after which a client with this index can resume.
+        """Return the event at Raft index ``index``, after which a client can resume.
 
-        The index must match exactly. An event can merge several writes, and it omits an
-        instance that they added and deleted again. A client that saw only the first of
-        these writes on another server would never learn of the deletion.
+        Return ``None`` if no recent event has exactly that index.
+
+        An approximate match would be unsafe, because one event can merge several
+        writes. If those writes add and then delete an instance, the event omits the
+        instance. A client that saw the addition on another server would never see the
+        deletion.
         """
         for event in reversed(self._history):
             if event.index <= index:
@@ -220,9 +232,10 @@ class Feed:
             yield
 
     def _apply(self, changes: InstanceChanges) -> SlicedWork[None]:
-        """Append the event for ``changes``, or raise ``StatusError``.
+        """Append an event that describes ``changes`` to the feed.
 
-        After the status ``ABORTED``, clients resubscribe and get a snapshot.
+        Raise ``StatusError`` with the status ``ABORTED`` if the state was replaced or
+        the event is too large. Clients then subscribe again and receive all instances.
         """
         index = max(changes.raft_index, 1)
         updates = yield from self._merge(changes)
@@ -275,8 +288,9 @@ class Feed:
 
 
 def _names(record: CheckServiceNode) -> tuple[str, str, str]:
-    """Return the names by which clients and ACL rules identify an instance.
+    """Return an instance's node name, service ID and service name.
 
-    Unlike the catalog's keys, these names are case-sensitive.
+    Clients and ACL rules treat these names as case-sensitive, although the catalog does
+    not.
     """
     return record.node.node, record.service.id, record.service.service

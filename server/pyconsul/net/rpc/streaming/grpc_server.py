@@ -71,7 +71,10 @@ BidiMethod = Callable[["Call"], BidiHandler]
 
 
 class Call:
-    """The server's handle on an open call. Sending after its end does nothing."""
+    """An open gRPC call, through which a handler sends messages to the client.
+
+    Messages that are sent after the call has ended are discarded.
+    """
 
     __slots__ = (
         "_connection",
@@ -105,9 +108,10 @@ class Call:
         self._connection.send(self, data)
 
     def can_send(self, on_writable: Callable[[], None]) -> bool:
-        """Return whether the client has accepted all data that was sent so far.
+        """Return whether a message can be sent now without waiting for the client.
 
-        If not, ``on_writable`` is called once it has.
+        If the result is false, ``on_writable`` is called once the client has accepted
+        the data that was already sent.
         """
         return self._connection.can_send(self, on_writable)
 
@@ -303,7 +307,11 @@ class GrpcConnection(asyncio.Protocol):
         self._flush()
 
     def can_send(self, call: Call, on_writable: Callable[[], None]) -> bool:
-        """Return whether a call is writable, or arrange to call ``on_writable``."""
+        """Return whether ``call`` can send a message without waiting for the client.
+
+        If the result is false, ``on_writable`` is called once sending is possible
+        again.
+        """
         if self._is_writable(call):
             return True
         self._blocked[call] = on_writable

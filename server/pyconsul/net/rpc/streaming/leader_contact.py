@@ -1,8 +1,11 @@
-"""Tracks when the subscribed server last had contact with the leader.
+"""Track when the server that an agent subscribes to last heard from the leader.
 
-A quiet subscription looks the same whether nothing changes or the server is cut off
-from the leader. A *probe* is a stale read with an empty result, whose metadata tells
-the two apart. One probe covers all views, and a change event replaces a probe.
+A subscription receives no events if nothing changes, but also if its server has lost
+contact with the leader. To distinguish these cases, the agent sends a *probe*, which is
+a stale read with an empty result. The reply's metadata gives the time of the last
+leader contact.
+
+One probe serves all subscriptions. No probe is needed while change events arrive.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ After that, the read reports the previously known contact time.
 class LeaderContact:
     """Tracks when one server last had contact with the leader.
 
-    ``send_probe`` sends the server a stale read, whose metadata has that time.
+    The function ``send_probe`` sends a stale read to the server. The reply's metadata
+    gives the time of the last contact.
     """
 
     def __init__(self, send_probe: Callable[[], Future[Reply]]) -> None:
@@ -55,9 +59,10 @@ class LeaderContact:
         self.has_leader = True
 
     def refresh(self) -> Future[None] | None:
-        """Query the server's leader contact if the known value is getting old.
+        """Ask the server when it last heard from the leader, if the known time is old.
 
-        Return a shared future if the caller must wait for the result, or else ``None``.
+        If the known value is too old to use, return a future that the caller must wait
+        for. Otherwise return ``None``.
         """
         age_s = self._loop.time() - self._checked_at
         if age_s < PROBE_AFTER_S:
@@ -69,9 +74,9 @@ class LeaderContact:
         )
 
     def probe(self) -> Future[None]:
-        """Query the server's leader contact, and return a shared future of the query.
+        """Ask the server when it last heard from the leader, and return a future.
 
-        If a query is already in flight, no new one is started.
+        If a query is already in flight, its future is returned instead.
         """
         if self._probe is not None:
             return self._probe

@@ -1,10 +1,9 @@
-"""Which record fields have a protobuf field, and how all other fields are carried.
+"""The mapping from the fields of catalog records to Consul's protobuf fields.
 
-Consul's protobuf messages cannot express everything that a record holds: they have no
-place for some fields, and they do not distinguish an empty map from a missing one. A
-message therefore has one more field, ``EXTENSION``, with those values as a msgpack map.
-Consul's agents skip it, and most records do not need it. A new record field travels in
-the extension without any change here.
+Consul's protobuf messages lack some record fields, and they do not distinguish an empty
+map from a missing map. pyconsul sends those values as a msgpack map in an extra
+protobuf field, ``EXTENSION``. Consul's agents ignore that field, and most records do
+not need it. A field that is added to a record is sent in ``EXTENSION`` automatically.
 """
 
 from __future__ import annotations
@@ -127,10 +126,11 @@ _CONTAINERS = (Wire.TEXTS, Wire.TEXT_MAP, Wire.ADDRESS_MAP, Wire.HEADER_MAP)
 
 
 def extension(record: msgspec.Struct) -> bytes:
-    """Encode the values that the record's protobuf fields lose; usually ``b""``.
+    """Encode the values of ``record`` that Consul's protobuf fields cannot represent.
 
-    A proxy or gateway always has an extension. That tells a subscriber that the server
-    has not omitted the proxy configuration.
+    The result is the protobuf field ``EXTENSION``, or ``b""`` if there are no such
+    values, as is usual. A proxy or gateway always gets the field, so that a subscriber
+    can tell that the proxy configuration is complete.
     """
     lost = [wire for wire, get, is_lost in _tests(type(record)) if is_lost(get(record))]
     if isinstance(record, NodeService) and record.kind:
@@ -148,7 +148,11 @@ def extension(record: msgspec.Struct) -> bytes:
 
 
 def read_extension(data: bytes, kind: type[S]) -> dict[str, Any]:
-    """Return the attributes in an extension; raises ``MsgpackError``."""
+    """Decode the record values that pyconsul sends in the protobuf field ``EXTENSION``.
+
+    Return a dict from attribute names of the struct type ``kind`` to their values.
+    Raises ``MsgpackError`` if ``data`` is invalid.
+    """
     plain = unpack(data)
     record = from_plain(plain, kind)
     if not isinstance(plain, dict):

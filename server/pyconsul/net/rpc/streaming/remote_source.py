@@ -24,8 +24,9 @@ def status_of(error: BaseException) -> Status:
 class RemoteSource:
     """Watches a service in another datacenter with blocking queries.
 
-    Every Consul version serves those. The other datacenter filters the result by the
-    query's token, so each token needs its own ``RemoteSource`` and ``Feed``.
+    Blocking queries work with every Consul version. The other datacenter filters the
+    result by the query's ACL token, so each token needs its own ``RemoteSource`` and
+    ``Feed``.
     """
 
     def __init__(
@@ -51,7 +52,11 @@ class RemoteSource:
             self._on_change()
 
     def changes(self) -> InstanceChanges | None:
-        """Return the whole service if a new reply has arrived since the last call."""
+        """Return all service instances if a reply has arrived since the last call.
+
+        Otherwise return an empty set of changes, or ``None`` before the first reply.
+        Raises ``StatusError`` if the blocking query has failed.
+        """
         if self._error is not None:
             raise StatusError(status_of(self._error), str(self._error))
         if self._index is None:

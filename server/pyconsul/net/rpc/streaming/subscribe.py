@@ -1,9 +1,10 @@
 """The ``Subscribe`` gRPC method, which sends a service's instances and their changes.
 
 All subscribers of a service share one list of events, its ``Feed``, and a subscription
-is a position in that list. A subscription has no task and no buffer: it is put in a
-work queue when it has something to do, and the queues run in time slices. A busy server
-therefore sends more events per write instead of falling behind.
+is a position in that list. A subscription has no asyncio task and no buffer of its own.
+When it has events to send, it joins a work queue that the server processes in short
+steps. On a busy server, more events accumulate in the meantime and are sent in one
+write.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ another datacenter, that datacenter and the token.
 
 
 class _WorkQueue:
-    """Runs a job for each queued subscription, in time slices."""
+    """A queue of subscriptions, for each of which the same function is called.
+
+    The queue is processed in short steps, so that it does not block the event loop.
+    """
 
     def __init__(self, job: Callable[[_Subscription], SlicedWork[None] | None]) -> None:
         self._job = job
@@ -126,9 +130,10 @@ class Subscriptions:
     def feed_for(
         self, request: messages.Subscription
     ) -> tuple[Feed, dict[_Subscription, None]]:
-        """Return the ``Feed`` of a request's service, and that feed's subscriptions.
+        """Return the shared event list (``Feed``) for the service in ``request``.
 
-        These subscriptions are woken when the feed has a new event.
+        The feed is created if necessary. The result is a pair of the feed and the
+        subscriptions to wake at each new event.
         """
         name = request.key.lower()
         connect = request.topic == messages.SERVICE_HEALTH_CONNECT
@@ -281,7 +286,10 @@ class _Subscription:
             cell.subscribe(self)
 
     def fire(self) -> None:
-        """Stop sending until the token, which might have changed, is checked again."""
+        """Pause sending events, and schedule a new check of the client's ACL token.
+
+        This is called after a write that might have changed the token's permissions.
+        """
         self._is_authorized = False
         self._owner.admissions.add(self)
 
@@ -332,7 +340,10 @@ class _Subscription:
         return self._is_authorized and self._call.can_send(self._wake)
 
     def send_snapshot(self) -> SlicedWork[None]:
-        """Send the rest of the snapshot, as far as the client accepts it."""
+        """Continue sending the service's initial list of instances to the client.
+
+        Sending stops when the list is complete or the client cannot accept more data.
+        """
         while (snapshot := self._snapshot) is not None and self._can_send():
             parts: list[bytes] = []
             if not self._snapshot_at and self._request.index:
@@ -356,7 +367,10 @@ class _Subscription:
             self._call.send_framed(b"".join(parts))
 
     def send_events(self) -> None:
-        """Send the pending events in one write, or end a subscription that lags."""
+        """Send the pending events to the client in one write.
+
+        If the client has fallen too far behind, the subscription is ended instead.
+        """
         event = self._position
         if event is None or event.next is None:
             return

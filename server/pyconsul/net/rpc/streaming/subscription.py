@@ -51,7 +51,11 @@ class Subscription:
         self._started_at = 0.0
 
     def start(self) -> None:
-        """Subscribe, and resume at the view's index if the view has data."""
+        """Start the ``Subscribe`` call for the service.
+
+        If the agent already has a copy of the service's instances, the call resumes at
+        that copy's Raft index.
+        """
         view = self._view
         if self._client.is_full:
             view.close(RETRY_S)
@@ -65,7 +69,7 @@ class Subscription:
             view.begin_snapshot()
 
     def stop(self) -> None:
-        """Cancel the call. The view keeps its data."""
+        """Cancel the ``Subscribe`` call, but keep the agent's copy of the instances."""
         if self._timer is not None:
             self._timer.cancel()
         if self._cancel is not None:
@@ -90,7 +94,11 @@ class Subscription:
             view.apply(event.raft_index, event.changes)
 
     def end(self, status: Status, text: str) -> None:
-        """Retry after a transient error, and otherwise close the view."""
+        """Handle the end of the ``Subscribe`` call with the gRPC status ``status``.
+
+        After a transient error, the call is retried. Otherwise the agent stops using
+        its local copy of the service's instances.
+        """
         view = self._view
         self.stop()
         _log.debug(
