@@ -288,9 +288,9 @@ class HttpTransport:
         """Reserve a connection or HTTP/2 stream for blocking queries, and return it.
 
         Return ``None`` if none is free, and log a warning the first time that happens.
-        Unlike ``HttpTransport.lane``, this method can send a request: on HTTP/1.1, it
-        first asks the agent for its connection limit if the periodic check of that
-        limit is due.
+        On HTTP/1.1, this method periodically asks the agent for its connection limit
+        before it reserves a connection. ``HttpTransport.lane`` never sends that
+        request.
         """
         if self._configured_lanes == 0:
             return None
@@ -386,7 +386,10 @@ class HttpTransport:
         return self._contexts[protocol]
 
     def connection(self) -> KeepAliveConnection:
-        """Create an unopened keep-alive connection for the running async library."""
+        """Create a keep-alive HTTP connection to the agent, without opening it yet.
+
+        A faster implementation is used if the event loop is asyncio.
+        """
         if is_asyncio():
             return FastConnection(connector(self._options, self._tls), self._headers)
         return Connection(stream_connector(self._options, self._tls), self._headers)
@@ -422,13 +425,14 @@ class HttpTransport:
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
         """Return the exception for a request that hit the agent's connection limit.
 
-        If this transport has two or more blocking-query connections open, it lowers its
-        own limit for them and returns ``ConnectionRefusedByLimitError``, which callers
-        treat as harmless. Otherwise, other programs hold the agent's connections, and
-        the result is a plain ``TransportError``, which callers report.
+        If two or more of this transport's blocking-query connections are open, the
+        transport lowers its own limit for them. The result is then a
+        ``ConnectionRefusedByLimitError``, which callers treat as harmless. With fewer
+        open connections, other programs must have used up the agent's limit. The result
+        is then a plain ``TransportError``, which callers report.
 
-        ``trims`` is how often this transport had lowered its limit before the request
-        was sent. It prevents concurrent failures from lowering the limit repeatedly.
+        ``trims`` is the value that the counter ``self.trims`` had before the request
+        was sent. It ensures that concurrent failures lower the limit only once.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
@@ -439,9 +443,12 @@ class HttpTransport:
         """Allow fewer blocking-query connections, because the agent has rejected one.
 
         The limit drops to at most 90% of the open connections, and the excess
-        connections are closed. ``trims`` is how often the limit had been lowered before
-        the rejected connection was opened. If another request has lowered the limit
-        since then, this method does nothing.
+        connections are closed.
+
+        The counter ``self.trims`` counts these reductions. Pass as ``trims`` the value
+        that it had before the rejected connection was opened. If the counter has
+        changed, another request has already lowered the limit, and this method does
+        nothing.
         """
         if trims != self.trims:
             return

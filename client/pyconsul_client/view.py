@@ -211,8 +211,10 @@ class Views:
         self._group.start_soon(_raise, error)
 
     def _after_initial(self, view: View, error: Exception | None) -> None:
-        """Continue a live query's request loop after its initial request has
-        finished.
+        """Start the request loop of the live query ``view`` after its first request.
+
+        With ``patient=True``, a query that has a result waits until ``begin`` is
+        called. If ``error`` is given, it is reported and the loop does not start.
         """
         if error is not None:
             self._fail(error)

@@ -92,12 +92,11 @@ class Supervised:
         return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Normalize a shell's exit ``status`` after the supervisor signalled it.
+        """Convert a shell's exit ``status`` 128+N to -N if the supervisor sent signal
+        N.
 
-        A shell exits with 128+N when signal N ends its program, whereas the supervisor
-        represents death by signal N as -N. This method therefore returns -N for the
-        status 128+N if the supervisor sent signal N. Any other status is returned
-        unchanged.
+        A shell exits with 128+N when signal N kills its program, but the supervisor
+        uses -N for that case. Any other status is returned unchanged.
         """
         by_signal = (
             self.program.shell

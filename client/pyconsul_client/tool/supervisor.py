@@ -121,7 +121,10 @@ class Supervisor(Supervised):
 
     @property
     def helping(self) -> bool:
-        """Whether a program started by ``helper`` is still running."""
+        """Whether an additional program that runs alongside the child is still running.
+
+        Such programs are started with ``Supervisor.helper``.
+        """
         return bool(self._helpers)
 
     def helper(self, program: Program) -> None:
@@ -238,4 +241,7 @@ class Supervisor(Supervised):
 
 
 def _ignore_signal(number: int, frame: FrameType | None) -> None:
-    """Do nothing: the signal number is delivered through the wakeup pipe."""
+    """A signal handler that does nothing.
+
+    The supervisor's loop reads the signal number from the wakeup pipe instead.
+    """

@@ -186,9 +186,12 @@ class Supervision:
     def tick(self, now: float) -> list[Action]:
         """Return the actions to perform if the pending timer has expired by ``now``.
 
-        Depending on the timer, the actions restart the child after a backoff, reload or
-        restart it after the random delay that follows a change, or send it SIGKILL
-        after the kill timeout. The list is empty if no timer has expired.
+        The list is empty if no timer has expired. There are three timers:
+
+        - After the restart backoff, the child is started again.
+        - After the random delay that follows a change, the child is reloaded or
+          restarted.
+        - After the kill timeout, the child is sent SIGKILL.
         """
         if self.deadline is None or now < self.deadline:
             return []

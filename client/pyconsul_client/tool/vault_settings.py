@@ -201,9 +201,8 @@ class VaultSettings(Block):
         """Return how many times to try fetching a Vault secret that has no value yet.
 
         A result of 0 means unlimited attempts. The result is 1 if retries are disabled,
-        and otherwise the ``retry.attempts`` setting. If that setting is absent, a tool
-        that runs as a daemon (``is_running`` is true) gets unlimited attempts, and any
-        other tool gets a fixed default number.
+        and otherwise the ``retry.attempts`` setting. That setting defaults to 0 if the
+        tool runs as a daemon (``is_running``), and otherwise to ``DEFAULT_ATTEMPTS``.
         """
         if not self.retry.enabled:
             return 1

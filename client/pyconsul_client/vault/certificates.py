@@ -63,13 +63,17 @@ def find_certificate(
     """Find a certificate on disk that can be reused instead of asking Vault for a new
     one.
 
-    ``request`` is the Vault PKI request. ``own`` holds the certificates and keys in the
-    files of the template that makes the request, and ``others`` holds those in related
-    templates' files. A certificate matches if it has exactly the requested names, its
-    private key is present, and the certificate or the key is in ``own``. Return the
-    match in the form of Vault's response, or ``None`` if there is not exactly one.
+    ``request`` is a template's Vault PKI request. ``own`` holds the certificates and
+    keys in that template's files. ``others`` holds those in the files of related
+    templates. A certificate matches if all of the following are true:
 
-    If ``needs_ca`` is true, the issuer's certificate must also be in the files.
+    - It has exactly the requested names.
+    - Its private key is present.
+    - The certificate or its key is in ``own``.
+
+    Return the match in the form of Vault's response. Return ``None`` unless exactly one
+    certificate matches. If ``needs_ca`` is true, the issuer's certificate must also be
+    in the files.
     """
     arguments, keys = dict(request.arguments), others.keys | own.keys
     if "csr" in arguments:

@@ -35,12 +35,11 @@ class Credential(NamedTuple):
 
     @property
     def identity(self) -> str:
-        """A hash that identifies the credential; if it changes, a new Vault token is
-        needed.
+        """A hash that identifies the credential.
 
-        The hash covers the configured token, the login path and the role. It omits the
-        JWT and the AppRole secret ID, because rotating them does not invalidate the
-        token from an earlier login.
+        If the hash changes, the tool needs a new Vault token. The hash covers the
+        configured token, the login path and the role. It omits the JWT and the AppRole
+        secret ID, because an existing token stays valid when they are rotated.
         """
         role = [value for name, value in self.login_fields if name.startswith("role")]
         return digest(json.dumps([self.token, self.login_path, role]))

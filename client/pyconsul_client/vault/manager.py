@@ -355,10 +355,10 @@ class SecretManager:
 
 
 def _remember(secrets: dict[Any, SavedSecret], key: object, saved: SavedSecret) -> None:
-    """Store the secret ``saved`` in the dict ``secrets`` under ``key``.
+    """Store the secret ``saved`` in the size-limited dict ``secrets`` under ``key``.
 
-    Before that, the dict's oldest entry is evicted repeatedly, until the dict has space
-    and its oldest entry has not expired.
+    Expired secrets are first removed from the start of the dict. If the dict is full,
+    its oldest secret is also removed.
     """
     now = time.time()
     while secrets:

@@ -118,11 +118,12 @@ NO_CONTENT = Secret()
 def parse_request(
     target: str, words: Iterable[str] | None = None, *, is_list: bool = False
 ) -> tuple[Request, float | None]:
-    """Build a request from ``PATH[?query]``; return it and its refresh interval.
+    """Parse a Vault path with an optional query string (``target``) into a request.
 
-    ``words`` holds the ``name=value`` arguments of a write, and is ``None`` otherwise.
-    The interval comes from the ``refresh`` query parameter, and is ``None`` without it.
-    Raises ``ValueError`` with a message that does not quote the arguments.
+    Return the request and its refresh interval in seconds. The interval comes from the
+    ``refresh`` query parameter, and is ``None`` if that parameter is absent. For a
+    write request, pass its ``name=value`` arguments as ``words``. Raises ``ValueError``
+    for invalid input. The error message does not quote the arguments.
     """
     path, _, query = target.strip().partition("?")
     path = path.strip("/")

@@ -112,7 +112,9 @@ class Subscription:
         )
 
     def set_interval(self, interval_s: float | None) -> None:
-        """Set the refresh interval of this request."""
+        """Set how many seconds pass between two reads of this secret, if it is
+        polled.
+        """
         if interval_s != self.interval_s:
             self.interval_s = interval_s
             if interval_s and self.is_polled:
@@ -123,11 +125,12 @@ class Subscription:
     def reload(self, *, has_moved: bool, replaces: bool) -> None:
         """Reschedule this secret's next request to Vault after a configuration reload.
 
-        A pending retry no longer waits for its backoff. The secret is fetched again if
-        it is normally refreshed by polling, or if the caller forces a new fetch with
-        ``replaces``. Otherwise, its lease is renewed immediately if the lease is
-        renewable and either the last request failed or Vault's address has changed
-        (``has_moved``).
+        A pending retry no longer waits for its backoff. A secret that is read by
+        polling is fetched again. If ``replaces`` is true, any secret is fetched again.
+
+        A secret that is not fetched again might have a renewable lease. That lease is
+        renewed immediately if the last request failed or if ``has_moved`` is true,
+        which means that Vault's address has changed.
         """
         self._retry_at, self._backoff = 0.0, self._context.backoff()
         is_read = self.is_polled and self.request.operation != "write"

@@ -41,7 +41,11 @@ class Token:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of the token, which records which token fetched a leased secret."""
+        """A hash of the token.
+
+        It is stored with each leased secret to identify the token that fetched the
+        secret.
+        """
         return digest(self.value)
 
 
@@ -104,8 +108,9 @@ class TokenKeeper:
     async def _refresh(self, outdated: Token | None = None) -> Token:
         """Reread the credential, obtain a Vault token if needed, and return the token.
 
-        Concurrent callers share one login. After a failed login, all callers get the
-        same error until the retry delay has elapsed.
+        ``outdated`` is a token that must be replaced, if there is one. Concurrent
+        callers share one login. After a failed login, all callers get the same error
+        until the retry delay has elapsed.
         """
         async with self._lock:
             if self._failure is not None and time.monotonic() < self._retry_at:

@@ -46,14 +46,13 @@ class ChangeFilter:
     ) -> None:
         """Create the filter that decides which results of a watch reach its handler.
 
-        ``type`` is the watch type, such as ``key`` or ``event``. ``seen`` resumes an
-        event watch after a restart. It lists the IDs of the user events that were
-        already handled, oldest first. If ``seen`` is given, those events are left out
-        of every result, including the first one.
+        ``type`` is the watch type, such as ``key`` or ``event``. If ``diff`` is true,
+        the handler gets the difference between results. If ``skip_first`` is true, the
+        initial result does not invoke the handler.
 
-        If ``diff`` is true, the handler gets the difference between results. If
-        ``skip_first`` is true and ``seen`` is not given, the initial result does not
-        invoke the handler.
+        To resume an event watch after a restart, pass the IDs of the handled user
+        events as ``seen``, oldest first. Those events are left out of every result, and
+        ``skip_first`` is ignored.
         """
         self.has_initial_result = False
         """Whether the initial result has been processed."""

@@ -42,9 +42,12 @@ class Post:
         self._client: httpx.AsyncClient | None = None
 
     async def send(self, index: int, text: str, event: str = "") -> PostResponse:
-        """Send a JSON payload and its index; raise PostError if there is no response.
+        """Send a watch's JSON payload ``text`` in an HTTP request, and return the
+        response.
 
-        ``event`` is the type of change in diff mode, sent as ``X-Consul-Event``.
+        ``index`` is sent in the ``X-Consul-Index`` header. In diff mode, ``event`` is
+        the type of change, and is sent in ``X-Consul-Event``. Raises PostError if there
+        is no response.
         """
         # Imported late, so that watches without an HTTP handler start faster.
         import anyio

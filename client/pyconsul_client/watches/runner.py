@@ -69,7 +69,9 @@ class Watches:
             self._running.append(one)
 
     async def stop(self, number: int) -> None:
-        """Forward a signal to all running handlers and give them time to exit."""
+        """Send the signal ``number`` to all running handlers, and wait briefly for them
+        to exit.
+        """
         async with anyio.create_task_group() as group:
             for one in self._running:
                 group.start_soon(one.watcher.stop, number)

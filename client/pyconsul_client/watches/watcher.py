@@ -211,7 +211,9 @@ class Watcher:
                 return finished_error.ok
 
     async def stop(self, number: int) -> None:
-        """Forward a signal to a running handler and give it time to exit."""
+        """Send the signal ``number`` to the running handler, and wait briefly for it to
+        exit.
+        """
         self._stopping = True
         self._handler.send_signal(number)
         with anyio.move_on_after(STOP_GRACE):

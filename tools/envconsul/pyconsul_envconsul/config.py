@@ -214,8 +214,8 @@ SCHEMA = Settings.keys
 class Config:
     """The validated settings of an envconsul run.
 
-    The constructor takes the merged configuration values. Its argument ``direct`` is
-    true if the child's command was given as command-line arguments, which are then used
+    The constructor takes the merged configuration values. Pass ``direct=True`` if the
+    user gave the child's command on the command line. The command is then used
     unchanged as the child's argv.
     """
 
@@ -383,7 +383,10 @@ class CommandLine:
 
 
 def _service_flag_kind(part: str) -> Kind:
-    """Return the type of a flag that applies to the preceding ``-service-query``."""
+    """Return the value parser for a ``-service-*`` flag, such as ``-service-query``.
+
+    The parser returns the pair ``(part, value)``, where ``part`` identifies the flag.
+    """
     offers = SERVICE.offers if part == "query" else ()
     return Kind("value", lambda word: (part, word), offers=offers)
 

@@ -46,12 +46,14 @@ def fetch_all(
     *,
     once: bool = False,
 ) -> dict[SourceQuery, QueryResult]:
-    """Fetch the data of all variable ``sources`` from Consul; return it by query.
+    """Fetch the data of all variable ``sources`` from Consul.
 
-    A failed request is logged to ``journal`` and retried according to ``backoff``. The
-    callback ``waits`` is called before each retry delay. Raises ToolError (exit status
-    14) when the retries are exhausted, or immediately if ``once`` is true and the ACL
-    token is denied.
+    Returns a dict that maps each source's query to its result. A failed request is
+    logged to ``journal`` and retried according to ``backoff``. The callback ``waits``
+    is called before each retry delay.
+
+    Raises ToolError (exit status 14) when the retries are exhausted. If ``once`` is
+    true, an ACL denial raises that error without any retry.
     """
     found: dict[SourceQuery, QueryResult] = {}
     for source in sources:

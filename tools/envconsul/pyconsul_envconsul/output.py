@@ -60,7 +60,11 @@ def render(
 
 
 def _unsupported_reason(name: str, value: str, form: str) -> str:
-    """Return why this value cannot be written in the format, or ``""`` if it can."""
+    """Return why a variable cannot be written in the output format ``form``.
+
+    For example, the ``docker`` format does not support multi-line values. Returns
+    ``""`` if the variable can be written.
+    """
     if form == "export":
         return ""
     if not value.isascii():

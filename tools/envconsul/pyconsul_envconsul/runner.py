@@ -304,9 +304,9 @@ class Runner:
     def _fetch_consul(self) -> tuple[Variables, bool]:
         """Fetch the variables from Consul; return them and whether the fetch succeeded.
 
-        If the fetch fails, the cached variables are returned. If none are cached, the
-        result is empty when ``start_without_consul`` is set, and ToolError is raised
-        otherwise.
+        If the fetch fails, the cached variables are returned. If there is no cache
+        either, ToolError is raised. The ``start_without_consul`` setting replaces that
+        error with an empty set of variables.
         """
         config = self.config
         cached = self._cached()

@@ -38,9 +38,9 @@ class SecretSource(Source):
     ) -> None:
         """Create a source of environment variables for the Vault secret at ``path``.
 
-        ``keys`` selects and renames fields of the secret. Each item holds the name of a
-        field and the format of its variable's name, from a ``key`` block in the
-        configuration.
+        ``keys`` selects and renames fields of the secret. It has one pair for each
+        ``key`` block in the configuration: the field's name, and the format from which
+        the variable's name is built.
         """
         try:
             self.request, in_path = parse_request(path)

@@ -25,7 +25,9 @@ Operation = Write | Delete
 class UnconditionalWrite(msgspec.Struct, frozen=True):
     """A KV write without check-and-set.
 
-    It is used for the job's status key and to back up the losing value of a conflict.
+    The replicator uses it for the status key, which records replication progress. In
+    two-way replication, it also backs up the value that a conflict resolution
+    overwrites.
     """
 
     key: str
@@ -119,10 +121,10 @@ def batches(
 def fits(
     batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
 ) -> bool:
-    """Return whether the write ``mark`` fits into one transaction with ``batch``.
+    """Return whether one more KV write fits into the transaction ``batch``.
 
-    ``mark`` updates the KV key in which the job records its progress. The transaction
-    must stay within the size limit and have at most ``most`` operations.
+    That write, ``mark``, updates the key that records the replication progress. A
+    transaction must stay within the size limit and have at most ``most`` operations.
     """
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY

@@ -412,11 +412,11 @@ def _check_overlaps(pairs: list[PrefixMapping]) -> None:
 
 
 def _check_directions(given: Keys, pairs: list[PrefixMapping], rules: Rules) -> None:
-    """Raise SettingsError if the replicator's settings are incompatible.
+    """Raise SettingsError if two-way replication or ``origin`` is combined with a
+    setting that it does not support.
 
-    This function checks the settings that restrict the direction of replication. For
-    example, the ``origin`` setting cannot be combined with two-way replication, and
-    two-way replication supports only one destination.
+    For example, two-way replication supports only one destination, and cannot be
+    combined with ``origin``.
     """
     if rules.origin and (given.conflict or rules.locks != "skip"):
         raise SettingsError('origin: not with conflict, and only with locks = "skip"')

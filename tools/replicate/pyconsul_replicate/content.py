@@ -56,10 +56,11 @@ class Content:
 def compile_rewrites(
     rewrites: Sequence[tuple[str, str]],
 ) -> list[tuple[PythonRegex, str]]:
-    r"""Compile rewrite rules for values decoded as Latin-1, one character per byte.
+    r"""Compile the ``rewrite`` rules, which are pairs of a regex and its replacement.
 
-    ``\1`` and ``\g<name>`` refer to groups. Raises ValueError for an invalid pattern or
-    replacement.
+    The compiled rules expect KV values that are decoded as Latin-1, so that each
+    character is one byte. In a replacement, ``\1`` and ``\g<name>`` refer to groups.
+    Raises ValueError for an invalid regex or replacement.
     """
     found: list[tuple[PythonRegex, str]] = []
     for match, replacement in rewrites:

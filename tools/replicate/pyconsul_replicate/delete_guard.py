@@ -83,11 +83,12 @@ class DeleteGuard:
         return min((at for at in times if at > self._checked_at), default=float("inf"))
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
-        """Return the ``deletes`` whose source keys were missing for a grace period.
+        """Return the ``deletes`` whose grace period has ended.
 
-        The ``delete_after`` setting gives the grace period. ``whole`` must be true if
-        ``deletes`` comes from a comparison of the entire KV tree. In that case, a
-        delete from an earlier call is cancelled if it is absent from ``deletes``.
+        A destination key is deleted only after its source key has been missing for the
+        time in the ``delete_after`` setting. This method remembers when each delete was
+        first passed in. Pass ``whole=True`` if ``deletes`` comes from comparing the
+        entire KV tree. Remembered deletes that are not in the list are then cancelled.
         """
         grace = self._rules.delete_after
         if not grace:

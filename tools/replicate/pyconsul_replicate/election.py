@@ -64,9 +64,11 @@ async def lead(
     journal: ToolLogger,
     work: Callable[[], Awaitable[int]],
 ) -> int:
-    """Run ``work`` whenever this instance is the leader, and return its final result.
+    """Take part in the leader election, and call ``work`` while this replicator leads.
 
-    Raises ClientError if the election key exists but is not a lock key.
+    ``work`` runs the replication ``jobs`` and returns an exit status, which this
+    function returns. It is called again each time that leadership is regained. Raises
+    ClientError if the election key exists but is not a lock key.
     """
     # Imported lazily, so that runs without an election do not load the lock library.
     from pyconsul_client.client import Client

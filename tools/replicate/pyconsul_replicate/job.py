@@ -355,9 +355,9 @@ class Job:
     ) -> bool:
         """Commit the KV operations ``group`` to the destination in one transaction.
 
-        ``mark`` is an optional write that records the job's progress. If check-and-set
-        operations fail, the transaction is retried without them and without ``mark``.
-        Returns ``True`` if no operation had to be dropped.
+        ``mark`` is an optional extra write that records the replication progress. If
+        some operations fail their check-and-set, the remaining operations are retried
+        without ``mark``. Returns ``True`` if all operations were committed.
         """
         clean, deleted = True, 0
         while group or mark:

@@ -24,8 +24,9 @@ CONFLICT_DIR = "service/consul-replicate/conflicts"
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False):
-    """A KV entry from ``/v1/kv``; ``value`` stays in base64 because it is only
-    forwarded.
+    """A KV entry as ``/v1/kv`` returns it.
+
+    ``value`` is not decoded from base64, because the replicator only copies it.
     """
 
     key: str

@@ -202,11 +202,12 @@ def plan_changes(
     destination: Mapping[str, DestinationKey],
     accept: KeyFilter,
 ) -> Plan:
-    """Return the writes and deletes for the source keys that were changed or
-    removed.
+    """Return the writes and deletes that replicate recent changes of the source.
 
-    ``destination`` holds the known state of each destination key, and ``accept``
-    selects the keys to replicate.
+    ``changed`` holds the source's new or modified KV entries, and ``removed`` holds its
+    deleted keys. ``pair`` maps source keys to destination keys. ``destination`` holds
+    the known state of each destination key, and ``accept`` selects the keys to
+    replicate.
     """
     found = Plan()
     for given in changed:
@@ -294,11 +295,11 @@ def delete_block_reason(
 def _prepare_entry(
     entry: Entry, rules: Rules, accept: KeyFilter, found: Plan
 ) -> Entry | None:
-    """Return a source entry in the form in which it is written to the destination.
+    """Return a source KV entry in the form in which it is written to the destination.
 
-    The key filter ``accept`` rewrites the value and, if origin tags are enabled, marks
-    the flags with the source datacenter. If the entry must not be replicated, the
-    result is ``None``, and its key is listed as skipped in the replication plan
+    The ``rewrite`` rules in ``accept`` are applied to the value. If origin tags are
+    enabled, the source datacenter is recorded in the flags. Returns ``None`` if the
+    entry must not be replicated, and then adds its key to the skipped keys of the plan
     ``found``.
     """
     if not accept.content.selects(entry):

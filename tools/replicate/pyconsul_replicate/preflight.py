@@ -18,8 +18,8 @@ async def check_sides(
 ) -> tuple[str, str]:
     """Return the datacenter names of the source and the destination.
 
-    Raises SetupError if they are the same cluster. ``addressed`` means that the source
-    uses a different agent than the destination.
+    Raises SetupError if they are the same cluster. Pass ``addressed=True`` if the
+    source and the destination are reached through different agents.
     """
     into = destination.agent.datacenter or await _datacenter(destination)
     given = pair.datacenter
@@ -49,11 +49,13 @@ async def check_loop(
 ) -> None:
     """Raise SetupError if the source is itself replicated from the destination.
 
-    Every replication job writes a status key under ``status_dir`` at its destination.
-    This check reads those keys from the source's KV store ``store``, except for the key
-    named ``own``. ``marked`` is true if this job tags the keys that it copies with
-    their origin. Two jobs in opposite directions do not form a loop if both tag their
-    copies.
+    Every replicator writes a status key under ``status_dir`` at its destination. This
+    check looks in the source's KV store (``store``) for the status key of a replicator
+    that copies in the opposite direction. The key named ``own`` is ignored.
+
+    Pass ``marked=True`` if this replicator uses the ``origin`` setting. Opposite
+    directions are allowed if both replicators use it, because keys with an origin tag
+    are not copied back.
     """
     source, into = datacenters
     try:

@@ -104,7 +104,10 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Warner:
-    """Logs a warning, once per key, about keys that are skipped or belong to locks."""
+    """Logs warnings about keys that replication skips or that belong to locks.
+
+    Each key is reported only once.
+    """
 
     def __init__(self, journal: ToolLogger, rules: Rules) -> None:
         self._journal = journal

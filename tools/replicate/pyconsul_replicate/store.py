@@ -94,9 +94,10 @@ class Store:
     async def tree(
         self, pair: PrefixMapping, *, source: bool, consistent: bool = False
     ) -> Listing:
-        """Return all entries in the source tree or destination tree of ``pair``.
+        """Return all KV entries under one side of the prefix mapping ``pair``.
 
-        The source tree is read if ``source`` is true.
+        If ``source`` is true, ``pair.source`` is read. Otherwise ``pair.destination``
+        is read.
         """
         root = pair.source if source else pair.destination
         if pair.only_key:
@@ -127,7 +128,11 @@ class Store:
     async def watch(
         self, prefix: str, *, exact: bool, index: int, wait: int
     ) -> Response:
-        """Run a blocking query and return the raw response; ``wait`` is in seconds."""
+        """Run a blocking query for the keys under ``prefix``; return the raw response.
+
+        If ``exact`` is true, only the key ``prefix`` itself is read. The query waits up
+        to ``wait`` seconds for a change after ``index``.
+        """
         params = [*([] if exact else ["recurse"]), *self._mode()]
         params += [f"index={index}", f"wait={wait}s"]
         return await self._read(prefix, params, wait * 1.1 + RESPONSE_TIMEOUT_S)
@@ -155,8 +160,9 @@ class Store:
         return bool((await self.entries(key, exact=True, consistent=True)).entries)
 
     async def status(self, key: str) -> Status:
-        """Return a status key's content, or an empty status if it is missing or
-        invalid.
+        """Return the replication progress that is stored in the KV key ``key``.
+
+        Returns an empty ``Status`` if the key is missing or its value is invalid.
         """
         found = await self.entries(key, exact=True)
         return status_of(found.entries[0]) if found.entries else Status()
@@ -270,7 +276,10 @@ def name_list(response: Response) -> list[str]:
 
 
 def status_of(entry: Entry) -> Status:
-    """Decode a status key's entry; an invalid value gives an empty status."""
+    """Decode the replication progress that is stored in the KV entry ``entry``.
+
+    Returns an empty ``Status`` if the value is invalid.
+    """
     try:
         return _STATUS.decode(b64decode(entry.value or ""))
     except (msgspec.MsgspecError, ValueError):

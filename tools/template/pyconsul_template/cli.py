@@ -62,9 +62,9 @@ def main() -> None:
 def should_reap(argv: Sequence[str], *, is_first: bool) -> bool:
     """Return whether to start an init process that reaps zombie processes.
 
-    The ``-reap`` flag in ``argv`` decides. Without the flag, the result is
-    ``is_first``, which means that this process is PID 1. The flag is read before normal
-    flag parsing, because the tool itself runs as a child of the init process.
+    The ``-reap`` flag in ``argv`` decides. Without the flag, the result is true if this
+    process is PID 1, which the caller passes as ``is_first``. The flag is read before
+    normal flag parsing, because the tool itself runs as a child of the init process.
     """
     for word in argv:
         name, _, value = word.lstrip("-").partition("=")

@@ -318,9 +318,8 @@ class Service:
     async def _stop_children(self, status: int) -> int:
         """Stop every child process and return the status with which the tool must exit.
 
-        The result is normally ``status``. If the tool has exactly one child and that
-        child was still running, the result is the exit status that ``Child.stop``
-        returns for it.
+        The result is normally ``status``. If this call stops the tool's only child, the
+        result comes from ``Child.stop`` instead.
         """
         children = [child for child in self._children if not child.done.done()]
         ended = await asyncio.gather(*(child.stop(status) for child in children))
@@ -329,9 +328,11 @@ class Service:
         return ended[0] if len(ended) == len(self._children) == 1 else status
 
     async def _next_settings(self) -> Settings:
-        """Wait for a reload that yields valid settings, and return them.
+        """Wait for a reload request, reread the configuration and return the new
+        settings.
 
-        An invalid configuration raises an error if ``on_reload_error`` is ``die``.
+        If the configuration is invalid, the error is logged and this method waits for
+        the next request. With ``on_reload_error = "die"``, the error is raised instead.
         """
         while True:
             await self._reload_requested.wait()
@@ -460,10 +461,12 @@ class Service:
     async def _shared(
         self, runner: Runner, client: Client, views: Views
     ) -> AsyncGenerator[ViewsLike]:
-        """Yield the object from which templates get their Consul data.
+        """An async context manager that yields the source of the templates' Consul
+        data.
 
-        It reads from the ``-data`` file if one was given. In deduplication mode, it
-        shares results with other instances. Otherwise it queries the agent directly.
+        The source reads from the ``-data`` file if one was given. In deduplication
+        mode, it shares results with other instances. Otherwise it queries the agent
+        directly.
         """
         plan = self._settings.dedup
         if self._static_data is not None or plan is None:

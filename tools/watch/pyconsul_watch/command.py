@@ -11,11 +11,12 @@ from collections.abc import Sequence
 
 
 def joining_splits_arguments(words: Sequence[str]) -> bool:
-    """Return whether a shell would misparse the arguments after they are joined.
+    """Return whether joining the arguments with spaces would change their meaning to a
+    shell.
 
-    That is the case if an argument would be split, for example at a space, or if a
+    The result is true if the shell would split an argument, such as ``a b``, or if a
     quote is never closed. A quote that opens in one argument and closes in a later one
-    does not count, because the user then meant the arguments to be joined.
+    is accepted, because it shows that the user expects the arguments to be joined.
     """
     if len(words) < 2:
         return False

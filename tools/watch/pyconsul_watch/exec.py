@@ -243,10 +243,10 @@ class _Execution:
         )
 
     def _gather(self, session: Session, *, foreign: bool) -> int:
-        """Print responses until all nodes finish or ``-wait`` expires.
+        """Print the nodes' responses, and return the exit status.
 
-        Returns the exit status. ``foreign`` means that the job runs in another
-        datacenter.
+        The method returns when all nodes have finished or ``-wait`` expires. Pass
+        ``foreign=True`` if the command runs in another datacenter.
         """
         results = Results()
         expected: frozenset[str] | None = None

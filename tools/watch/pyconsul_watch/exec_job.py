@@ -50,8 +50,8 @@ class Job:
     def encode(self, wait: float) -> bytes:
         """Return the job as the JSON document that is stored in the KV store.
 
-        ``wait`` is a time in seconds, which is stored in nanoseconds in the document's
-        ``Wait`` field.
+        ``wait`` is the value of the ``-wait`` flag in seconds. The document's ``Wait``
+        field holds it in nanoseconds.
         """
         return json.dumps(self.members | {"Wait": int(wait * 1e9)}).encode()
 
@@ -234,7 +234,9 @@ class Session:
         self.id = str(created["ID"])
 
     def upload(self, job: bytes) -> None:
-        """Write the job's key and acquire it with the session."""
+        """Store the encoded job definition in the KV store, and lock its key with the
+        session.
+        """
         key = f"{self.key_prefix}job"
         path = f"/v1/kv/{key}"
         if self._agent.request("PUT", path, {"acquire": self.id}, job) is not True:
@@ -316,9 +318,10 @@ class Session:
     def renew_until_cleanup(
         self, updates: queue.SimpleQueue[NodeResponse | ClientError]
     ) -> None:
-        """Renew the job's session periodically until ``clean`` is called.
+        """Renew the job's Consul session periodically until ``clean`` is called.
 
-        An error is put on ``updates`` if renewal fails permanently or for a whole TTL.
+        Renewal stops after three consecutive failures, or after an error that cannot be
+        retried. The error is then put on the queue ``updates``.
         """
         failures = 0
         while not self._cleaned_up.wait(RENEW_S):
@@ -332,9 +335,10 @@ class Session:
                     return
 
     def clean(self) -> None:
-        """Destroy the session, if it was created, and then delete the job's keys.
+        """Destroy the session, if it was created, and then delete the job's KV keys.
 
-        This order prevents a late agent from writing new keys.
+        The session is destroyed first so that a slow agent cannot write new keys after
+        the deletion.
         """
         self._cleaned_up.set()
         if not self.id:

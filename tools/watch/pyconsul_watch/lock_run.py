@@ -210,7 +210,10 @@ class LockHolder:
 
 @contextlib.asynccontextmanager
 async def guarded(child: Child, lock: Lock) -> AsyncGenerator[None]:
-    """Run a watchdog process that kills the child if this process dies or stalls."""
+    """An async context manager that runs a watchdog process during the block.
+
+    The watchdog kills ``child`` if this process, which holds ``lock``, dies or stalls.
+    """
     guard = await anyio.open_process(
         [sys.executable, "-I", "-S", GUARD, str(child.pid), str(GRACE_S)],
         stdin=subprocess.PIPE,

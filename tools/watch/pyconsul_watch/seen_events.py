@@ -29,7 +29,7 @@ class _State(msgspec.Struct, kw_only=True):
 
 
 class Slot:
-    """One watch's entry in the state file, with the IDs of the events it has handled.
+    """The IDs of the user events that one watch has handled, as kept in the state file.
 
     ``ids`` is ``None`` if the watch has never run before.
     """

@@ -61,10 +61,10 @@ class PassApplier:
 
     @property
     def has_unsaved_facts(self) -> bool:
-        """Whether the record of replicated key versions has unsaved changes.
+        """Whether the replication state has changed since it was last saved.
 
-        The record tells which key versions both clusters have. It is saved in a KV key
-        (the status key) in each cluster.
+        The state records which key versions both clusters have. Each cluster stores it
+        in a KV key, the status key.
         """
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
@@ -156,13 +156,11 @@ class PassApplier:
     async def _write_large(self, copy: Copy) -> None:
         """Copy a value that is too large for a transaction, using a plain KV PUT.
 
-        If the copy resolves a conflict, the value that it overwrites is backed up
-        first.
+        If the copy resolves a conflict, the overwritten value is backed up first. A
+        second write then records the copy in the replication state.
 
-        The copy is recorded in the job's status key by a separate, later write. If the
-        process crashes between the two writes and the key then changes in the other
-        cluster, that change is treated as a conflict. Otherwise, such a crash is
-        harmless.
+        A crash between these two writes is normally harmless. However, if the key then
+        changes in the other cluster, that change is treated as a conflict.
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:
@@ -201,5 +199,9 @@ def _conflict_backup(loser: Entry) -> UnconditionalWrite:
 
 
 def name_at(pair: PrefixMapping, side: Side, key: str) -> str:
-    """Return a source key's name in the source (``side`` 0) or destination (1)."""
+    """Return the name that the source key ``key`` has in one of the two clusters.
+
+    ``side`` is 0 for the source cluster and 1 for the destination. ``pair`` maps source
+    keys to destination keys.
+    """
     return pair.to_destination(key) if side else key

@@ -35,8 +35,10 @@ if TYPE_CHECKING:
 
 
 class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """The sync state of one cluster: its replicated key versions, KV index and
-    identity.
+    """The two-way replication state of one cluster.
+
+    It records which of the cluster's key versions the other cluster already has. It
+    also holds the cluster's highest known KV index and its trust domain.
     """
 
     facts: SettledVersions = SettledVersions()
@@ -46,9 +48,10 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
     """The side's trust domain, or ``""`` if it is unknown."""
 
     def joined(self, other: SideState) -> SideState:
-        """Return the merge of this state and another copy of the same cluster's state.
+        """Merge this replication state with ``other``, and return the result.
 
-        Both copies must come from status keys with the same epoch.
+        Both must describe the same cluster. They must also have the same ``Epoch``,
+        which is the counter that increases when the state is reset.
         """
         return SideState(
             self.facts.joined(other.facts),
@@ -189,8 +192,9 @@ class Ledger:
         return self._known[side].facts
 
     def state(self, side: Side) -> SideState:
-        """Return the recorded sync state of the source (``side`` 0) or destination
-        (1).
+        """Return the two-way replication state that is recorded for one cluster.
+
+        ``side`` is 0 for the source cluster and 1 for the destination.
         """
         return self._known[side]
 

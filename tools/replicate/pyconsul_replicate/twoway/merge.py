@@ -51,11 +51,12 @@ def other_side(side: Side) -> Side:
 class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     """Records which key versions of one cluster the other cluster already has.
 
-    Such versions are called settled. The fields ``index`` and ``before`` form a
-    high-water mark: a version is settled if its (ModifyIndex, key) pair sorts before
-    that mark, unless the field ``open`` lists it as an exception. The field ``own``
-    lists the indexes of the replicator's own transactions, whose versions are also
-    settled.
+    A version is a key together with its ModifyIndex. A version that the other cluster
+    has is called settled. There are two ways to be settled:
+
+    - The pair (ModifyIndex, key) sorts before the high-water mark (``index``,
+      ``before``), and ``open`` does not list the version as an exception.
+    - The ModifyIndex is in ``own``, which lists the replicator's own transactions.
     """
 
     index: int = 0
@@ -74,7 +75,10 @@ class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_default
         return passed and self.open.get(key) != index
 
     def joined(self, other: SettledVersions) -> SettledVersions:
-        """Return the union of the settled key versions in this record and ``other``."""
+        """Return a record that combines this record with ``other``.
+
+        A key version counts as replicated in the result if it does in either record.
+        """
         low, high = sorted((self, other), key=lambda facts: (facts.index, facts.before))
         left = {k: at for k, at in high.open.items() if not low.settled(k, at)}
         facts = msgspec.structs.replace(high, open=left)
@@ -148,9 +152,10 @@ class Merge(msgspec.Struct, kw_only=True):
 
 
 class FirstSeen:
-    """Tracks when each unreplicated key version was first seen.
+    """Tracks the order in which the replicator first saw each unreplicated change.
 
-    The conflict policy ``last`` uses this order to choose the winner.
+    If a key changed in both clusters, the conflict policy ``last`` keeps the change
+    that was seen later.
     """
 
     def __init__(self) -> None:
@@ -158,8 +163,10 @@ class FirstSeen:
         self._clock = count(1)
 
     def observe(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
-        """Record the key versions that are currently unreplicated, and forget all
-        others.
+        """Record the current time for each unreplicated change that is new.
+
+        ``waiting`` has one dict per cluster, which maps each changed key to its
+        ModifyIndex. Earlier changes that are no longer in ``waiting`` are forgotten.
         """
         now = next(self._clock)
         self._seen = tuple(
@@ -309,11 +316,12 @@ def advance_facts(
 ) -> SettledVersions:
     """Return an updated record of which key versions the other cluster has.
 
-    ``facts`` is the previous record. The new record covers all versions up to the index
-    ``newest``, except those in ``waiting``, which lists the unreplicated versions
-    sorted by index. The record can store only a limited number of exceptions. If
-    ``waiting`` has more, the record ends before the earliest exception that it cannot
-    store.
+    ``facts`` is the previous record. The new record marks all versions up to the index
+    ``newest`` as replicated, except those in ``waiting``. That argument maps each
+    unreplicated key to its ModifyIndex, in ascending index order.
+
+    The record can list only a limited number of exceptions. If one does not fit, that
+    version and all later versions count as unreplicated.
     """
     still: dict[str, int] = {}
     top, before, room = 0, "", MAX_OPEN_BYTES

@@ -112,7 +112,9 @@ class TwoWayJob:
         await self.check_loop()
 
     async def check_loop(self) -> None:
-        """Raise SetupError if another job replicates between these trees."""
+        """Raise SetupError if another replicator also copies keys between this source
+        prefix and this destination prefix.
+        """
         if self.settings.allow_loop:
             return
         look = partial(

@@ -102,9 +102,10 @@ class Child(Supervised):
     def set_variables(self, variables: Mapping[str, str], action: str) -> str:
         """Set extra environment variables for the child's next start.
 
-        ``action`` is the pending child action (``none``, ``reload`` or ``restart``).
-        Returns the action to perform instead: changed variables require a restart,
-        because the environment of a running process cannot be changed.
+        ``action`` is what the caller planned to do to the child: ``none``, ``reload``
+        or ``restart``. It is returned as given if the variables are unchanged.
+        Otherwise the result is an action that restarts the child, because the
+        environment of a running process cannot be changed.
         """
         if variables == self._variables:
             return action
@@ -203,8 +204,8 @@ class Child(Supervised):
     async def _reload(self, command: Command) -> None:
         """Run the child's reload command each time that a reload is requested.
 
-        If more reloads are requested while the command is running, it runs only once
-        more.
+        All requests that arrive while the command is running are combined into one
+        additional run.
         """
         while True:
             await self._reloads.wait()

@@ -157,9 +157,10 @@ class Commands:
     async def _may_run(self, at_end: bool) -> bool:
         """Return whether the next template command can run now.
 
-        A command can run if the previously reloaded service is healthy, or if the tool
-        is stopping (``at_end``). If the tool was started with ``-once``, this method
-        waits for the service and then returns ``True``.
+        After a command has reloaded a service, later commands must wait until that
+        service is healthy. They do not wait if ``at_end`` is true, which means that the
+        tool is stopping. With ``-once``, this method itself waits for the service and
+        then returns ``True``.
         """
         if at_end or not self.gate.is_closed:
             return True

@@ -114,7 +114,7 @@ class Groups:
         """Return the earliest time at which postponed template commands can run.
 
         ``timers`` reports which templates still have a render pending. Returns ``None``
-        if no command is postponed, or if no such time is known yet.
+        if no command is postponed, or if the time is not known yet.
         """
         times = (self._release_at(name, timers) for name in self._held)
         return min((at for at in times if at is not None), default=None)

@@ -88,12 +88,11 @@ class Backend(Struct, frozen=True):
         return [name for name in self.old if name not in self.new]
 
     def keeps_order(self, *, counts: bool) -> bool:
-        """Return whether updating HAProxy without a reload keeps the server order.
+        """Return whether HAProxy would have the right server order without a reload.
 
-        The result is ``False`` if the new configuration adds or reorders servers whose
-        order matters. If the argument ``counts`` is true, the order of all servers in
-        the backend matters. Otherwise only the order of the ``backup`` servers matters,
-        because HAProxy uses the first available backup.
+        The result is ``False`` if the new configuration adds or reorders ``backup``
+        servers, because HAProxy uses the first available backup. If ``counts`` is true,
+        the same test applies to all servers of the backend.
         """
         before, after = (
             [name for name in one if counts or "backup" in one[name].params]

@@ -40,10 +40,11 @@ class Haproxy:
 
     @contextlib.asynccontextmanager
     async def reload(self) -> AsyncGenerator[None]:
-        """A context manager to enter while the command that reloads HAProxy runs.
+        """An async context manager that wraps the command that reloads HAProxy.
 
-        The command might return before the reload completes. This records the old
-        worker's PID, so that the next update can wait for the new worker.
+        The command might return before the reload completes. The context manager
+        therefore records the PID of the old worker, so that the next update can wait
+        for the new worker.
         """
         with contextlib.suppress(HaproxyError):
             await self._wait_for_reload()

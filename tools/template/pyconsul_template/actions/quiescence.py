@@ -65,8 +65,7 @@ def limit_s(window_s: float, waits: Iterable[float]) -> float:
     """Return the maximum seconds by which debouncing can delay a group of templates.
 
     ``window_s`` is the time for which the templates must stay unchanged. ``waits``
-    holds each template's own maximum wait time. The result is the larger of two values:
-    a fixed multiple of ``window_s``, and ``window_s`` plus the longest of the
-    ``waits``.
+    holds each template's own maximum wait time. The result is ``window_s +
+    max(waits)``, but at least ``window_s * WINDOWS_MAX``.
     """
     return max([window_s * WINDOWS_MAX, *(wait + window_s for wait in waits)])

@@ -24,8 +24,8 @@ class RollingReloader:
     def __init__(self, consul: Callable[[], Options]) -> None:
         """Create an empty queue.
 
-        ``consul`` returns the current agent options, which a configuration reload can
-        change.
+        ``consul`` is a function that returns the options for connecting to the agent.
+        It is a function because a configuration reload can change them.
         """
         self._consul = consul
         self._due: list[tuple[Child, str]] = []

@@ -44,8 +44,9 @@ def _has_type(kind: str, value: Any) -> bool:
     """Return whether a template function's argument ``value`` has the required Go type.
 
     ``kind`` is a one-letter code for that type, such as ``i`` for int. The caller has
-    already checked the Python class of ``value``. This function distinguishes the Go
-    types for which that check is not enough.
+    already checked ``value`` with ``isinstance``. This function adds the checks that
+    ``isinstance`` cannot make. For example, it rejects a ``bool`` where an int is
+    required.
     """
     match kind:
         case "l":

@@ -66,7 +66,10 @@ def _escaped(match: re.Match[str], other: str) -> bytes:
 
 
 def char_value(text: str) -> int | str:
-    """Return a character constant's code point, or an error message."""
+    """Return the code point of a Go character literal, such as ``'a'``, as an int.
+
+    If the literal is malformed, the result is an error message instead.
+    """
     value = _unescaped(text[1:-1], other='"')
     if value is None or len(value) != 1:
         return f"malformed character constant: {text}"
@@ -78,7 +81,10 @@ _UNDERSCORES = re.compile(r"(?:[^_]|(?<=[0-9a-zA-Z])_(?=[0-9a-fA-F]))*")
 
 
 def number_value(text: str) -> float | complex | str:
-    """Return a number literal's value, or an error message."""
+    """Return the value of a Go number literal, such as ``0x1f`` or ``1e3``.
+
+    If the literal is invalid, the result is a string with the error message instead.
+    """
     bad = f"bad number syntax: {text!r}"
     if not _UNDERSCORES.fullmatch(text):
         return bad

@@ -231,7 +231,7 @@ def _table(table: dict[str, Any], path: tuple[str, ...], lines: list[str]) -> No
 def _parts(
     table: dict[str, Any],
 ) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
-    """Split a table into its direct values and its subtables."""
+    """Split the items of a TOML table into two lists: plain values and subtables."""
     direct: list[tuple[str, Any]] = []
     below: list[tuple[str, Any]] = []
     for pair in table.items():

@@ -54,9 +54,11 @@ def _number(name: str, value: Any) -> int | float:
 def _arithmetic(
     name: str, compute: Callable[[Any, Any], Any]
 ) -> Callable[[Any, Any], Any]:
-    """Return an arithmetic template function that computes ``compute(a, b)``.
+    """Build a template function, such as ``subtract``, from the operation ``compute``.
 
-    The function takes ``(b, a)``, so that a piped value becomes the left operand.
+    The template function swaps its two arguments: a call with ``(b, a)`` returns
+    ``compute(a, b)``. A piped value, which is the last argument, is therefore the left
+    operand. ``name`` is the function's name.
     """
 
     def apply(b: Any, a: Any) -> Any:
@@ -262,8 +264,9 @@ _TITLE_WORD = re.compile(
 def to_title(text: str) -> str:
     """Return the text with the first letter of each word in upper case.
 
-    A single punctuation mark between letters does not end a word, as in ``it's``. The
-    first letter is the first character that has an upper case: ``1st`` becomes ``1St``.
+    A single punctuation mark between letters does not end a word, so ``it's`` is one
+    word. Leading characters without case, such as digits, are skipped: ``1st`` becomes
+    ``1St``.
     """
     return _TITLE_WORD.sub(lambda word: _titled(word[0]), text)
 

@@ -108,10 +108,12 @@ def line_starts(text: str) -> list[int]:
 def tokens(text: str, left: str, right: str) -> tuple[list[Token], GoSyntaxError]:
     """Split a Go template into tokens, using the delimiters ``left`` and ``right``.
 
-    Returns the tokens and a syntax error that the parser must raise if it reads past
-    the last token. If the text is invalid, the tokens stop at the invalid part, and the
-    error describes that part. Otherwise the last token is ``Kind.END``. Raises
-    ``GoSyntaxError`` if the text is too long.
+    Returns the list of tokens and a ``GoSyntaxError``. The parser raises that error
+    only if it reads past the last token. For valid text, the last token is ``Kind.END``
+    and the error is "unexpected EOF". For invalid text, the tokens stop at the invalid
+    part, which the error describes.
+
+    Raises ``GoSyntaxError`` if the text is too long.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise GoSyntaxError(1, f"template is over {TEXT_CHARS_MAX} characters")
@@ -166,7 +168,11 @@ def _after_comment(text: str, at: int, right: str) -> tuple[int, bool]:
 
 
 def _add_action(found: list[Token], text: str, at: int, right: str) -> int:
-    """Append one action's tokens; return the offset after its right delimiter."""
+    """Append the tokens of one ``{{ ... }}`` action to the list ``found``.
+
+    Reading starts at the offset ``at`` in ``text``. Returns the offset that follows the
+    closing delimiter ``right``.
+    """
     depth = 0
     match_at = _pattern(right).match
     while True:

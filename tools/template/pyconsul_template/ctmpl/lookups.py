@@ -13,7 +13,9 @@ from pyconsul_template.data.vault_records import go_secret
 
 
 class GoLookups(AllLookups):
-    """The lookup functions of a Go template."""
+    """The functions with which a Go template reads data, such as ``key`` and
+    ``service``.
+    """
 
     _convert_secret = staticmethod(go_secret)
     _convert_items = staticmethod(go_items)
@@ -32,7 +34,11 @@ class GoLookups(AllLookups):
         return self.ls(prefix, raw=True)
 
     def go_safe_ls(self, prefix: str) -> Any:
-        """Like ``go_ls``, but block rendering until at least one pair exists."""
+        """Return the KV pairs directly under ``prefix``, for ``safeLs`` in Go
+        templates.
+
+        The template is not written until at least one pair exists.
+        """
         return self.ls(prefix, raw=True, safe=True)
 
     def go_tree(self, prefix: str) -> Any:
@@ -42,14 +48,17 @@ class GoLookups(AllLookups):
         return self.tree(prefix, raw=True)
 
     def go_safe_tree(self, prefix: str) -> Any:
-        """Like ``go_tree``, but block rendering until at least one pair exists."""
+        """Return all KV pairs under ``prefix``, for ``safeTree`` in Go templates.
+
+        The template is not written until at least one pair exists.
+        """
         return self.tree(prefix, raw=True, safe=True)
 
     def go_node(self, name: str = "", dc: str = "") -> Any:
         """Return a catalog node with its services.
 
-        An unknown node gives an empty record that is true in conditions, as in
-        consul-template.
+        If the node does not exist, the result is an empty record. As in
+        consul-template, ``{{ if }}`` treats that record as true.
         """
         found = self.node(name, dc=dc.removeprefix("@"))
         return NodeNotFound() if found is None else found

@@ -120,9 +120,9 @@ def jumps_of(nodes: list[Node]) -> set[str]:
 def _nodes(nodes: list[Node], own: set[int]) -> bool:
     """Return whether a loop body depends only on the current item and local variables.
 
-    ``nodes`` holds the statements of the body. ``own`` is the set of numbers that
-    identify the loop's local variables. This function adds the variables that the body
-    declares to ``own``.
+    ``nodes`` holds the statements of the body. ``own`` holds the numeric IDs of the
+    loop's local variables. This function extends ``own`` with each variable that the
+    body declares.
     """
     return all(_node(node, own) for node in nodes)
 

@@ -246,12 +246,12 @@ class _Parser:
         return Branch(word.at, word.text, pipe, body, otherwise, chained=depth > 0)
 
     def _leave_body(self, mark: int) -> None:
-        """Make outer template variables visible again after parsing a block's body.
+        """Prepare the variable scope for parsing a block's ``else`` branch.
 
-        The parser keeps a list of the variables in scope. The entries from position
-        ``mark`` onward were declared in the body. If such a variable has the same name
-        as an outer variable, it is removed, so that the block's ``else`` branch sees
-        the outer variable. As in Go, the body's other variables stay in scope.
+        ``mark`` is the number of variables that were in scope before the block's body.
+        If the body declared a variable that shadows an outer one, the inner variable is
+        removed from the scope. The ``else`` branch therefore sees the outer variable.
+        As in Go, the body's other variables stay in scope.
         """
         outer = {variable.name for variable in self._scope[:mark]}
         self._scope[mark:] = [v for v in self._scope[mark:] if v.name not in outer]

@@ -98,8 +98,8 @@ def kebab_case(text: str) -> str:
 def camel_case(text: str) -> str:
     """Convert text to camel case, so that ``http_server`` becomes ``HttpServer``.
 
-    If several separators stand between two words, only one is removed. Leading and
-    trailing separators are kept.
+    Only one separator is removed between two words, so ``a__b`` becomes ``A_B``.
+    Leading and trailing separators are kept.
     """
     words = re.sub(r"[^\s_-]+", _camel_word, text)
     return re.sub(r"(?<=[^\s_-])([\s_-]*)[\s_-](?=[^\s_-])", r"\1", words)

@@ -136,7 +136,10 @@ def chunks(size: Any, values: Any) -> list[list[Any]]:
 
 
 def pluck(key: str, *maps: Any) -> list[Any]:
-    """Return the values of a key in the maps that have it."""
+    """Return a list with the value of ``key`` from each of the given maps.
+
+    Maps that do not have the key are skipped.
+    """
     return [found[key] for found in map(map_of, maps) if key in found]
 
 

@@ -92,8 +92,8 @@ class Long(int):
 class Loop:
     """The range of integers that the template function ``loop`` returns.
 
-    Templates can iterate over it with ``range``. Like a Go channel, it prints as a
-    memory address.
+    Templates can iterate over it with ``range``. It stands for a Go channel, so its
+    string form is a memory address.
     """
 
     __slots__ = ("numbers",)
@@ -240,11 +240,10 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 
 
 class FieldGetters(dict[type, Getter]):
-    """A cache of the functions that read one named field from a template value.
+    """A cache of getter functions for one field, such as ``.Address`` in a template.
 
-    Each cache serves a single field name. It maps a value's Python class to the
-    function that reads this field from instances of the class. Each function is created
-    on first use.
+    The cache maps a Python class to the function that reads the field from instances of
+    that class. Each function is created on first use.
     """
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:
@@ -575,10 +574,10 @@ def escaper_operand(value: Any) -> Any:
 
 
 class _RecordText(str):
-    """The printed form of a record, distinguished from an ordinary string.
+    """A string that holds a formatted record, such as a service instance.
 
-    Go's ``print`` puts a space between two operands only if neither is a string, so a
-    record must not count as a string.
+    Go's ``print`` puts a space between two operands only if neither is a string. This
+    subclass lets ``print`` recognize that the operand was a record and not a string.
     """
 
     __slots__ = ()

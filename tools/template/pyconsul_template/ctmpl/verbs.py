@@ -42,7 +42,10 @@ class Spec(Struct):
     """``%#v``: print the value in Go syntax."""
 
     def set(self, flag: str) -> None:
-        """Set one flag; ``-`` disables zero padding."""
+        """Set a ``printf`` flag, such as ``+`` or ``0``.
+
+        The flag ``-`` also turns off zero padding.
+        """
         match flag:
             case "-":
                 self.minus, self.zero = True, False
@@ -77,7 +80,10 @@ def go_syntax(value: Any) -> str:
 
 
 def formatted(verb: str, value: Any, spec: Spec) -> str:
-    """Format one ``printf`` argument with a verb."""
+    """Format one ``printf`` argument according to ``verb``, such as ``d`` for ``%d``.
+
+    ``spec`` holds the flags, width and precision.
+    """
     if verb == "T":
         name = type_name(value)
         return _padded(_cut(name, spec) if value is not None else name, spec)
@@ -285,7 +291,10 @@ def _float(verb: str, value: float, spec: Spec) -> str | None:
 
 
 def _digits_of(verb: str, value: float, precision: int | None) -> str:
-    """Format a float with a verb, ignoring flags and width."""
+    """Format a float according to a ``printf`` verb, such as ``f`` or ``e``.
+
+    The caller applies the flags and the width.
+    """
     if not math.isfinite(value):
         return float_text(value)
     if verb in "xX":

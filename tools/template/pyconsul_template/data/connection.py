@@ -33,10 +33,10 @@ _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
 def connection_key(settings: Settings) -> tuple[Any, ...]:
-    """Return a key that is equal for two configurations that can share a connection.
+    """Return a value that changes if the connection to Consul must be recreated.
 
-    The key includes each certificate file's mtime, size and inode, so a reload picks up
-    new certificates.
+    The value covers the connection settings. It also includes each certificate file's
+    mtime, size and inode, so a reload picks up new certificates.
     """
     names = [name for name in Options.__slots__ if name != "ca_data"]
     options = settings.consul

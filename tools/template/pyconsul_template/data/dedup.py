@@ -43,10 +43,11 @@ Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """The content of the key ``data/head``, which describes the shared query results.
+    """The content of the KV key ``data/head`` in deduplication mode.
 
-    Followers use its chunk count and digest to verify that they have read all chunks of
-    the same version.
+    The leader publishes its query results in several chunks, and this key holds their
+    count and digest. Followers use both to verify that they have read one complete
+    version of the results.
     """
 
     version: int
@@ -150,11 +151,11 @@ class SharedResult:
 
     @property
     def omission(self) -> str:
-        """A message that says why ACLs might have hidden items from the query's result.
+        """A warning that ACLs might have hidden items from the query's result, or
+        ``""``.
 
-        The message is empty if there is no such reason. It describes the last response
-        that this process received directly from Consul, not a result that the
-        deduplication leader shared.
+        The warning applies only to responses that this process received directly from
+        Consul. It is not available for results that the deduplication leader shared.
         """
         return getattr(self.inner, "omission", "")
 
@@ -265,10 +266,10 @@ class DedupViews:
         self._on_change(query)
 
     async def run(self, note: Callable[[bool], None]) -> None:
-        """Take part in the leader election until cancelled, as follower or as leader.
+        """Take part in the deduplication leader election until cancelled.
 
-        ``note`` is called with whether this instance is the leader, whenever that
-        changes.
+        The callback ``note`` is called with ``True`` when this instance becomes the
+        leader, and with ``False`` when it becomes a follower.
         """
         note(False)
         self._views.get(self._data_query)

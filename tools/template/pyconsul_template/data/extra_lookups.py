@@ -187,7 +187,9 @@ class AllLookups(VaultLookups, NomadLookups):
         return self._read(self._source.entry(_INTENTIONS), or_empty_list)
 
     def intention(self, source: str, destination: str) -> Any:
-        """Return the intention from one service to another, or ``None``."""
+        """Return the intention from ``source`` to ``destination``, or ``None`` if there
+        is none.
+        """
         found = self.intentions()
         if found is PENDING:
             return found
@@ -228,7 +230,9 @@ class AllLookups(VaultLookups, NomadLookups):
         return self._read(self._source.entry(_AGENT), or_empty_list)
 
     def config_entry(self, kind: str, name: str, *, dc: str = "") -> Any:
-        """Return a config entry, or ``None``."""
+        """Return the config entry with this kind and name, or ``None`` if it does not
+        exist.
+        """
         found = self.config_entries(kind, dc=dc)
         if found is PENDING:
             return found

@@ -98,8 +98,10 @@ class FileData:
     """Serves queries from a data file, with the same data for every datacenter."""
 
     def __init__(self, given: _DataFile, kv: dict[str, bytes]) -> None:
-        """Build the catalog from the parsed file; ``kv`` maps full keys to their
-        values.
+        """Build an in-memory catalog and KV store from the parsed ``-data`` file
+        ``given``.
+
+        ``kv`` maps each full KV key to its value.
         """
         self._datacenters = given.datacenters
         self._pairs = {

@@ -88,11 +88,11 @@ def strip_scope(text: str) -> str:
 
 
 def empty_result(name: Any, value: Any) -> Any:
-    """Return the result of a template lookup that has no key or service name to query.
+    """Return the result of a template lookup whose key or service name is empty.
 
-    ``name`` is the name that the template passed, and ``value`` is the lookup's empty
-    result. If ``name`` is ``PENDING``, the placeholder for data that has not arrived
-    yet, the function returns ``PENDING``. Otherwise it returns ``value``.
+    The result is normally ``value``, such as ``[]`` for a service lookup. However,
+    ``name`` can come from another lookup whose data has not arrived yet. ``name`` is
+    then the placeholder ``PENDING``, and so is the result.
     """
     return name if name is PENDING else value
 
@@ -298,11 +298,17 @@ class Lookups:
         return self._pairs(prefix, dc, raw=raw, safe=safe)
 
     def safe_ls(self, prefix: str, *, dc: str = "") -> Any:
-        """Like ``ls``, but block rendering while the prefix is empty."""
+        """Return the KV pairs directly under ``prefix``.
+
+        The template is not written until at least one pair exists.
+        """
         return self.ls(prefix, dc=dc, safe=True)
 
     def safe_tree(self, prefix: str, *, dc: str = "") -> Any:
-        """Like ``tree``, but block rendering while the prefix is empty."""
+        """Return all KV pairs under ``prefix``, at any depth.
+
+        The template is not written until at least one pair exists.
+        """
         return self.tree(prefix, dc=dc, safe=True)
 
     def _pairs(self, prefix: str, dc: str, *, raw: bool, safe: bool) -> Any:
@@ -425,7 +431,9 @@ class Lookups:
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
         """Return the catalog's services, sorted by name.
 
-        Each service is a record that a template prints as the service's name.
+        ``where`` can select a datacenter, as in ``@dc2``. If ``tag`` is given, only
+        services with that tag are returned. Printing a service in a template gives its
+        name.
         """
         query = self._queries.services(dc or strip_scope(where).lstrip("@"))
         query = _scoped(query, self._scope("services", where))
@@ -544,9 +552,9 @@ class Lookups:
     def _scope(self, what: str, text: str) -> tuple[tuple[str, str], ...]:
         """Parse the ``?name=value&...`` parameters in the lookup argument ``text``.
 
-        An example is ``?ns=team`` for a namespace. A parameter that has its default
-        value is omitted from the result, because only Consul Enterprise accepts these
-        parameters. ``what`` is the template function's name, for error messages.
+        For example, ``?ns=team`` selects a namespace. Only Consul Enterprise accepts
+        these parameters, so default values such as ``partition=default`` are left out
+        of the result. ``what`` is the template function's name, for error messages.
         """
         match = _SCOPE.search(text) if text else None
         if match is None:
@@ -598,10 +606,10 @@ class Lookups:
 
 
 class _ServiceCall(Struct):
-    """The parsed arguments and latest result of a call to the ``service`` function.
+    """The parsed arguments and latest result of a ``service`` call in a template.
 
-    It is cached, because parsing the arguments and hashing the query take most of a
-    call's time.
+    These objects are reused in later renders, because parsing the arguments and hashing
+    the query are the slowest parts of a call.
     """
 
     entry: Entry

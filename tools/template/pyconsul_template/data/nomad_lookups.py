@@ -145,7 +145,10 @@ class NomadLookups(Lookups):
         return self._absent(entry) if safe and not found else found
 
     def nomad_var_list_safe(self, prefix: str = "") -> Any:
-        """Like ``nomad_var_list``, but block rendering until a variable exists."""
+        """Return the metadata of the Nomad variables whose paths begin with ``prefix``.
+
+        The template is not written until at least one variable matches.
+        """
         return self.nomad_var_list(prefix, safe=True)
 
     def _variable_entry(self, path: str) -> Entry | None:

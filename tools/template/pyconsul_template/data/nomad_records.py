@@ -29,7 +29,10 @@ class NomadService(Record, frozen=True, kw_only=True):
 
 
 class VariableMetadata(Record, frozen=True, kw_only=True):
-    """The metadata of a Nomad variable, without its items; it prints as its path."""
+    """The metadata of a Nomad variable, without its key/value items.
+
+    Printing the record in a template gives the variable's path.
+    """
 
     namespace: str
     path: str

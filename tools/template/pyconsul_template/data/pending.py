@@ -70,9 +70,11 @@ PENDING = Pending(name="pending data")
 
 
 def propagate_pending(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap ``function`` to return ``PENDING`` if a positional argument is pending.
+    """Wrap a template function so that it is skipped while its input is missing.
 
-    Exceptions from the function are re-raised as ``CallError``.
+    If a positional argument is ``PENDING``, the placeholder for data that has not
+    arrived yet, the wrapper returns ``PENDING``. Exceptions from ``function`` are
+    re-raised as ``CallError``.
     """
 
     def apply(*args: Any, **kwargs: Any) -> Any:

@@ -41,9 +41,9 @@ class Listener(Protocol):
     ) -> None:
         """Handle a failed request for a query.
 
-        ``attempts`` is the number of consecutive failures after which the tool exits,
-        if they occur before the first render. If ``attempts`` is 0, there is no limit.
-        If it is ``None``, the limit from the ``consul.retry`` settings applies.
+        The tool exits if the query fails ``attempts`` times in a row before the first
+        render. The value 0 means no limit. With ``None``, the limit comes from the
+        ``consul.retry`` settings instead.
         """
         ...
 

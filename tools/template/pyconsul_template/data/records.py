@@ -23,7 +23,11 @@ as null.
 
 @cache
 def spellings(kind: type[msgspec.Struct]) -> Mapping[str, str]:
-    """Map a record type's Python and consul-template field names to its attributes."""
+    """Map each name that templates can use for a field to the field's Python attribute.
+
+    ``kind`` is the record type. For example, both ``Address`` and ``address`` map to
+    ``address``.
+    """
     fields = kind.__struct_fields__
     wire = dict(zip(kind.__struct_encode_fields__, fields, strict=True))
     return wire | {field: field for field in fields}
@@ -92,7 +96,7 @@ class Instance(Record, frozen=True, kw_only=True):
 
 
 class ServiceName(Record, frozen=True, kw_only=True):
-    """A service of the catalog; it prints as its name."""
+    """A service in the catalog. Printing it in a template gives its name."""
 
     name: str
     tags: tuple[str, ...]
@@ -102,7 +106,7 @@ class ServiceName(Record, frozen=True, kw_only=True):
 
 
 class NodeRecord(Record, frozen=True, kw_only=True):
-    """A node; it prints as its name."""
+    """A node in the catalog. Printing it in a template gives its name."""
 
     id: str = msgspec.field(name="ID")
     node: str

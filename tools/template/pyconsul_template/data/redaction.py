@@ -28,11 +28,12 @@ _CALL = re.compile(r"error calling \w+: ")
 
 
 def redacted(error: BaseException, text: str) -> str:
-    """Remove the message of ``error`` from ``text`` if it might contain a secret.
+    """Return the error text ``text`` with any part hidden that might contain a secret.
 
-    ``text`` is the full error text, which ends with that message. A message that is
-    known to contain no values is kept. Masking only the secret values would not be
-    enough, because a template can transform them before a function fails on the result.
+    ``text`` ends with the message of ``error``. That message is hidden, unless it is
+    known to contain no values. Searching it for the secrets would not be enough,
+    because a template can transform a secret, for example to base64, before a function
+    fails on it.
     """
     message = str(error)
     if not message or not text.endswith(message):

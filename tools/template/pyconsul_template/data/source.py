@@ -131,13 +131,17 @@ class Source:
         return entry
 
     def find(self, query: Query) -> Entry | None:
-        """Return the query's entry, or ``None`` if no template uses the query."""
+        """Return the object that tracks a query and its latest result.
+
+        Returns ``None`` if no template uses the query.
+        """
         return self._entries.get(query)
 
     def keep(self, wanted: set[Entry]) -> set[Query]:
-        """Stop tracking every query whose entry is not in the set ``wanted``.
+        """Stop tracking every query that is not in ``wanted``; return the remaining
+        queries.
 
-        Returns the queries that are still tracked.
+        ``wanted`` holds the ``Entry`` objects that track the queries.
         """
         for query, entry in list(self._entries.items()):
             if entry not in wanted:
@@ -193,12 +197,18 @@ def sorted_tags(tags: Iterable[str] | None) -> tuple[str, ...]:
 
 
 def instances(entries: list[ServiceEntry] | None) -> list[Instance]:
-    """Convert service entries to instances, keeping the agent's order."""
+    """Convert the agent's service health results to ``Instance`` records for templates.
+
+    The order is unchanged.
+    """
     return [_instance(entry) for entry in entries or ()]
 
 
 def sorted_instances(entries: list[ServiceEntry] | None) -> list[Instance]:
-    """Convert service entries to instances, sorted by node and then ID."""
+    """Convert the agent's service health results to ``Instance`` records for templates.
+
+    The records are sorted by node and then ID.
+    """
     found = instances(entries)
     found.sort(key=lambda instance: (instance.node, instance.id))
     return found

@@ -30,9 +30,10 @@ Function = Literal["secret", "secrets", "pkiCert"]
 
 
 class VaultQuery(Query, frozen=True, kw_only=True):
-    """The query for one Vault function call in a template: a request and its options.
+    """The query for one Vault function call in a template.
 
-    Queries that differ only in their options share one request to Vault.
+    It consists of the request to Vault and of options, such as the refresh interval.
+    Queries that differ only in their options share one request.
     """
 
     request: Request
@@ -76,12 +77,13 @@ class VaultLookups(Lookups):
     def secret(
         self, path: str, /, *words: str, optional: bool = False, **arguments: Any
     ) -> Any:
-        """Implement the ``secret`` template function, which reads a Vault path.
+        """Implement the ``secret`` template function, which reads or writes a Vault
+        path.
 
-        If the call has ``name=value`` arguments after the path, they are written to the
-        path instead, and Vault's response is returned. If the secret does not exist,
-        the template is not written until it does. If ``optional`` is true, a missing
-        secret gives ``None`` instead.
+        With only a path, the function reads the secret. With additional ``name=value``
+        arguments, it writes them to the path and returns Vault's response. A missing
+        secret blocks rendering until the secret exists. If ``optional`` is true, the
+        result is ``None`` instead.
         """
         entry = self._vault_entry("secret", path, words, arguments, optional=optional)
         if entry is None:

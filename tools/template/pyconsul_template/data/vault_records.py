@@ -18,7 +18,10 @@ log = logging.getLogger("pyconsul_template")
 
 
 class Number(str):
-    """Go's ``json.Number``: a number that keeps its text and compares as a string."""
+    """A JSON number that is stored as its original text, like Go's ``json.Number``.
+
+    Comparisons treat it as a string.
+    """
 
     __slots__ = ()
 

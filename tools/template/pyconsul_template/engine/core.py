@@ -211,8 +211,8 @@ class Engine(Generic[Q]):
     def reports(self, now: float) -> dict[int, frozenset[Q]]:
         """Return the templates that have waited for data long enough to log a warning.
 
-        The result maps each template's index to the queries that it is waiting for. The
-        next warning for these templates is scheduled.
+        The result maps each template's index to the queries that it is waiting for. A
+        returned template is not returned again for ``BLOCKED_REPORT_EVERY_S`` seconds.
         """
         due: dict[int, frozenset[Q]] = {}
         for index, template in enumerate(self._templates):

@@ -75,11 +75,12 @@ class Runner:
         on_fetched: Callable[[], None] = lambda: None,
         on_pass: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """Set up the runner; ``prepare`` compiles the templates later.
+        """Set up the runner. The templates are compiled later, by ``prepare``.
 
-        ``on_fetched`` is called when all data has arrived. Once every template has been
-        rendered, ``on_pass`` is called after each pass with the action that the changed
-        files require of the children: ``none``, ``reload`` or ``restart``.
+        The callback ``on_fetched`` is called when all data has arrived. The callback
+        ``on_pass`` is called after each pass of the render loop, once every template
+        has been rendered. Its argument says what the child processes need after the
+        file changes: ``none``, ``reload`` or ``restart``.
         """
         self._on_fetched = on_fetched
         self._on_pass = on_pass
@@ -139,10 +140,10 @@ class Runner:
     ) -> None:
         """Record that a request for ``query`` failed with ``error``.
 
-        The run is aborted when the query's consecutive failures reach a limit. If
-        ``attempts`` is ``None``, the limit comes from the ``consul.retry`` settings.
-        Otherwise ``attempts`` is the limit, which a data source other than Consul has
-        supplied, and it applies only until all templates have been rendered.
+        The run is aborted if the query fails too many times in a row. By default, the
+        ``consul.retry`` settings give the limit. A data source other than Consul can
+        pass its own limit as ``attempts``. That limit no longer applies once all
+        templates have been rendered.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
         if _is_rejected(query, error):

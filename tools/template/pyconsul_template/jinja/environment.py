@@ -86,8 +86,8 @@ class Missing(StrictUndefined):
         """Return an undefined value that renders as empty text instead of raising an
         error.
 
-        If the value is undefined because the sandbox denied access, it is returned
-        unchanged, so that it still raises.
+        If the sandbox denied access to the value, this method returns ``self``, so
+        using the value still raises an error.
         """
         if self.is_denied:
             return self

@@ -163,8 +163,10 @@ class _Reader:
                 return None
 
     def _arguments(self, node: nodes.Node, scope: Scope) -> None:
-        """Check the arguments of a call or filter; an argument can be an uncalled
-        function.
+        """Check the arguments of a function call or filter for errors.
+
+        A function name without a call is allowed here, because functions can be passed
+        as arguments.
         """
         for child in node.iter_child_nodes(exclude=("node",)):
             self._kind(child, scope)

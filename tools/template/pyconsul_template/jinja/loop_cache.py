@@ -35,7 +35,11 @@ ENTRIES_MAX = 16_384
 
 
 class LoopCache(dict[Any, tuple[Any, str]]):
-    """The cached output of a template's loops, each with the list that produced it."""
+    """A cache of the text that a template's loops have rendered.
+
+    Each text is stored with the list that the loop iterated over. It is reused for as
+    long as the loop gets the same list.
+    """
 
     def keep(self, key: Any, items: Any, parts: Iterable[str]) -> str:
         """Join a loop's output ``parts``, store the text in the cache and return it.

@@ -64,7 +64,10 @@ def unsupported_reason(name: str) -> str:
 
 
 def _lazy(name: str) -> Callable[..., Any]:
-    """Return a function whose module is imported when it is called."""
+    """Return a proxy for the function ``name`` of the ``formats`` module.
+
+    The proxy imports that module on its first call.
+    """
 
     def call(*args: Any, **kwargs: Any) -> Any:
         found = importlib.import_module("pyconsul_template.functions.formats")

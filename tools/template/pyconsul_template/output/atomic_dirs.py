@@ -52,18 +52,19 @@ class _FileSet(Struct):
 
 
 class AtomicDirs:
-    """Collects the output for all ``atomic_dir`` blocks and switches their links.
+    """Collects the rendered files of each ``atomic_dir`` and installs them together.
 
+    The files are written to a new directory, and a symbolic link is then pointed to it.
     Times are monotonic seconds.
     """
 
     def __init__(
         self, settings: Settings, states: Sequence[TemplateState], commands: Commands
     ) -> None:
-        """Set up one file set for each ``atomic_dir`` block.
+        """Prepare to collect the rendered files of each ``atomic_dir`` block.
 
         ``states`` holds each template's status. ``commands`` supplies the environment
-        for check commands.
+        variables for the commands that validate the files.
         """
         self._states = states
         self._commands = commands
@@ -78,7 +79,7 @@ class AtomicDirs:
             self._sets[swap.name] = _FileSet(swap, members, quiet, {})
 
     def accept(self, output: Output, now: float) -> bool:
-        """Store a template's rendered files until its ``atomic_dir`` is next switched.
+        """Buffer a template's rendered files until its ``atomic_dir`` is next updated.
 
         Returns ``False`` if the template does not belong to an ``atomic_dir``. If the
         output fails the ``on_empty`` or ``min_ratio`` check, the previous files are

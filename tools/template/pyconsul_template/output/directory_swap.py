@@ -89,7 +89,10 @@ def _bytes_of(path: Path, size: int) -> bytes | None:
 
 
 class Swap(Struct, frozen=True):
-    """A fully written directory to which the ``atomic_dir`` link can be switched."""
+    """A pending update of an ``atomic_dir``.
+
+    The new directory is fully written, and the symbolic link can now be pointed to it.
+    """
 
     path: Path
     """The path of the symbolic link."""

@@ -39,7 +39,10 @@ _NO_NEW_FILE = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
 class Staged(Struct, frozen=True):
-    """A fully written temporary file that is ready to replace the file ``final``."""
+    """A fully written temporary file that is ready to replace an output file.
+
+    The field ``final`` is the path of the output file.
+    """
 
     temporary: Path
     final: Path

@@ -153,8 +153,9 @@ class Ledger:
 def remove(target: Target, *, keeps_bytes: bool) -> tuple[bool, bytes | None]:
     """Remove the file of a ``for_each`` item that no longer exists.
 
-    If backups are enabled, the file is renamed to ``.bak`` instead. Returns whether the
-    file existed, and its content if ``keeps_bytes`` is set.
+    If backups are enabled, the suffix ``.bak`` is added to the file's name instead.
+    Returns a pair: whether the file existed, and its content. The content is ``None``
+    unless ``keeps_bytes`` is true.
     """
     path = target.path
     real = Path(os.path.realpath(path.parent))

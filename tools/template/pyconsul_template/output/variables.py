@@ -101,9 +101,10 @@ class Variables:
         """Make the newly rendered environment variables available to child processes.
 
         The initial values become available as soon as every template has been rendered.
-        Later values become available once they have stopped changing. The result is
-        always an empty sequence: other output buffers return the file changes whose
-        commands must run, but ``env_template`` blocks have no commands.
+        Later values become available once they have stopped changing.
+
+        The ``OutputBuffer`` interface requires this method to return the changed files.
+        Variables are not files, so the result is always empty.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.due_at(timers)
@@ -138,9 +139,9 @@ class Variables:
 
 
 def without_values(error: TemplateError) -> TemplateError:
-    """Return an ``env_template`` error with its message hidden if it might be secret.
+    """Return the error of an ``env_template``, with any secret message hidden.
 
-    The original message could contain part of the variable's value.
+    The message is replaced if it might contain part of the variable's value.
     """
     cause = error.__cause__
     if cause is None or isinstance(cause, BadLookupError):

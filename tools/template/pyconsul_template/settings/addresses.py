@@ -29,10 +29,12 @@ def normalize_address(address: str) -> str:
 def render_visibility(address: str, wanted: bool | None) -> str:
     """Return which HTTP clients can read rendered files at the ``/render`` endpoint.
 
-    ``wanted`` is the user's setting: ``True`` gives ``ALL``, and ``False`` gives
-    ``NO``. Rendered files might contain secrets, so the default (``None``) gives
-    ``LOCAL`` if the server's ``address`` is a loopback address or a Unix socket, and
-    ``NO`` otherwise.
+    ``wanted`` is the user's setting. ``True`` allows all clients (``ALL``), and
+    ``False`` allows none (``NO``).
+
+    The default, ``None``, is cautious because rendered files might contain secrets. It
+    allows local clients (``LOCAL``) if the server's ``address`` is a loopback address
+    or a Unix socket, and no clients otherwise.
     """
     if not address or wanted is False:
         return NO

@@ -221,10 +221,12 @@ def _stop_signals(file: FileConfig, *, given: bool) -> dict[int, int]:
 def _expanded(
     file: FileConfig,
 ) -> tuple[list[tuple[str, TemplateBlock]], tuple[DirectoryPlan, ...]]:
-    """Return all template blocks, and the settings of the template directories.
+    """Return a list of all template blocks, and the settings of each template
+    directory.
 
-    A block whose source is a directory is expanded to one block per file. Each block is
-    paired with its location for error messages, such as ``template[0]``.
+    A block whose source is a directory is expanded to one block per file. Each list
+    item is a pair of a location, such as ``template[0]``, and a block. Error messages
+    use the location.
     """
     found: list[tuple[str, TemplateBlock]] = []
     folders: list[DirectoryPlan] = []

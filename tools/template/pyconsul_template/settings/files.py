@@ -102,9 +102,11 @@ def _blocks(value: object) -> list[Values]:
 
 
 def _write_octal(values: Values, decimals: set[str]) -> None:
-    """Replace each numeric ``perms`` value with its octal digits, in place.
+    """Replace each numeric ``perms`` value in ``values`` with a string of octal digits.
 
-    ``decimals`` holds the numbers that were written without a leading 0.
+    For example, 420 becomes ``"644"``. ``decimals`` holds the numbers that the file
+    wrote without a leading zero. Their strings get the type ``Decimal``, so that the
+    tool can warn about them.
     """
     sets = _blocks(values.get("atomic_dir"))
     named = [

@@ -38,9 +38,9 @@ class _WrongValueError(ToolUsageError):
 
 
 class _Value(Kind):
-    """A flag type that reports an invalid value as a configuration error.
+    """A flag type whose invalid values are reported as configuration errors.
 
-    An invalid integer is reported as a usage error instead.
+    Integer flags are an exception: their invalid values are reported as usage errors.
     """
 
     def convert(

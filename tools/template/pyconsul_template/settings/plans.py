@@ -153,8 +153,8 @@ def _matches(name: str, patterns: tuple[str, ...]) -> bool:
 class Command(Struct, frozen=True):
     """A configured command with its timeout and environment. Times are in seconds.
 
-    If several templates have equal commands, the command runs only once after their
-    files change together.
+    If several templates have the same command and their files change together, the
+    command runs only once.
     """
 
     argv: tuple[str, ...]

@@ -37,9 +37,10 @@ _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
 
 
 class Decimal(str):
-    """The octal digits of a ``perms`` value that the file gave as a decimal number.
+    """A ``perms`` value that was written without a leading zero, converted to octal.
 
-    This type lets the tool warn that a leading zero is probably missing.
+    For example, ``perms = 644`` is read as a decimal number and becomes ``"1204"``.
+    This type lets the tool warn that the leading zero is probably missing.
     """
 
 

@@ -88,8 +88,8 @@ def watches_of(questions: int, long_polls: int, polled: int) -> WatchStatus:
     """Summarize how the templates' queries are watched, for the status report.
 
     ``questions`` is the total number of queries, and ``long_polls`` is the number of
-    blocking queries. ``polled`` is the number of queries that support blocking but have
-    to be polled.
+    blocking queries. ``polled`` counts the queries that could be blocking queries but
+    are polled instead.
     """
     tier = "polls" if polled > 0 else "long polls"
     return WatchStatus(tier=tier, questions=questions, long_polls=long_polls)
