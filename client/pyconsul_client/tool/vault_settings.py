@@ -80,7 +80,7 @@ class VaultRetry(common.Retry):
     attempts = maybe(
         number,
         "Attempts to get the first value of a secret; 0 is unlimited. The default is "
-        "12, but a running tool retries indefinitely.",
+        "12 for pyconsul-template -once and while envconsul starts, and otherwise 0.",
     )
 
 
@@ -153,14 +153,23 @@ class VaultSettings(Block):
     renew_token = maybe(
         boolean, "Renew the token. The default is true, except with a token file."
     )
-    unwrap_token = field(boolean, False, "Unwrap the token before using it.")
+    unwrap_token = field(
+        boolean, False, "Treat the Vault token as a response-wrapping token."
+    )
     namespace = field(text, "", "Vault namespace.")
-    default_lease_duration = field(duration, "5m", "Default of the refresh interval.")
+    default_lease_duration = field(
+        duration,
+        "5m",
+        "How often to read secrets that have no lease, if no refresh interval is set.",
+    )
     refresh_interval = maybe(
         interval, "How often to read secrets that have no lease, such as KV secrets."
     )
     lease_renewal_threshold = field(
-        _fraction, 0.9, "Part of its lifetime after which a secret is replaced."
+        _fraction,
+        0.9,
+        "Fraction of a non-renewable secret's lifetime after which the tool replaces "
+        "the secret.",
     )
     client_user_agent = field(text, "", "User-Agent header of Vault requests.")
     k8s_auth_role_name = field(text, "", "Role of the Kubernetes auth method.")

@@ -9,8 +9,8 @@ if TYPE_CHECKING:
 _SYNOPSES = {
     "acl": "Manages ACL tokens, policies, roles and auth methods",
     "acl advice": "Proposes policies from what tokens really use",
-    "acl advice check": "Tests rules against a token's recorded uses",
-    "acl advice list": "Lists the tokens that have recorded uses",
+    "acl advice check": "Tests ACL rules against a token's recorded requests",
+    "acl advice list": "Lists the tokens whose requests were recorded",
     "acl advice read": "Prints the proposed policy of a token",
     "acl auth-method": "Manages auth methods",
     "acl auth-method create": "Creates an auth method",

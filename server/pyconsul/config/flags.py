@@ -121,9 +121,9 @@ AGENT_FLAGS = _by_name(
     Setting(
         "config-dir",
         "config_files",
-        "Path to a directory to read configuration files from. This will read every "
-        "file ending in '.json' or '.hcl' as configuration in this directory in "
-        "alphabetical order. Can be specified multiple times.",
+        "Path to a directory to read configuration files from. The agent reads the "
+        "directory's '.json' and '.hcl' files in alphabetical order. Can be specified "
+        "multiple times.",
         DIRECTORY,
         multiple=True,
     ),
@@ -261,9 +261,9 @@ AGENT_FLAGS = _by_name(
     Setting(
         "primary-gateway",
         "primary_gateways",
-        "Address of a mesh gateway in the primary datacenter to use to bootstrap WAN "
-        "federation at start time with retries enabled. Can be specified multiple "
-        "times.",
+        "Address of a mesh gateway in the primary datacenter. At startup, the server "
+        "connects through this gateway to set up WAN federation, and retries on "
+        "failure. Can be specified multiple times.",
         multiple=True,
     ),
     Setting(
@@ -290,7 +290,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "rejoin",
         "rejoin_after_leave",
-        "Ignores a previous leave and attempts to rejoin the cluster.",
+        "Rejoins the cluster at startup, even if the agent previously left it.",
         BOOL,
     ),
     Setting("retry-interval", "retry_interval", "Time to wait between join attempts."),
@@ -333,8 +333,8 @@ AGENT_FLAGS = _by_name(
     Setting(
         "serf-lan-allowed-cidrs",
         "serf_lan_allowed_cidrs",
-        "Networks (eg: 192.168.1.0/24) allowed for Serf LAN. Can be specified multiple"
-        " times.",
+        "Network from which the agent accepts LAN gossip, such as 192.168.1.0/24. Can "
+        "be specified multiple times.",
         multiple=True,
     ),
     Setting("serf-lan-bind", "serf_lan", "Address to bind Serf LAN listeners to."),
@@ -344,7 +344,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "serf-wan-allowed-cidrs",
         "serf_wan_allowed_cidrs",
-        "Networks (eg: 192.168.1.0/24) allowed for Serf WAN (other datacenters). Can "
+        "Network from which the agent accepts WAN gossip, such as 192.168.1.0/24. Can "
         "be specified multiple times.",
         multiple=True,
     ),

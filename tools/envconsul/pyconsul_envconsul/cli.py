@@ -27,8 +27,8 @@ Usage: envconsul [options] [command...]
        envconsul status -http-addr=ADDRESS
 
   Runs a command with Consul keys and services as environment variables, and
-  restarts it when they change. The status subcommand shows the state of the
-  instance that serves -http-addr."""
+  restarts it when they change. The status subcommand shows the state of a
+  running envconsul process, which it contacts at -http-addr."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:

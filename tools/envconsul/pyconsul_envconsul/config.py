@@ -145,8 +145,9 @@ class Settings(common.Common, group="Command Options"):
     )
     on_reload = field(
         ON_RELOAD, "restart",
-        "When a settings reload restarts the child: always (restart), or only if its "
-"command or environment changed (changed).",
+        "Whether a configuration reload restarts the child. With restart, it always "
+        "does. With changed, it restarts the child only if the child's command or "
+        "environment changed.",
     )  # fmt: skip
     once = field(boolean, False, "Do not watch for changes.")
     prefix = many(PrefixBlock)
@@ -201,7 +202,10 @@ class Settings(common.Common, group="Command Options"):
     )
     vault = one(VaultSettings, group=VAULT_GROUP)
     wait = field(
-        common.read_wait, "250ms:2s", "MIN or MIN:MAX: wait for changes to settle."
+        common.read_wait,
+        "250ms:2s",
+        "Delay before acting on a change, as MIN or MIN:MAX. envconsul waits until "
+        "nothing has changed for the duration MIN, but no longer than MAX.",
     )
     with_prefix = maybe(
         boolean, "Prepend the KV path to variable names.", group=OPTIONS
@@ -424,8 +428,9 @@ FLAGS = [
     *(
         Flag(
             f"service-format-{part}",
-            "Name format of this variable for the preceding -service-query. The "
-            "default is {{service}}/{{key}}.",
+            f"Template for the name of the variable that holds the service's {part}. "
+            "The template applies to the preceding -service-query. The default is "
+            "{{service}}/{{key}}.",
             _service_flag_kind(part),
             multiple=True,
             group=OPTIONS,

@@ -60,10 +60,9 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: pyconsul exec [options] [-|command...]
 
-  Evaluates a command on remote Consul nodes. The nodes responding can be
-  filtered using regular expressions on node name, service, and tag
-  definitions. If a command is '-', stdin will be read until EOF and used
-  as a script input.
+  Evaluates a command on remote Consul nodes. To select nodes, pass regular
+  expressions for the node name, service or tag. If the command is '-', the
+  nodes run the script that you supply on standard input.
 
       $ pyconsul exec -service=redis uptime
 
@@ -113,13 +112,14 @@ _FLAGS = (
     Flag("shell", "Use a shell to run the command.", BOOL, True),
     Flag(
         "wait",
-        "Period to wait with no responses before terminating execution.",
+        "Stop waiting for nodes after none has responded for this long.",
         DURATION,
         2.0,
     ),
     Flag(
         "wait-repl",
-        "Period to wait for replication before firing event.",
+        "Time to wait for the command to replicate to the other servers before the "
+        "nodes are told to run it.",
         DURATION,
         0.2,
     ),

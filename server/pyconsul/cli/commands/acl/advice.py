@@ -25,10 +25,14 @@ if TYPE_CHECKING:
 
 WOULD_FAIL = 2
 _WINDOW = Flag(
-    "window", "How far back to look, as a duration of up to 1512h.", default="672h"
+    "window",
+    "How much recorded history to use, as a duration of up to 1512h (63 days).",
+    default="672h",
 )
 _ACCESSOR = Flag(
-    "accessor-id", "Accessor ID of the token, or another ID from `acl advice list`."
+    "accessor-id",
+    "Accessor ID of the token, or an ID that `acl advice list` prints, such as "
+    "anonymous@NODE.",
 )
 
 
@@ -155,8 +159,9 @@ def _intentions(flags: Flags) -> int:
 
 LIST = Command(
     "Usage: pyconsul acl advice list [options]\n\n"
-    "  Lists the tokens whose uses were recorded, with the size of the policy that\n"
-    "  is proposed for each. Recording needs acl.advice.enabled.",
+    "  Lists the tokens whose requests were recorded, and the size of the policy\n"
+    "  that pyconsul proposes for each token. To record requests, set\n"
+    "  acl.advice.enabled.",
     _list,
     (_WINDOW,),
     server=True,
@@ -164,18 +169,23 @@ LIST = Command(
 )
 READ = Command(
     "Usage: pyconsul acl advice read [options] -accessor-id=ID\n\n"
-    "  Prints a small policy that allows everything that a token did. Review it,\n"
-    "  and then create it with `pyconsul acl policy create`.\n\n"
+    "  Prints a small policy that allows all of a token's recorded requests. Review\n"
+    "  the policy, and then create it with `pyconsul acl policy create`.\n\n"
     "      $ pyconsul acl advice read -accessor-id=6a1c1f8e-... > web.hcl",
     _read,
     (
         _ACCESSOR,
         _WINDOW,
-        Flag("min-days", "Leave out rules that were used on fewer days.", default="1"),
+        Flag(
+            "min-days",
+            "Include a rule only if the token needed it on at least this many days.",
+            default="1",
+        ),
         Flag(
             "deny-rest",
-            "Add rules that deny everything else, to try one token while the default "
-            "policy is allow.",
+            "Add rules that deny everything that the proposed policy does not allow. "
+            "With these rules, you can test the policy on one token while the "
+            "default policy is still allow.",
             BOOL,
         ),
         Flag("format", "Output format: hcl or json.", words("hcl", "json"), "hcl"),
@@ -184,8 +194,9 @@ READ = Command(
 )
 CHECK = Command(
     "Usage: pyconsul acl advice check [options] -accessor-id=ID -rules=RULES\n\n"
-    "  Lists the recorded uses of a token that the rules would refuse or filter\n"
-    "  under a default policy of deny. Exits with 2 if there are any.",
+    "  Tests ACL rules against the requests that were recorded for a token. The\n"
+    "  command lists the requests that would be denied or filtered if the default\n"
+    "  policy were deny. It exits with status 2 if it lists any request.",
     _check,
     (
         _ACCESSOR,

@@ -291,8 +291,9 @@ CREATE = Command(
 UPDATE = Command(
     "Usage: pyconsul acl token update [options] -accessor-id ID\n\n"
     "  Replaces a token's policies, roles or identities, or adds to them with the\n"
-    "  -append-* flags. The lists that no flag mentions are kept, unless the command\n"
-    "  uses -id and no -append-* or -replace-* flag: then they are cleared.\n\n"
+    "  -append-* flags. With -accessor-id, the token keeps each list (policies,\n"
+    "  roles or identities) for which you pass no flag. With the older -id flag,\n"
+    "  those lists are cleared, unless you pass an -append-* or -replace-* flag.\n\n"
     "      $ pyconsul acl token update -accessor-id=abcd -append-policy-name=shop",
     _update,
     (

@@ -364,7 +364,8 @@ ENVOY = Command(
         Flag("mesh-gateway", "Same as -gateway=mesh.", BOOL),
         Flag(
             "no-central-config",
-            "Ignore the bootstrap settings in the proxy's Config.",
+            "Ignore the Envoy bootstrap settings in the Config field of the proxy's "
+            "registration.",
             BOOL,
         ),
         Flag(
@@ -378,8 +379,8 @@ ENVOY = Command(
         ),
         Flag(
             "prometheus-backend-port",
-            "Local port to which Prometheus scrapes are forwarded with the path "
-            "/stats/prometheus, instead of serving Envoy's own metrics.",
+            "Local port of another metrics server. Envoy forwards Prometheus scrapes "
+            "to /stats/prometheus on that port instead of serving its own metrics.",
             INT,
         ),
         Flag(

@@ -155,8 +155,9 @@ class _NagiosCommand(Command):
 DOCTOR = _NagiosCommand(
     "Usage: pyconsul doctor [options]\n\n"
     "  Checks the agent's datacenter, and prints each problem with its fix.\n"
-    "  The exit status is 0 if all checks pass, 1 for a warning, 2 for a\n"
-    "  critical problem, and otherwise 3 if a check could not run.\n\n"
+    "  The exit status is 0 if all checks pass, 1 for a warning and 2 for a\n"
+    "  critical problem. It is 3 if a check could not run and the other checks\n"
+    "  found no problem.\n\n"
     "      $ pyconsul doctor\n"
     "      $ pyconsul doctor -format=json -skip=backup",
     _doctor,
