@@ -77,9 +77,11 @@ def _parse_labels(labels: list[str], is_srv: bool) -> Lookup:
 
 
 def _datacenter(locality: list[str], kind: str) -> str | None:
-    """Return the datacenter in the labels ``[DC[.dc]]``, or ``None`` for other labels.
+    """Return the datacenter name from the labels after a DNS name's lookup type.
 
-    Names with ``PEER.peer`` do not exist, because a cluster has no peers.
+    The labels ``dc1`` and ``dc1.dc`` both give ``dc1``, and no labels give ``""``. Any
+    other labels give ``None``. That includes ``PEER.peer``, because a cluster has no
+    peers. A prepared query name (``kind`` is ``query``) cannot use the ``.dc`` form.
     """
     if len(locality) < 2:
         return "".join(locality)

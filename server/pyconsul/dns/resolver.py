@@ -368,7 +368,10 @@ class Resolver:
         return Resolved(Answer(answers=[record]))
 
     async def _virtual_ip(self, lookup: Lookup, qtype: int) -> Resolved:
-        """Resolve a ``.virtual`` name. A service without a virtual IP has no record."""
+        """Resolve a name such as ``web.virtual.consul`` to the service's virtual IP.
+
+        If the service has no virtual IP, the response has no answer records.
+        """
         o = self._options
         resolved = Resolved(Answer())
         args = ServiceSpecificRequest(

@@ -167,15 +167,15 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Return a service instance whose SRV record will use its node's tagged address.
+    """Make a service instance's SRV record point to its node's LAN or WAN address.
 
-    ``instance`` is the instance as the catalog stores it. ``seen`` is the same instance
-    after its node's address was replaced with the tagged LAN or WAN address.
+    ``instance`` is the instance as the catalog stores it. ``seen`` is a copy in which
+    the node's address was replaced with the node's tagged LAN or WAN address.
 
-    The SRV record of a service without its own address normally points to the node
-    name, which resolves to the stored address instead of the tagged one. If the two
-    addresses differ for such a service, the result is a copy of ``seen`` with the
-    tagged address as its service address. Otherwise the result is ``seen``.
+    If the service has no address, its SRV record points to the node name, and the node
+    name resolves to the stored address. That is wrong if the tagged address differs. In
+    that case, return a copy of ``seen`` whose service address is the tagged address.
+    Otherwise return ``seen``.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

@@ -70,7 +70,10 @@ def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
 
 
 def unknown_peer(empty: object) -> Read:
-    """Return the result of a query for a cluster peer's data, which is always empty."""
+    """Return an empty query result for a request that names a cluster peer.
+
+    pyconsul has no peers. ``empty`` is the value to return, such as an empty list.
+    """
     return Read(empty, 1, ())
 
 
@@ -166,7 +169,13 @@ def select_instances(
     authz: Authorizer,
     schema: Schema,
 ) -> Read:
-    """Apply a request's ACLs, central config, filter and order to instance rows."""
+    """Filter and sort the service instances in the query result ``read``.
+
+    Instances are removed if the token may not read them or if they do not match the
+    request's ``?filter``. The rest are sorted by ``?near``. With
+    ``?merge-central-config``, config entry defaults are merged in before the filter
+    runs. ``schema`` lists the fields that the filter can use.
+    """
     read = filter_by_acl(read, args, authz)
     if not args.merge_central_config:
         read = apply_filter(read, args.filter, schema)
@@ -283,9 +292,10 @@ def _reject_peer(args: RegisterRequest | DeregisterRequest) -> None:
 
 
 def _storable(older: OlderServers, args: RegisterRequest) -> RegisterRequest:
-    """Return the registration without the check fields that some server would drop.
+    """Remove the check fields of a registration that an old server cannot store.
 
-    Only servers that run Consul 1.10 or older, or pyconsul 0.1, drop fields.
+    An old server runs Consul 1.10 or earlier, or pyconsul 0.1. If ``older`` knows no
+    such server, the registration ``args`` is returned unchanged.
     """
     if older.find() is None:
         return args

@@ -60,10 +60,11 @@ class CentralConfig:
 
 
 def merge_instances(server: Context, read: Read) -> Iterator[Row]:
-    """Return the instance rows of ``read`` with config entry defaults merged in.
+    """Return an iterator of service instances with config entry defaults merged in.
 
-    Each row is merged as the iterator is consumed. The config entries are read
-    immediately, because they determine the index of ``read``.
+    ``read`` is the query result that holds the instances. Each instance is merged only
+    when the iterator reaches it. The config entries are read immediately, because they
+    affect the query result's index.
     """
     rows: list[Row] = read.value
     settings = CentralConfig(server, read).settings

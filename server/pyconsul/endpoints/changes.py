@@ -29,10 +29,10 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
 
 
 def _redacted(authz: Authorizer, change: Change) -> Change:
-    """Return a change history entry without the node name that the token may not see.
+    """Hide the lock holder's node name in a history entry about a KV lock.
 
-    Only an entry about a KV lock is affected. The token needs ``session:read`` on the
-    lock holder's node to see that node's name.
+    The name is hidden if the token lacks ``session:read`` on that node. All other
+    entries are returned unchanged.
     """
     if change.kind == "lock" and not authz.session_read(change.node):
         return replace(change, node="")

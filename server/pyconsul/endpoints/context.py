@@ -237,9 +237,10 @@ class VirtualIPSource(Protocol):
     """What the write endpoints need from the virtual IP allocator."""
 
     def tag(self, service: NodeService, /) -> NodeService:
-        """Return the service with its virtual IP as a tagged address, if it needs one.
+        """Return the service with its virtual IP added to its ``TaggedAddresses``.
 
-        The caller must already have authorized the service's registration.
+        A service that needs no virtual IP is returned unchanged. The caller must
+        already have authorized the service's registration.
         """
         ...
 

@@ -181,10 +181,11 @@ def list_datacenters(
 def round_trips(
     server: ClusterContext, args: RoundTripsRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Coordinate.RoundTrips``: return the measured RTTs between two servers.
+    """``Coordinate.RoundTrips``: return RTT statistics between two servers.
 
-    The measuring server must be in this datacenter. This method is a pyconsul
-    extension, which Consul's servers reject as unknown.
+    The server ``args.node`` measured the RTTs to the server ``args.peer``, and must be
+    in this datacenter. This method is a pyconsul extension, which Consul's servers
+    reject as unknown.
     """
     options, cluster = server.options, server.cluster
     name, _, datacenter = args.node.rpartition(".")

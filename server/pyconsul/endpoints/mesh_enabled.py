@@ -1,8 +1,9 @@
 """Decide whether the service mesh is enabled on a server.
 
-The mesh is enabled by default. Consul 1.10 and pyconsul 0.1 had it disabled by default,
-so the default takes effect only after the last such server has left the datacenter.
-Until then, the servers give the same responses and a rollback leaves no CA behind.
+The mesh is enabled by default, but Consul 1.10 and pyconsul 0.1 disabled it by default.
+The new default therefore takes effect only after the last server of those versions has
+left the datacenter. As a result, old and new servers give the same responses during an
+upgrade, and rolling back the upgrade leaves no CA behind.
 """
 
 from __future__ import annotations

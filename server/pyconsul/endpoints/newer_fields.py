@@ -1,12 +1,13 @@
-"""Keep the fields of Consul 1.11 and later away from servers that would drop them.
+"""Protect the request fields that Consul 1.11 and later added from old servers.
 
-An *older server* runs Consul 1.10 or earlier, or pyconsul 0.1. ``check_call`` rejects a
-call with such a field while an older server is a member. The leader runs it before each
-write. Every agent also runs it before it forwards a call, because an older server drops
-the field without an error when it decodes the request.
+An old server runs Consul 1.10 or earlier, or pyconsul 0.1. It silently drops these
+fields when it decodes a request. While the cluster has an old server, ``check_call``
+therefore rejects an RPC call that sets one of the fields. The leader runs the check
+before each write, and every agent runs it before it forwards a call.
 
-Where earlier releases accepted and dropped a field, or where a rejection would stop an
-agent from syncing health checks, the field is removed instead.
+In two cases, the field is removed and the call succeeds: if earlier releases also
+accepted and dropped the field, or if a rejection would stop an agent from syncing
+health checks.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ _NEWER_IN_PROXY = tuple(field.name for field in newer_fields(Proxy))
 
 
 def newer_names(record: msgspec.Struct) -> list[str]:
-    """Return the wire names of the set fields of ``record`` that Consul 1.10 lacks."""
+    """Return the names of the fields that ``record`` sets but Consul 1.10 lacks.
+
+    The names are spelled as in the RPC protocol.
+    """
     names = [
         field.name
         for field in newer_fields(type(record))

@@ -30,9 +30,9 @@ from pyconsul.state.tables.prepared_queries import SCHEMA as QUERIES
 class PendingWrites:
     """Tracks the leader's uncommitted writes, so that ACL checks include them.
 
-    ACL rules match a record by a name, such as the service name of an instance. This
-    class reports the name of the stored record and the names that uncommitted Raft
-    proposals would give the record. It implements the ``Owners`` protocol.
+    For example, an uncommitted write might change a service instance's name from
+    ``web`` to ``api``. A later write to that instance then needs permission for both
+    names. This class reports those names. It implements the ``Owners`` protocol.
     """
 
     def __init__(self, state: StateStore) -> None:
@@ -45,10 +45,11 @@ class PendingWrites:
         return len(self._claims)
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the names that ACL rules must permit for a write to this record.
+        """Return the names that a token's ACL rules must allow to write record ``key``.
 
-        An example is the service name of an instance. The result has the name of the
-        stored record and the names that uncommitted proposals would give it.
+        For example, an instance of the service ``web`` gives ``["web"]``. If an
+        uncommitted write changes its service name to ``api``, the result has both
+        names.
         """
         stored = self._stored(key)
         pending = self._claims.get(key.folded()) if self._claims else None
@@ -77,15 +78,14 @@ class PendingWrites:
                 return query_owners(query) if query else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
-        """Include an uncommitted write in the ACL checks of later writes until it
-        completes.
+        """Make the ACL checks of later writes consider an uncommitted write.
 
-        ``proposal`` is the future of the write's Raft command. ``claims`` maps each
-        written record to the names, such as a service name, by which ACL rules will
-        match it. Returns ``proposal``, which the caller must not cancel.
+        ``proposal`` is the future of the write's Raft command. It is returned, and the
+        caller must not cancel it. ``claims`` maps each written record to its new names.
+        For example, it maps a service instance to its service name.
 
-        If the proposal fails with an unknown outcome, this server has lost leadership.
-        The write no longer needs to be tracked in that case, because the next leader
+        Tracking ends when the future completes, even if the write's outcome is unknown.
+        That is safe, because this server has then lost leadership, and the next leader
         applies all earlier log entries before it accepts a write.
         """
         if claims:

@@ -329,11 +329,11 @@ def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
 def _sort_origin(
     server: Context, wanted: ServiceQuery, args: PreparedQueryExecuteRequest
 ) -> QuerySource:
-    """Return the node by whose network distance a prepared query's results are sorted.
+    """Return the node from which distances are measured to sort a query's results.
 
-    The request ``args`` can name the node. If it does not, the ``near`` setting of the
-    stored query ``wanted`` applies. The name ``_agent`` selects the requesting agent,
-    and ``_ip`` selects the node that has the client's IP address.
+    The request ``args`` can name the node. Otherwise the ``near`` setting of the
+    prepared query ``wanted`` names it. The name ``_agent`` selects the requesting
+    agent, and ``_ip`` selects the node that has the client's IP address.
     """
     source = args.source
     near = source.node or wanted.near

@@ -55,8 +55,9 @@ def _name_of_instance(row: Any) -> str:
 def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
     """Sort the nodes or checks in the query result ``read``, nearest first.
 
-    Distance is the estimated round-trip time from the node that ``source`` names. The
-    result is returned, and it also watches the network coordinates for changes.
+    Distance is the estimated round-trip time from the node that ``source`` names. A
+    blocking query on the returned result also wakes when the network coordinates
+    change.
     """
     return _sorted(server, source, read, _name_of_record)
 
@@ -64,8 +65,9 @@ def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
 def sort_instances(server: Context, source: QuerySource, read: Read) -> Read:
     """Sort the service instances in the query result ``read``, nearest first.
 
-    Distance is the estimated round-trip time from the node that ``source`` names. The
-    result is returned, and it also watches the network coordinates for changes.
+    Distance is the estimated round-trip time from the node that ``source`` names. A
+    blocking query on the returned result also wakes when the network coordinates
+    change.
     """
     return _sorted(server, source, read, _name_of_instance)
 

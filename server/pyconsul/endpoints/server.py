@@ -494,11 +494,11 @@ class Server:
     def _serve_confirmed(
         self, method: str, args: QueryOptions
     ) -> Reply | Future[Reply]:
-        """Serve a read that has waited for the leader or a quorum.
+        """Serve a read request after Raft leadership has been confirmed for it.
 
-        One leadership confirmation releases many reads, so each read goes through the
-        request queue again to keep the event loop responsive. The delay is safe,
-        because it only makes the result more recent.
+        Many reads can wait for the same confirmation. Serving them all together would
+        block the event loop, so each read goes through the request queue again. The
+        delay is safe, because it only makes the result more recent.
         """
 
         def serve() -> Reply | Future[Reply]:
@@ -606,10 +606,12 @@ class Server:
 
     @contextlib.asynccontextmanager
     async def restoring(self) -> AsyncGenerator[None]:
-        """Stop the leader routines while a snapshot is restored.
+        """Async context manager that stops leader routines during a snapshot restore.
 
         Otherwise a write that was prepared for the old state, such as a new CA root,
-        could be applied to the restored state. ``on_restored`` restarts the routines.
+        could be applied to the restored state. ``on_restored`` restarts the routines
+        after a successful restore. If the block raises an exception, a leader restarts
+        them immediately.
         """
         for routine in self.leader_routines:
             routine.stop()
@@ -717,10 +719,8 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return whether another server can take an RPC call whose server is
-        unreachable.
+        """Return ``False``: if the leader is unreachable, no other server can be tried.
 
-        The result is always ``False``, because only the leader can handle a forwarded
-        call.
+        Only the leader can handle a forwarded RPC call.
         """
         return False

@@ -41,11 +41,11 @@ class OlderServers:
                 self.local[member.name] = server
 
     def find(self, *, replicated: bool = False, remote: str = "") -> ServerInfo | None:
-        """Return a server that would drop the fields of Consul 1.11 and later, or
-        ``None``.
+        """Return a server that is too old to store the fields added after Consul 1.10.
 
-        By default, only this datacenter is searched. ``remote`` names another
-        datacenter to search instead. With ``replicated``, all datacenters are searched.
+        Returns ``None`` if there is none. By default, only this datacenter is searched.
+        ``remote`` names another datacenter to search instead. With ``replicated``, all
+        datacenters are searched.
         """
         if self.local and (replicated or not remote):
             return next(iter(self.local.values()))

@@ -26,11 +26,12 @@ def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.RaftStats``: return this server's Raft statistics.
 
-    Autopilot uses the statistics for health checks, and followers use them to serve
-    reads. The reply's ``last_contact`` field is ``0`` only on a leader that holds its
-    lease and has applied its whole log. A follower that sees ``0`` therefore knows that
-    the leader's state store is exactly at the log index in the reply's ``last_index``
-    field.
+    Autopilot uses the statistics to check server health.
+
+    A follower also requests them from the leader before it serves a read. The reply's
+    ``last_contact`` is ``0`` only if the leader holds its lease and has applied its
+    whole log. In that case, the reply's ``last_index`` is the index of the leader's
+    current state.
     """
     log = server.log
     stats = autopilot.raft_stats(log)

@@ -53,7 +53,10 @@ def topology(server: Context, args: ServiceSpecificRequest, authz: Authorizer) -
 def intention_upstreams(
     server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
-    """``Internal.IntentionUpstreams``: list the services that a service may reach."""
+    """``Internal.IntentionUpstreams``: list the services that a service may call.
+
+    Intentions and the default policy decide which calls are allowed.
+    """
     if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
     return _TopologyBuilder(server, authz, args.service_name).reachable()
@@ -130,7 +133,8 @@ class _TopologyBuilder:
         """Return the services that intentions allow this service to connect to.
 
         Each name maps to the reason: an exact intention, a wildcard intention or the
-        default policy. ``virtual`` adds candidates that have no proxy of their own.
+        default policy. All services in the mesh are tested. ``virtual`` names
+        additional services to test, which have no proxy.
         """
         names = {name.lower(): name for name in virtual}
         names |= {

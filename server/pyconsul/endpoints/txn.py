@@ -122,10 +122,11 @@ def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
 def _normalise(server: Context, op: TxnOp) -> TxnOp:
     """Return a transaction operation in the form that is written to the Raft log.
 
-    Services and checks get the same defaults as in ``Catalog.Register``. A request
-    might put several kinds of operation, such as KV and node, into one item. Only the
-    kind whose ACL permission is checked is kept, because a Consul server might
-    otherwise apply a kind that was not authorized.
+    Services and checks get the same defaults as in ``Catalog.Register``.
+
+    If ``op`` sets several of its ``kv``, ``node``, ``service`` and ``check`` fields,
+    only the first is kept. ACLs are checked only for that field, and a Consul server
+    might otherwise apply one of the unauthorized fields.
     """
     if op.kv is not None:
         return TxnOp(kv=op.kv)

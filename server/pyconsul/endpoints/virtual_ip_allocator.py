@@ -63,7 +63,11 @@ class _Log(Protocol):
 
 @dataclass(slots=True)
 class _Survey:
-    """The result of one scan of the mesh, keyed by lowercase service names."""
+    """The services that need a virtual IP, and the addresses that are already in use.
+
+    One scan of the mesh's services fills in this record. Service names that are used as
+    keys are in lower case.
+    """
 
     wanted: dict[str, str] = field(default_factory=dict[str, str])
     """The services that need an address, with their names as registered."""
@@ -106,11 +110,12 @@ class VirtualIPAllocator:
         self._unused_since: dict[str, float] = {}
 
     def tag(self, service: NodeService) -> NodeService:
-        """Return the service with its virtual IP as a tagged address, if it is in the
-        mesh.
+        """Return the service with its virtual IP added to its ``TaggedAddresses``.
 
-        The caller must already have authorized the registration. A new address is
-        proposed to Raft immediately, so it is applied before the registration.
+        A service outside the mesh is returned unchanged. The caller must already have
+        authorized the registration. If the service has no virtual IP yet, this method
+        immediately proposes one to Raft, so the assignment is applied before the
+        registration.
         """
         name = mesh_name(service)
         if not name:
@@ -226,8 +231,8 @@ class VirtualIPAllocator:
     async def _repeat_assignments(self) -> None:
         """Write all virtual IP assignments to the Raft log again.
 
-        A server lacks them if it got a snapshot from a leader without virtual IP
-        support.
+        This repairs servers that lost the assignments. A server loses them when it
+        installs a snapshot from a leader that does not support virtual IPs.
         """
         for batch in _batches([*self._state.virtual_ips.by_name.values()]):
             await self._propose({row.name: row.offset for row in batch})
@@ -278,10 +283,11 @@ class VirtualIPAllocator:
     def _choose(self, name: str, survey: _Survey) -> int:
         """Return the virtual IP to assign to a service, as an offset from 240.0.0.0.
 
-        Return 0 to leave the service as it is. An address that is missing from the
-        virtual IP table but still tagged on the service's instances is kept. This
-        happens after a server without virtual IP support was the leader, because its
-        snapshots lack the table.
+        Return 0 if nothing should be assigned.
+
+        If ``survey`` shows that the service's instances already carry a free virtual
+        IP, that address is reused. This case occurs after a server without virtual IP
+        support was the leader, because its snapshots lack the table of assignments.
         """
         if _is_usable(self._offset(name), name, survey):
             return 0  # A registration assigned it after the scan.

@@ -26,7 +26,10 @@ _COMMON = (config_entries.Field("Meta", "str", "map"),)
 
 @cache
 def config_entry_schema(kind: str) -> Schema:
-    """Return the selectors of a supported kind, or with ``""`` those of all kinds."""
+    """Return the fields that a filter can test on config entries of type ``kind``.
+
+    If ``kind`` is empty, return only the fields that all config entries have.
+    """
     own = _members(KINDS[kind] if kind else _COMMON)
     return {
         **{name: _of_entry(field) for name, field in own.items()},

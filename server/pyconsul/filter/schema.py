@@ -67,9 +67,10 @@ _NEVER_NONE = (Node, NodeService, HealthCheck, CheckServiceNode)
 
 
 def _selectors(struct: type[msgspec.Struct], base: str = "") -> dict[str, Field]:
-    """Derive the selectors of ``struct`` from the field table.
+    """Return the fields of the type ``struct`` that filter expressions can test.
 
-    ``base`` is the attribute path of the struct within the filtered record.
+    The result is keyed by the field names that expressions use. If the struct is nested
+    in the filtered record, ``base`` is the attribute path that leads to it.
     """
     selectors: dict[str, Field] = {}
     for field in fields_of(struct, Trait.NO_FILTER):

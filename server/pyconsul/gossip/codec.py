@@ -471,7 +471,11 @@ def decode_push_pull(
 
 
 def _node_arrays(records: memoryview, count: int) -> Iterator[bytes]:
-    """Split ``count`` concatenated node records into short msgpack arrays."""
+    """Yield the ``count`` encoded nodes of a push/pull message in small batches.
+
+    ``records`` holds the concatenated nodes. Each batch is a msgpack array, so that it
+    can be decoded in one short step.
+    """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False)
     unpacker.feed(records)
     end = 0

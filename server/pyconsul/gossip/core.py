@@ -382,7 +382,10 @@ class Memberlist:
         return [node for node in nodes if node.state <= NodeState.SUSPECT]
 
     def suspected_since(self, since: float) -> list[str]:
-        """Return the nodes that failed this node's probes, most recent first."""
+        """Return the names of the nodes that failed a probe since the time ``since``.
+
+        Only this node's own probes count. The most recent failure comes first.
+        """
         return [name for at, name in self._prober.failures if at >= since]
 
     @property

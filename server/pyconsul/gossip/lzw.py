@@ -115,10 +115,11 @@ def _unpack(data: bytes, position: int, width: int, count: int) -> list[int]:
 
 
 def _expand(codes: list[int], table: list[bytes], last: bytes, out: bytearray) -> bytes:
-    """Append the byte strings of ``codes`` to ``out``, and extend the LZW ``table``.
+    """Decompress the LZW ``codes``, appending the bytes to ``out``.
 
-    ``last`` is the string of the code before ``codes``. Return the string of the final
-    code.
+    ``table`` maps each code to its bytes, and gets new entries. ``last`` holds the
+    bytes of the code that preceded this batch. Return the bytes of this batch's final
+    code, which the caller passes as ``last`` for the next batch.
     """
     for code in codes:
         try:

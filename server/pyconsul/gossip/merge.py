@@ -81,7 +81,10 @@ class Merger:
         return encode_push_pull(join, records, self._delegate.local_state(join))
 
     def decode(self, body: memoryview) -> SlicedWork[PushPull]:
-        """Decode a peer's push/pull, omitting the records that would change nothing."""
+        """Decode the membership state that a peer sent in a push/pull message.
+
+        Nodes are omitted from the result if the peer has no new information about them.
+        """
         return decode_push_pull(body, self._differs)
 
     def _differs(self, remote: RemoteNode) -> bool:
@@ -100,9 +103,11 @@ class Merger:
     def merge(self, remote: PushPull, clock: Callable[[], float]) -> SlicedWork[None]:
         """Merge the membership state that a peer sent in a push/pull exchange.
 
-        Raises ``MergeRefusedError`` if the peer's nodes are rejected, before anything
-        has changed. Gossip can be processed between the steps, because each record is
-        applied like a gossip message.
+        Raises ``MergeRefusedError``, without changing anything, if the peer's nodes are
+        rejected.
+
+        This method is a generator that merges one node per step. The caller can safely
+        process other gossip messages between steps. ``clock`` returns the current time.
         """
         check_versions(self._table.nodes.values(), remote.nodes)
         yield

@@ -199,10 +199,10 @@ class Node:
 
 
 class Delegate(Protocol):
-    """The callbacks through which memberlist talks to the layer above it (Serf).
+    """The callbacks through which memberlist calls the layer above it (Serf).
 
-    The ``Memberlist`` constructor already calls ``node_meta`` and ``on_join`` for the
-    local node.
+    A delegate must be ready before the ``Memberlist`` is created, because that
+    constructor calls ``node_meta`` and ``on_join`` for the local node.
     """
 
     def node_meta(self) -> bytes:

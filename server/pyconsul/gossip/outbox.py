@@ -75,7 +75,7 @@ class Outbox:
             self.packet(address, make_compound(part), crc=crc)
 
     def direct(self, address: Address, message: bytes) -> None:
-        """Send a message and fill the rest of its packet with broadcasts."""
+        """Send a message over UDP, and fill the packet with queued broadcasts."""
         extra = self.broadcasts(len(message) + COMPOUND_PART_BYTES)
         if extra:
             self.compound(address, [message, *extra])
@@ -118,5 +118,5 @@ class Outbox:
         return self._streams
 
     def encode_reply(self, message: bytes) -> bytes:
-        """Encode ``message`` as the reply on an inbound stream."""
+        """Encode ``message`` as the reply on a TCP connection that a peer opened."""
         return seal_stream(message, self._keyring, self._settings, dialing=False)

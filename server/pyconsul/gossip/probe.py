@@ -222,7 +222,11 @@ class Prober:
             self._outbox.direct(relay.requester, encode_ack(Ack(relay.seq)))
 
     def on_nack(self, nack: Nack) -> None:
-        """Count a nack, by which an indirect prober reports that it also got no ack."""
+        """Count a negative acknowledgement (nack) for a running probe.
+
+        This node asked other nodes to ping the probe's target. A nack means that one of
+        them also got no response.
+        """
         probe = self._pending.probes.get(nack.seq)
         if probe is not None:
             probe.nacks += 1

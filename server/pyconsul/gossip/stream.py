@@ -180,7 +180,10 @@ class StreamReader:
 
 
 def decompressed(message: bytes) -> SlicedWork[bytes]:
-    """Return a stream message without its compression; can raise ``DecodeError``."""
+    """Decompress a memberlist message from a TCP connection, if it is compressed.
+
+    Raises ``DecodeError`` if the message is invalid or empty.
+    """
     if message and message[0] == _COMPRESS:
         packed = decode_compress(memoryview(message)[1:])
         message = yield from lzw.decompress(packed, MESSAGE_BYTES_MAX)

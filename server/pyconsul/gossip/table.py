@@ -110,15 +110,12 @@ class NodeTable:
         ring[other], ring[-1] = ring[-1], ring[other]
 
     def set_state(self, node: Node, state: NodeState, now: float) -> None:
-        """Change a node's liveness state, and update the sets from which peers are
-        picked.
+        """Set a node's liveness state, such as alive or dead, and update the table.
 
-        The table has two such sets, and neither contains the local node. ``self.alive``
-        holds the nodes that are alive, and ``self.gossip`` holds the nodes that have
-        not left.
-
-        Call this after every change to another node, because it also encodes the
-        node's push/pull record.
+        For a remote node, this method updates two sets. ``self.alive`` holds the nodes
+        that are alive, and ``self.gossip`` holds the nodes that have not left. It also
+        refreshes the node's cached encoding for push/pull messages. Therefore call it
+        after every change to a remote node, even if the state stays the same.
         """
         if node.state is not state:
             node.state = state

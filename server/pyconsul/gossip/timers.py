@@ -54,10 +54,10 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def run(self, now: float) -> None:
-        """Run the timers that are due at ``now``, at most ``ACTIONS_PER_RUN``.
+        """Run up to ``ACTIONS_PER_RUN`` of the timers that are due at ``now``.
 
-        The others, and timers that are created during this call, wait for the next
-        call.
+        The remaining due timers run in the next call. Timers that are created during
+        this call also wait for the next call.
         """
         heap = self._heap
         last = self._number

@@ -76,8 +76,9 @@ _SCOPES = (
 def check_edition(request: Request) -> None:
     """Reject a request that specifies a namespace, which is an Enterprise feature.
 
-    A write or KV read that selects a peer or partition is applied to local data, as in
-    Consul 1.10. Existing programs depend on that, so the agent only logs a warning.
+    This function also logs a warning if a write or a KV read specifies a peer or a
+    partition. The parameter is ignored, and the request uses local data as in Consul
+    1.10, because existing programs depend on that.
     """
     if (
         (request.query or _PARTITION_HEADER in request.headers)
@@ -98,9 +99,10 @@ def check_edition(request: Request) -> None:
 
 
 def _foreign_scope(request: Request) -> str:
-    """Return why a request's peer, partition or sameness group cannot be served.
+    """Return an error message if a request selects an unsupported scope, else ``""``.
 
-    The result is empty if the request selects the local, default scope.
+    The unsupported scopes are cluster peers, sameness groups and admin partitions other
+    than ``default``.
     """
     for name, feature in _SCOPES if request.query else ():
         value = request.query.get(name)

@@ -56,15 +56,13 @@ _MAX_JOINED_BODY = 4096  # bodies up to this size are stored joined to the head
 class CachedResponse(CacheEntry):
     """A cached HTTP response, without its status line and ``Date`` header.
 
-    The ``head`` attribute holds the other headers, and the ``body`` attribute holds the
-    body. A small body is appended to ``head`` instead, and ``body`` is then ``None``.
-
-    The response to a stale read needs a new ``X-Consul-LastContact`` value each time
-    that it is served. In such a response, ``head`` ends just before that value, and the
-    ``tail`` attribute holds the bytes after it. For a read in the default consistency
-    mode, ``tail`` is ``None``, and HTTP/2 keeps the encoded headers in ``hpack``.
-
-    ``audit`` is set if the audit log is enabled.
+    - ``head`` holds the other headers, followed by the body if the body is small.
+    - ``body`` holds a large body, and is otherwise ``None``.
+    - ``tail`` is set only for a stale read, whose ``X-Consul-LastContact`` value
+      changes each time that it is served. The response is then ``head``, the current
+      value, and ``tail``.
+    - ``hpack`` caches the HTTP/2 encoding of the headers, except for a stale read.
+    - ``audit`` holds the request's audit event fields if the audit log is enabled.
     """
 
     __slots__ = ("audit", "body", "head", "hpack", "max_contact_ms", "status", "tail")
@@ -109,7 +107,10 @@ class ResponseCache(Cache[CachedResponse]):
         self._repeats = RepeatFilter()
 
     def store_hpack(self, entry: CachedResponse, block: bytes) -> None:
-        """Keep the HPACK encoding of an entry's headers, and count its size."""
+        """Store ``block``, the HTTP/2 (HPACK) encoding of a cached response's headers.
+
+        The block's length is added to the cache's total size.
+        """
         entry.hpack = block
         entry.size += len(block)
         self.size_bytes += len(block)

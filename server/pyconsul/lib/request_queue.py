@@ -30,7 +30,10 @@ rejected with a rate limit error, and the client can retry on another server.
 
 
 class RequestQueue:
-    """The requests of one event loop that wait for a later iteration."""
+    """Delays client requests when an event loop iteration has used its time budget.
+
+    The delayed requests run in later iterations, in arrival order.
+    """
 
     __slots__ = (
         "_is_armed",
@@ -55,18 +58,17 @@ class RequestQueue:
         return len(self._waiting)
 
     def limit(self, slice_s: float = SLICE_S) -> None:
-        """Limit the time for requests to ``slice_s`` per iteration.
+        """Let each event loop iteration spend at most ``slice_s`` seconds on requests.
 
-        Until this is called, no request is delayed.
+        Until this method is called, no request is delayed.
         """
         self._slice_s, self._until = slice_s, 0.0
 
     def has_time(self) -> bool:
-        """Return whether a request can start now. If not, the caller must use
-        ``delay``.
+        """Return whether this event loop iteration has time left to start a request.
 
-        This usually costs one clock read. Only the first call in each time slice
-        schedules work on the event loop.
+        If not, the caller must queue the request with ``delay``. The check is cheap: it
+        usually only reads the clock, and it schedules a callback once per time slice.
         """
         if perf_counter() < self._until:
             return True
@@ -76,18 +78,29 @@ class RequestQueue:
         return True
 
     def delay(self, callback: Callable[..., object], *args: object) -> None:
-        """Call ``callback(*args)`` in a later iteration, after ``has_time`` failed."""
+        """Queue ``callback(*args)`` to run in a later event loop iteration.
+
+        Call this method only after ``has_time`` has returned ``False``.
+        """
         self._waiting.append((perf_counter(), callback, args))
 
     def run(self, callback: Callable[..., object], *args: object) -> None:
-        """Call ``callback(*args)`` now if there is time, and otherwise later."""
+        """Call ``callback(*args)`` now, or later if the event loop is overloaded.
+
+        The loop is overloaded if the current iteration has used its time budget for
+        requests.
+        """
         if self.has_time():
             callback(*args)
         else:
             self.delay(callback, *args)
 
     def call(self, function: Callable[[], T | Future[T]]) -> T | Future[T]:
-        """Return ``function()`` if there is time, and otherwise a future of it."""
+        """Call ``function`` and return its result, unless the event loop is overloaded.
+
+        If the current iteration has used its time budget for requests, queue the call
+        and return a future of its result.
+        """
         if self.has_time():
             return function()
         admitted: Future[None] = EagerFuture(loop=get_running_loop())

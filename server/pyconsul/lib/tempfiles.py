@@ -27,7 +27,7 @@ def dispose(file: BinaryIO) -> None:
 
 @contextmanager
 def scratch(folder: Path | None = None) -> Generator[BinaryIO, None, None]:
-    """Yield a temporary file and close it when the block exits."""
+    """Context manager that provides an anonymous temporary file and then closes it."""
     file = temporary(folder)
     try:
         yield file

@@ -114,7 +114,10 @@ class LazyFilter(LazyValue[list[T]]):
 
 
 def after_each_step(work: SlicedWork[T], callback: Callable[[], None]) -> SlicedWork[T]:
-    """Return ``work`` extended to call ``callback`` after each step, and at its end."""
+    """Wrap the generator ``work`` so that ``callback`` runs each time it yields.
+
+    The callback also runs when ``work`` returns or raises an exception.
+    """
     while True:
         try:
             next(work)

@@ -72,7 +72,10 @@ async def start_tls(
 
 
 class _Paused(asyncio.Protocol):
-    """Holds back a new connection's data until ``start_tls`` attaches a protocol."""
+    """A placeholder protocol that pauses reading after the TLS handshake.
+
+    ``start_tls`` replaces it with the real protocol and then resumes reading.
+    """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast("asyncio.Transport", transport).pause_reading()
@@ -201,7 +204,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._read()
 
     def _continue_handshake(self, step: Callable[[], None]) -> bool:
-        """Run ``step``, and return whether the TLS handshake has completed."""
+        """Advance the TLS handshake by calling ``step``; return whether it is done."""
         try:
             step()
         except ssl.SSLWantReadError:
@@ -219,9 +222,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _read(self, size: int = RECORD) -> None:
-        """Decrypt all complete records and pass them to the inner protocol together.
+        """Decrypt the received TLS records and pass the plaintext on in one call.
 
-        Each step of the decryption allocates ``size`` bytes.
+        The plaintext goes to the protocol that runs over TLS, such as HTTP. ``size`` is
+        the buffer size in bytes for reading decrypted data.
         """
         if self._paused or self._raw.is_closing():
             return

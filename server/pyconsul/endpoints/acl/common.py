@@ -112,7 +112,7 @@ def check_given_id(text: str, what: str) -> None:
 
 
 def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
-    """Return a hash of the named fields of an ACL record.
+    """Return a hash of the attributes of an ACL record that ``fields`` lists.
 
     Comparing two hashes shows whether the record's content has changed.
     """
@@ -290,7 +290,11 @@ def validate_templated_policies(
 def _merged_datacenters(
     one: list[str] | None, other: list[str] | None
 ) -> list[str] | None:
-    """Return the union of two datacenter lists, where an empty list means all."""
+    """Return the union of two datacenter lists.
+
+    An empty list or ``None`` means all datacenters. If either argument has that
+    meaning, the result is ``None``.
+    """
     return sorted({*one, *other}) if one and other else None
 
 

@@ -118,7 +118,12 @@ def _issue_token(
 def _apply_binding_rules(
     server: Context, method: ACLAuthMethod, facts: IdentityAttributes
 ) -> ACLToken:
-    """Return a token with the permissions of the matching binding rules."""
+    """Return a new ACL token with the permissions that an auth method grants a login.
+
+    ``facts`` holds the client's verified attributes, such as JWT claims. Each binding
+    rule of ``method`` that matches them adds a role, a policy or an identity to the
+    token.
+    """
     roles: list[ACLTokenRoleLink] = []
     policies: list[ACLTokenPolicyLink] = []
     templated: list[ACLTemplatedPolicy] = []

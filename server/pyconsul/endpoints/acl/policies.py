@@ -86,9 +86,10 @@ def read_policies(
 def resolve_policies(
     server: Context, args: ACLPolicyBatchGetRequest, authz: Authorizer
 ) -> Read:
-    """``ACL.PolicyResolve``: return the requested policies of the caller's own token.
+    """``ACL.PolicyResolve``: return policies by ID, if the caller's token has them.
 
-    Agents use this to resolve a token without needing ``acl:read``.
+    Other requested policies are omitted. Agents use this method to resolve a token
+    without needing ``acl:read``.
     """
     check_enabled(server)
     token = find_token_by_secret(server, args.token)
@@ -225,9 +226,10 @@ def read_roles(
 def resolve_roles(
     server: Context, args: ACLRoleBatchGetRequest, authz: Authorizer
 ) -> Read:
-    """``ACL.RoleResolve``: return the requested roles of the caller's own token.
+    """``ACL.RoleResolve``: return roles by ID, if the caller's token has them.
 
-    Agents use this to resolve a token without needing ``acl:read``.
+    Other requested roles are omitted. Agents use this method to resolve a token without
+    needing ``acl:read``.
     """
     check_enabled(server)
     token = find_token_by_secret(server, args.token)

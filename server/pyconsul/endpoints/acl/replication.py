@@ -63,9 +63,10 @@ class _CommandBuilder(Generic[R]):
     """The names of the boolean fields that are set to true in the write command."""
 
     def changed(self, state: StateStore, remote: dict[str, _ListEntry]) -> list[str]:
-        """Return the keys of the ACL records that must be copied from the primary.
+        """Return the keys of the ACL records to copy from the primary datacenter.
 
-        These records are missing in this datacenter or differ.
+        ``remote`` is the primary's list of records. A record must be copied if it is
+        missing from the local ``state`` or differs from the local version.
         """
         table = state.table(self.kind)
         return [key for key, one in remote.items() if _differs(table.find(key), one)]

@@ -139,10 +139,11 @@ class TokenResolver:
         return self._entry(token).authorizer
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the change notification (a ``Cell``) for a token and its permissions.
+        """Return an object that signals when an ACL token or its permissions change.
 
-        It covers the token and the token's own roles and policies. It does not report
-        other ACL writes, such as a login that creates another token.
+        The object is a ``Cell`` in a one-item tuple. It fires when the token or one of
+        its roles or policies changes. Other ACL writes, such as a login that creates
+        another token, do not fire it.
         """
         return (self._entry(token).cell,)
 
@@ -152,7 +153,7 @@ class TokenResolver:
         return record.accessor_id if record else ""
 
     def token_record(self, token: str) -> ACLToken | None:
-        """Return the stored token with this secret ID."""
+        """Return the stored ACL token whose secret ID is ``token``, or ``None``."""
         found = self._state.table(TOKENS).where("SecretID", token or ANONYMOUS)
         return found[0] if found else None
 

@@ -80,10 +80,11 @@ class SecondaryAclResolver:
         return self._primary.resolve(token)
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the notifications (``Cell`` objects) for a token's change or expiry.
+        """Return the ``Cell`` objects that signal when an ACL token changes or expires.
 
-        They come from the local resolver or from the cache of the primary datacenter's
-        tokens, whichever resolves the token.
+        If this datacenter can resolve the token, they come from the local resolver.
+        Otherwise they come from the cache of tokens that were fetched from the primary
+        datacenter.
         """
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.cells(token)

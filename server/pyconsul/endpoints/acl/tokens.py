@@ -124,7 +124,8 @@ def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLTok
 def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     """``ACL.TokenRead``: return an ACL token by its accessor ID or secret ID.
 
-    A lookup by secret ID requires no ACL permission, unless the token is expanded.
+    A lookup by accessor ID requires ``acl:read``. A lookup by secret ID requires it
+    only with ``args.expanded``, which adds the token's roles and policies to the reply.
     """
     check_enabled(server)
     if (args.expanded or args.token_id_type != "secret") and not authz.acl_read():

@@ -45,10 +45,11 @@ class ExistingNames:
 
 
 def declared_pairs(state: StateStore, datacenter: str) -> SlicedWork[set[Pair]]:
-    """Return the source and destination of each upstream and ingress listener.
+    """Return the ``(source, destination)`` service pairs that the mesh configures.
 
-    Intentions apply to the service that finally receives a connection, so an upstream
-    is followed through routers, splitters and resolvers.
+    The pairs come from the proxies' upstreams and the ingress gateways' listeners. If a
+    router, splitter or resolver redirects the traffic, the destination is the service
+    that finally receives it, because intentions apply to that service.
     """
 
     @cache

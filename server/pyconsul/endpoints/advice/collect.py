@@ -64,7 +64,11 @@ def recording_of(server: AdviceContext) -> Recording:
 
 
 def token_page(recording: Recording, args: RecordedUsesRequest) -> SlicedWork[Reply]:
-    """Return one page of the permission uses that this server recorded, by token."""
+    """Return one page of this server's records of which ACL permissions tokens used.
+
+    Each record covers one token. If ``args.subject`` is set, the page has only the
+    record with that ID.
+    """
     subjects = recording.store.subjects
     if args.subject:
         found = subjects.get(args.subject)
@@ -123,10 +127,11 @@ def _page(
 async def collect(
     server: AdviceContext, method: str, args: RecordedUsesRequest
 ) -> tuple[list[bytes], ServerCoverage]:
-    """Fetch the recorded permission uses from every server with the RPC ``method``.
+    """Fetch from every server its records of which ACL permissions tokens used.
 
-    Return the encoded ``Subject`` records, each with one token's uses on one server,
-    and the numbers of servers that were queried and that responded.
+    ``method`` is the RPC method that returns the records. The result is a pair. Its
+    first item is a list of encoded ``Subject`` records, one per token and server. Its
+    second item says how many servers were queried and how many responded.
     """
     remote = server.cluster.autopilot.remote
     own = server.options.node_id

@@ -198,9 +198,10 @@ def _start(
 
 
 def _current(server: AdviceContext, subject: Subject) -> Authorizer | None:
-    """Return the current authorizer of the token whose usage ``subject`` records.
+    """Return an authorizer with the permissions that an ACL token has now.
 
-    Return ``None`` if this server does not store that token.
+    ``subject`` is the token's usage record, which holds its accessor ID. Return
+    ``None`` if this server does not store the token.
     """
     token = subject.accessor and server.state.table(TOKENS).find(subject.accessor)
     if not token:
@@ -221,7 +222,10 @@ def _require_acl_read(authz: Authorizer) -> None:
 def token_uses(
     server: AdviceContext, args: RecordedUsesRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.AdviceUses``: return a page of the permissions that tokens used here."""
+    """``ACL.AdviceUses``: return one page of this server's token usage records.
+
+    Each record lists the ACL permissions that one token's requests needed.
+    """
     _require_acl_read(authz)
     return run_sliced(token_page(recording_of(server), args))
 
@@ -229,7 +233,10 @@ def token_uses(
 def mesh_uses(
     server: AdviceContext, args: RecordedUsesRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Intention.AdviceUses``: return a page of the mesh activity recorded here."""
+    """``Intention.AdviceUses``: return a page of this server's mesh activity records.
+
+    The records are used to propose intentions.
+    """
     return run_sliced(mesh_page(recording_of(server), args, authz))
 
 

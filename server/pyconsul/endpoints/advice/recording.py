@@ -56,10 +56,14 @@ class Recording:
         self._shadows = Cache[_Shadow](max_entries=_SHADOWS_MAX)
 
     def subject_of(self, secret: str, node: str = "") -> Subject | None:
-        """Return the record of a token's used permissions, or ``None`` if none is kept.
+        """Return the record of the ACL permissions that a token has used.
 
-        A request without a usable accessor ID is also recorded in a second record for
-        its ``node``, so that an operator can find the program that sent it.
+        ``secret`` is the token's secret ID. Returns ``None`` if no record is kept for
+        the token, as for the agent recovery token.
+
+        If ``node`` is given, the result is a second record that covers only that node.
+        Requests without a usable accessor ID are also recorded there, so that an
+        operator can find the program that sent them.
         """
         server = self._server
         if server.options.acl.enabled and not node:

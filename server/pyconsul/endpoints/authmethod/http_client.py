@@ -62,8 +62,9 @@ async def fetch_json(
 ) -> dict[str, Any]:
     """Fetch a JSON object with GET, or with POST if ``body`` is given.
 
-    Redirects are followed only if no bearer token is sent. Raises ``ConsulError`` with
-    the URL and the reason.
+    ``ca_pem`` holds the trusted CA certificates. A non-empty ``secret`` is sent as a
+    bearer token, and redirects are then not followed. On failure, this function raises
+    ``ConsulError`` with the URL and the reason.
     """
     # Importing httpx and loading the system's certificates is slow.
     client = await asyncio.to_thread(_client, ca_pem)

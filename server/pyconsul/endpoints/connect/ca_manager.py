@@ -505,10 +505,12 @@ def _provider_id(settings: Settings) -> str:
 
 
 def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
-    """Return whether two CA configurations select the same provider and root.
+    """Return whether the new CA configuration ``wanted`` keeps the ``stored`` root.
 
-    For Vault, the address and the credentials must be equal too, and the new
-    configuration ``wanted`` must not set ``force_without_cross_signing``.
+    Both configurations must select the same provider. For the built-in CA, they must
+    have the same key and root certificate. For Vault, they must have the same address
+    and credentials. For Vault, the result is also false if ``wanted`` sets
+    ``force_without_cross_signing``.
     """
     if wanted.provider != stored.provider:
         return False

@@ -236,9 +236,9 @@ def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None
 def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:
     """Raise ``PermissionDeniedError`` unless the token may change a config entry.
 
-    Returns a ``Claims`` object, which identifies the entry and the name by which ACL
-    rules match it. The caller passes that object to ``PendingWrites.track``, so that
-    the ACL checks of later writes take this write into account before it is committed.
+    Returns a ``Claims`` object that describes the write. The caller passes it to
+    ``PendingWrites.track``, so that the ACL checks of later writes take this write into
+    account before it is committed.
     """
     writes = RecordWrites(authz, server.pending)
     if not writes.config_entry(kind, name):

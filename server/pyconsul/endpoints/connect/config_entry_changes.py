@@ -61,10 +61,11 @@ def _check_supported(wanted: list[NewerField], stored: list[NewerField]) -> None
 
 
 def _comparable(field: NewerField) -> tuple[str, object]:
-    """Return a key for comparing a stored field with the same field in a write.
+    """Return a config entry field's path and value in a form that can be compared.
 
-    The key ignores list positions and zero values, because the write might reorder list
-    items, and clients omit zero values.
+    The caller compares a stored field with the same field in a new write. List indexes
+    are removed from the path, because the write might reorder list items. Zero values
+    are removed from the value, because clients omit them.
     """
     return _LIST_INDEX.sub("", field.path), _without_zero_values(field.value)
 

@@ -61,7 +61,11 @@ def check_proxy_defaults(fields: Plain) -> None:
 
 
 def check_passive_health_check(where: str, holder: Plain) -> None:
-    """Validate the ``PassiveHealthCheck`` of an upstream or an ingress service."""
+    """Validate the ``PassiveHealthCheck`` field of an upstream or an ingress service.
+
+    ``holder`` has the fields of the upstream or service, and ``where`` is its path for
+    error messages.
+    """
     settings: Plain = holder.get("PassiveHealthCheck") or {}
     where += "PassiveHealthCheck."
     _check_range(where, settings, "EnforcingConsecutive5xx", _PERCENT)
@@ -87,7 +91,11 @@ def check_retries(where: str, destination: Plain) -> None:
 
 
 def check_headers(where: str, holder: Plain) -> None:
-    """Validate the header modifications of a route, split or ingress service."""
+    """Validate the HTTP headers that a route, split or ingress service modifies.
+
+    ``holder`` has the fields of that object, and ``where`` is its path for error
+    messages.
+    """
     for field in HEADER_FIELDS:
         modifiers: Plain = holder.get(field) or {}
         for name in modifiers.get("Remove") or ():

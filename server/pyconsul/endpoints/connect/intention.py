@@ -161,7 +161,10 @@ def _can_read(authz: Authorizer, intention: Intention) -> bool:
 
 
 def check_namespace(side: str, namespace: str) -> None:
-    """Raise ``ConsulError`` for any namespace but the default or the wildcard."""
+    """Raise ``ConsulError`` unless an intention's namespace is the default or ``*``.
+
+    ``side`` is ``source`` or ``destination``, for the error message.
+    """
     if namespace not in ("", NAMESPACE, WILDCARD):
         raise ConsulError(
             f'Invalid {side} namespace "{namespace}": '

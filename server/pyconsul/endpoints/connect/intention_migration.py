@@ -139,8 +139,9 @@ class IntentionMigration:
         """Convert all legacy intentions to config entries.
 
         The config entries are written before the legacy records are deleted, so it is
-        safe to repeat the conversion. If ``writes`` is false, this method deletes the
-        legacy records without writing config entries.
+        safe to repeat the conversion. ``writes`` is false in a secondary datacenter,
+        which replicates the config entries from the primary. This method then only
+        deletes the legacy records.
         """
         self._migrating = True
         try:

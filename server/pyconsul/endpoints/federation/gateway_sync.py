@@ -84,9 +84,9 @@ class GatewaySync:
     def _published(self) -> list[CheckServiceNode]:
         """Return the mesh gateways in this datacenter's stored federation state.
 
-        The result is an empty list if no federation state is stored. A datacenter
-        without gateways therefore sees no difference and never writes a federation
-        state. This matters because servers before Consul 1.8 cannot apply such a write.
+        If no federation state is stored, the result is an empty list. In a datacenter
+        without gateways, that list equals the actual gateways, so the caller never
+        writes a federation state. Servers before Consul 1.8 could not apply that write.
         """
         table = self._server.state.table(FEDERATION_STATES)
         found: FederationState | None = table.get(self._server.options.datacenter).value

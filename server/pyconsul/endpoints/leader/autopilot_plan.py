@@ -48,7 +48,11 @@ class ServerView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def can_vote(self) -> bool:
-        """Whether the server can keep its vote or be promoted now."""
+        """Whether this server is eligible to be a Raft voter.
+
+        It must not be dead or a read replica. A server that is not yet a voter must
+        also have been healthy for the stabilization time.
+        """
         return not (self.dead or self.read_replica) and (self.voter or self.stable)
 
 
@@ -69,9 +73,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The changes of one autopilot pass, to be applied in the order of the fields.
+    """The changes to the Raft voters that one autopilot pass makes.
 
-    Only ``demote_dead`` and ``promote`` occur together in one plan.
+    The caller applies them in this order: ``demote_dead``, ``promote``, ``demote``, and
+    the leadership transfer to ``leader``. A plan has only one type of change, except
+    that it can both demote dead voters and promote servers.
     """
 
     demote_dead: tuple[str, ...] = ()
@@ -84,7 +90,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(servers: Sequence[ServerView], config: AutopilotConfig) -> Plan:
-    """Return the next changes to the voters, and the status of an upgrade."""
+    """Return the servers that autopilot should promote, demote or make leader next.
+
+    The returned ``Plan`` also has the status of the version upgrade migration.
+    """
     capable = [one for one in servers if not one.read_replica]
     newest = target_version(capable)
     old = frozenset(
@@ -108,7 +117,10 @@ def target_version(servers: Sequence[ServerView]) -> Version | None:
 
 
 def is_older(server: ServerView, version: Version | None) -> bool:
-    """Return whether the server has a version, and that version is lower."""
+    """Return whether the server runs a version lower than ``version``.
+
+    The result is false if either version is unknown.
+    """
     return bool(server.version and version and server.version < version)
 
 
@@ -123,9 +135,10 @@ def _select(
     old: frozenset[str],
     min_quorum: int,
 ) -> Selection:
-    """Choose the voters of a cluster without redundancy zones.
+    """Choose which servers should be Raft voters if there are no redundancy zones.
 
-    ``old`` holds the IDs of the servers that an upgrade to version ``newest`` replaces.
+    ``newest`` is the target version of an upgrade. ``old`` holds the IDs of the servers
+    that run an older version and are to be replaced.
     """
     usable = [one for one in servers if one.can_vote]
     new = [one for one in servers if one.version == newest]
@@ -159,9 +172,12 @@ def _select_by_zone(
     old: frozenset[str],
     min_quorum: int,
 ) -> Selection:
-    """Choose one voter per redundancy zone, and more if that gives too few voters.
+    """Choose which servers should be Raft voters: one per redundancy zone.
 
-    ``old`` holds the IDs of the servers that an upgrade to version ``newest`` replaces.
+    Additional voters are chosen if there would be fewer than ``min_quorum`` or
+    ``MIN_VOTERS``, or if a zone has no usable server. ``newest`` is the target version
+    of an upgrade. ``old`` holds the IDs of the servers that run an older version and
+    are to be replaced.
     """
     usable = [one for one in servers if one.can_vote]
     needed = max(len({_zone_key(one) for one in servers}), min_quorum, MIN_VOTERS)
@@ -199,7 +215,10 @@ def _select_by_zone(
 
 
 def _zone_key(server: ServerView) -> tuple[str, str]:
-    """Return a key for the server's zone; a server without a zone is its own zone."""
+    """Return a key that groups servers by redundancy zone.
+
+    Each server without a zone gets a unique key.
+    """
     return (server.zone, "") if server.zone else ("", server.id)
 
 
@@ -259,10 +278,11 @@ def _status(
 
 
 def missing_successors(servers: Sequence[ServerView]) -> Counter[str]:
-    """Count the outdated servers that lack a healthy replacement of the newest version.
+    """Count how many more servers of the newest version each redundancy zone needs.
 
-    Only read replicas and servers in redundancy zones are counted. The keys are zone
-    names, and the empty string for read replicas.
+    Every server of an older version needs one healthy replacement, unless it is dead.
+    The result maps zone names to counts. Read replicas are counted under the key
+    ``""``. Other servers without a zone are ignored.
     """
     target = target_version(servers)
     old, new = Counter[str](), Counter[str]()

@@ -82,10 +82,14 @@ def observe(
     *,
     is_new_leader: bool,
 ) -> ServerView:
-    """Return the planner's view of a server, whose node metadata is ``meta``.
+    """Collect the facts that autopilot needs to decide whether a server should vote.
 
-    A new leader does not know for how long a server has been healthy. It does not wait
-    for the stabilization time, so that a forming cluster gets its voters quickly.
+    ``member`` is the server's gossip member, and ``meta`` is its node metadata.
+
+    A server normally counts as stable after it has been healthy for the stabilization
+    time. That wait is skipped if ``is_new_leader`` is true, because a new leader does
+    not know how long a server has been healthy. A forming cluster therefore gets its
+    voters quickly.
     """
     zone_tag, version_tag = config.redundancy_zone_tag, config.upgrade_version_tag
     unchanged_ns = now_ns - health.stable_since
@@ -111,11 +115,11 @@ def observe(
 
 
 class Removals(msgspec.Struct, frozen=True, kw_only=True):
-    """The dead servers to remove in one cleanup pass.
+    """The dead servers that autopilot removes in one cleanup pass.
 
-    ``stale`` has the Raft peer IDs to remove, and ``failed`` the gossip members to
-    force-leave. ``skipped`` has an ``(id, reason)`` pair for each server that must
-    stay.
+    ``stale`` lists the IDs of the peers to remove from Raft. ``failed`` lists the
+    gossip members to force into the "left" state. ``skipped`` has an ``(id, reason)``
+    pair for each dead server that must stay.
     """
 
     stale: list[str]
@@ -175,20 +179,21 @@ def duplicate_of(configuration: Configuration, server: ServerMember) -> Peer | N
 
 
 def may_replace(configuration: Configuration, peer: Peer) -> bool:
-    """Return whether a Raft peer can be removed to make way for a server with its
-    address.
+    """Return whether ``peer`` can be removed from Raft so that it can be replaced.
 
-    A non-voter can always be removed. A voter can be removed only if the cluster has at
-    least three voters, so that the quorum is not endangered.
+    This is needed when a new server has the same address as ``peer``. A non-voter can
+    always be removed. A voter can be removed only if the cluster has at least three
+    voters, so that the quorum is not endangered.
     """
     return peer.suffrage != VOTER or (len(configuration.voters()) - 1) // 2 >= 1
 
 
 def is_foreign(configuration: Configuration, server: ServerMember, led_by: str) -> bool:
-    """Return whether a new server follows a leader outside this cluster.
+    """Return whether a joining server already belongs to another Raft cluster.
 
-    ``led_by`` is the server's ``Status.Leader`` reply. A new server that reports itself
-    as the leader has formed a separate cluster.
+    ``led_by`` is the leader address that the server reports, or ``""`` if it has no
+    leader. The result is true if that leader is the joining server itself or is not in
+    this cluster's ``configuration``.
     """
     ours = {peer.address for peer in configuration.servers} - {server.address}
     return led_by != "" and led_by not in ours

@@ -177,11 +177,12 @@ class MemberReconciler:
         )
 
     def _retire(self, node: Node) -> None:
-        """Set a node's ``serfHealth`` check to critical to release the node's name.
+        """Mark a replaced node as failed, so that a new node can take its name.
 
-        The catalog reserves a name for its node ID until that check is critical.
-        Without this step, a new member could never take the name of a member that was
-        replaced before gossip detected its failure.
+        The catalog reserves a name for the old node ID until the node's ``serfHealth``
+        check is critical. Gossip never reports that failure if the node was replaced
+        before the failure was detected. This method therefore sets the check to
+        critical.
         """
         if self._is_alive(node.id):
             return

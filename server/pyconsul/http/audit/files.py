@@ -33,11 +33,11 @@ class AuditFile(RotatingFile):
         self._prune()  # Every start creates a file.
 
     def append(self, data: bytes, start: int) -> int:
-        """Write as many whole lines of ``data``, from offset ``start``, as fit the
-        file.
+        """Append complete lines from ``data`` to the audit file, up to its size limit.
 
-        Return the offset of the first unwritten line. If ``OSError`` is raised, the
-        file contains none of the lines of this call.
+        Writing begins at the offset ``start`` in ``data``. Return the offset of the
+        first unwritten line. If ``OSError`` is raised, the file contains none of the
+        lines of this call.
         """
         self._rotate_if_due(data.index(b"\n", start) + 1 - start)
         before = os.fstat(self._fd)
@@ -77,7 +77,10 @@ class AuditStream:
             self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
 
     def append(self, data: bytes, start: int) -> int:
-        """Write some whole lines from offset ``start``, and return the next offset."""
+        """Write a batch of complete lines from ``data``, beginning at offset ``start``.
+
+        Return the offset of the first unwritten line.
+        """
         # A larger write to a pipe could be interleaved with the agent's own log.
         end = _end_of_lines(data, start, PIPE_BUF)
         _write_all(self._fd, memoryview(data)[start:end])
@@ -97,9 +100,10 @@ def open_output(settings: AuditSink) -> AuditFile | AuditStream:
 
 
 def _end_of_lines(data: bytes, start: int, space: int) -> int:
-    """Return the offset after the last whole line within ``space`` bytes of ``start``.
+    """Return the offset in ``data`` at which a batch of complete lines ends.
 
-    If not even one line fits, return the offset after the first line.
+    The batch begins at ``start`` and has as many lines as fit in ``space`` bytes. It
+    always has at least one line.
     """
     last = data.rfind(b"\n", start, start + max(space, 0))
     return (last if last >= 0 else data.index(b"\n", start)) + 1

@@ -1,8 +1,8 @@
 """The events of the audit log, in the format of Consul Enterprise.
 
-A request has a start event and a completion event. Most of their text is the same for
-identical requests, so a cached response keeps that text, and a cache hit only adds the
-time, the IDs and the client's address.
+Each HTTP request produces a start event and a completion event. Identical requests
+produce almost identical events, so the response cache stores the common JSON fields
+with the response. A cache hit adds only the time, the IDs and the client's address.
 """
 
 from __future__ import annotations
@@ -58,7 +58,11 @@ class AuditLog:
     def __init__(
         self, config: AuditConfig, app: HttpApp, is_recovery: Callable[[str], bool]
     ) -> None:
-        """Create the log. ``is_recovery`` recognizes the agent recovery token."""
+        """Create the audit log.
+
+        ``is_recovery`` is a function that returns whether a secret is the agent
+        recovery token.
+        """
         self.app = app
         self.sinks: list[Sink] = []
         self.enforced: list[Sink] = []
@@ -133,7 +137,10 @@ class AuditLog:
         return self._id_format % self._count
 
     def stages(self, request: Request) -> tuple[bool, bool]:
-        """Return whether the filters keep the start event and the completion event."""
+        """Return two booleans: whether to log the request's start and its completion.
+
+        The audit log's configured filters can exclude either event.
+        """
         has_start = has_end = True
         for one in self._config.filter:
             if one.matches(request.method, request.path):
@@ -142,7 +149,11 @@ class AuditLog:
         return has_start, has_end
 
     def describe(self, request: Request, token: str) -> bytes:
-        """Return the JSON fields that all events of identical requests share."""
+        """Return the JSON fields that describe a request in its audit events.
+
+        The fields cover the ACL token's identity, the HTTP method, the URL, the user
+        agent and the host. ``token`` is the request's secret ID, which is redacted.
+        """
         record = self.app.resolver.token_record(token)
         if record is not None:
             auth = _auth(record.accessor_id, record.description, record.create_time)
@@ -175,10 +186,12 @@ def _auth(accessor_id: str, description: str, create_time: int) -> bytes:
 
 
 class AuditedRequest:
-    """The audit events of one request.
+    """Writes the start and completion audit events of one HTTP request.
 
-    If a server must look up the request's token, the events wait for the result and
-    keep their original times. The request itself waits only under enforced delivery.
+    If the request's ACL token must be looked up on a server, the events are written
+    after the lookup, with their original timestamps. The request's handler normally
+    does not wait for them. If a sink's delivery guarantee is ``enforced``, the handler
+    runs only after the start event has been written.
     """
 
     __slots__ = (
@@ -270,7 +283,12 @@ class AuditedRequest:
             sink.add(line, self._is_admitted and sink.settings.is_enforced)
 
     def handle(self, request: Request) -> HandlerResult:
-        """Run the handler; under enforced delivery, write the start event first."""
+        """Run the request's HTTP handler and return its result.
+
+        If an audit sink's delivery guarantee is ``enforced``, first wait until the
+        start event is written. If that write fails, return status 503 without running
+        the handler.
+        """
         if not self.is_enforced:
             return self._log.app.handle(request)
 
@@ -284,7 +302,11 @@ class AuditedRequest:
         return then(then(self._resolved, self._written), run)
 
     def _written(self, _: None) -> bool | asyncio.Future[bool]:
-        """Return whether every enforced sink has written the start event."""
+        """Return whether the request's start event reached all mandatory audit sinks.
+
+        A sink is mandatory if its delivery guarantee is ``enforced``. The result is a
+        future, unless the failure is already known.
+        """
         if not self._is_admitted or any(one.is_failing for one in self._log.enforced):
             return False
         first, *others = (sink.written() for sink in self._log.enforced)

@@ -1,8 +1,9 @@
-"""Convert the parts of a request to text that contains no ACL secret.
+"""Remove ACL secrets from a request's URL and headers for the audit log.
 
-A secret ID looks like any other UUID, and a client agent cannot tell them apart. Where
-users confuse the two or paste free text, every UUID is therefore cut to its first eight
-digits. That still identifies the object, and it leaves 90 random bits of a secret.
+A secret ID looks like any other UUID, so a client agent cannot recognize it. Users
+might send one by mistake, for example in place of an accessor ID or in free text. In
+those parts of a request, every UUID is cut to its first eight digits. Eight digits
+still identify an object, and 90 random bits of a secret stay hidden.
 """
 
 from __future__ import annotations
@@ -43,11 +44,12 @@ _MIN_SECRET_CHARS = 8
 
 
 def endpoint(request: Request, secret: str, is_secret: Callable[[str], bool]) -> str:
-    """Return the request's path and query, percent-encoded and without secrets.
+    """Return the request's path and query for the audit log, with secrets removed.
 
-    ``secret`` is the request's own token. It must be empty unless the token is valid,
-    because a client could otherwise hide any text. ``is_secret`` returns whether this
-    agent knows a UUID as a secret ID.
+    The result is percent-encoded. Every occurrence of ``secret``, the request's ACL
+    token, is hidden. Pass ``""`` if the token is invalid, because a client could
+    otherwise hide any text by sending it as its token. ``is_secret`` is a function that
+    returns whether a UUID is a known secret ID.
     """
     path, route = request.path, request.route
     if PATH_MAX.is_below(len(path)):
@@ -67,7 +69,11 @@ def _header(value: bytes, secret: str) -> str:
 
 
 def header(request: Request, name: bytes, secret: str) -> str:
-    """Return a request header's value without secrets."""
+    """Return the value of the request header ``name`` for the audit log.
+
+    ``secret``, the request's ACL token, is hidden in the value, and UUIDs are
+    shortened.
+    """
     return _header(request.headers.get(name, b"")[: VALUE_MAX + 1], secret)
 
 
@@ -93,7 +99,10 @@ def _query(query: Query, secret: str, is_secret: Callable[[str], bool]) -> str:
 
 @lru_cache(maxsize=1024)
 def _parameter(name: str, secret: str) -> tuple[str, bool]:
-    """Return a parameter's name for the log, and whether to hide its value."""
+    """Return a query parameter's name for the audit log, and whether to hide its value.
+
+    ``secret`` is the request's ACL token, which is hidden if it occurs in the name.
+    """
     return _encode(_redact(_cut(name), secret)), bool(_SECRET_NAME.search(name))
 
 

@@ -36,7 +36,10 @@ class Output(Protocol):
     """A destination whose methods can block."""
 
     def append(self, data: bytes, start: int) -> int:
-        """Write some whole lines from offset ``start``, and return the next offset."""
+        """Write a batch of complete lines from ``data``, beginning at offset ``start``.
+
+        Return the offset of the first unwritten line.
+        """
         ...
 
     def close(self) -> None:
@@ -72,11 +75,14 @@ class Sink:
 
     @property
     def is_available(self) -> bool:
-        """Whether a new event can be expected to be written soon."""
+        """Whether the sink's writes succeed and its queue has space for more events."""
         return not self.is_failing and self.queued_bytes < QUEUE_BYTES
 
     def add(self, lines: bytes, is_required: bool = False) -> None:
-        """Queue whole lines. If the queue is full, drop them unless ``is_required``."""
+        """Queue complete lines for writing to the audit log.
+
+        If the queue is full, the lines are dropped, unless ``is_required`` is true.
+        """
         if self.queued_bytes >= QUEUE_BYTES and not is_required:
             self._drop(lines)
             return
@@ -86,7 +92,10 @@ class Sink:
             self._schedule()
 
     def written(self) -> asyncio.Future[bool]:
-        """Return a future of whether all events that are queued now were written."""
+        """Return a future that completes after the currently queued events are written.
+
+        Its result is ``True`` if the write succeeded, and ``False`` if it failed.
+        """
         done = EagerFuture(loop=self._loop)
         if self._queue:
             self._waiters.append(done)
@@ -133,7 +142,10 @@ class Sink:
         self._batches.put(batch)
 
     def _write_batches(self, output: Output) -> None:
-        """Write the batches in the sink's thread."""
+        """Write each queued batch of audit events to ``output`` until the sink closes.
+
+        This method runs in the sink's own thread.
+        """
         while (batch := self._batches.get()) is not None:
             data, offset, error = b"".join(batch), 0, ""
             try:
@@ -183,7 +195,11 @@ class Sink:
 
 
 def _wake(waiters: list[asyncio.Future[bool]], is_written: bool) -> SlicedWork[None]:
-    """Wake the waiters in time slices, because each one runs a request's handler."""
+    """Set the result of each future in ``waiters`` to ``is_written``.
+
+    This generator yields after each future, because completing one runs the handler of
+    an HTTP request that waited for its audit event to be written.
+    """
     for waiter in waiters:
         succeed(waiter, is_written)
         yield

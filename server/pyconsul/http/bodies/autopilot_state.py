@@ -82,7 +82,10 @@ def _upgrade_view(state: AutopilotState) -> dict[str, Any]:
 
 
 def _by_version(servers: Iterable[ServerHealth]) -> dict[str, list[str]]:
-    """Group server IDs under keys such as ``TargetVersionVoters``."""
+    """Group server IDs by whether they run the upgrade's target version, and by role.
+
+    The keys are names such as ``TargetVersionVoters`` and ``OtherVersionNonVoters``.
+    """
     groups: dict[str, list[str]] = {}
     for server in servers:
         version = "Target" if server.is_target_version else "Other"

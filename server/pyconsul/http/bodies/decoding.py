@@ -222,7 +222,7 @@ class Named:
 
 
 def type_of(kind: Kind) -> str:
-    """Return the Go type name that errors use for a validator."""
+    """Return the Go type name that errors show for the JSON validator ``kind``."""
     if isinstance(kind, Named | ListOf | MapOf | Shape):
         return kind.go_type
     return _PLAIN.get(kind, "struct")
@@ -288,7 +288,10 @@ def map_of(kind: Kind, zero: Any = "") -> Kind:
 
 
 def unsupported(name: str, feature: str) -> Kind:
-    """Return a validator that accepts only zero values for the field ``name``."""
+    """Return a validator that rejects any non-empty value of the JSON field ``name``.
+
+    ``feature`` names the unsupported feature in the error message.
+    """
 
     def validate(value: Any, where: str) -> Any:
         if value:
@@ -317,13 +320,13 @@ class Shape:
     The constructor takes these arguments:
 
     - ``fields`` maps each field's canonical name to the validator for its value.
-    - ``aliases`` maps other accepted spellings of a name to the canonical name.
+    - ``aliases`` maps alternative field names to canonical names.
     - ``ignore_unknown`` skips unknown fields instead of rejecting them.
     - ``nulls`` maps field names to the values that replace a JSON ``null``. It is for
       fields whose default is not the zero value.
     - ``go_type`` is the Go type name that error messages show for the object.
-    - ``opaque`` makes an error in one of the object's fields name the field that
-      contains the whole object instead.
+    - ``opaque`` shortens error messages. They then name only the object, such as
+      ``Check``, and not the invalid field inside it.
     """
 
     def __init__(
@@ -356,8 +359,8 @@ class Shape:
     def __call__(self, value: Any, where: str) -> dict[str, Any]:
         """Validate a JSON object and return a dict of its fields.
 
-        The keys use the schema's spelling of each field name. ``where`` is the name to
-        show for the object in error messages.
+        The keys are the canonical field names, even if the input used an alias or a
+        different case. ``where`` is the name to show for the object in error messages.
         """
         if not isinstance(value, dict):
             _raise_type_error(value, where, self.go_type)

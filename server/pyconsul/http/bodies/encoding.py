@@ -162,7 +162,10 @@ def entry_json(entry: DirEntry) -> bytes:
 
 
 def newer_view(record: msgspec.Struct, prefix: str = "") -> dict[str, Any]:
-    """Return those of a record's fields that are newer than Consul 1.10 and are set."""
+    """Return a dict of the record's non-empty fields that Consul 1.10 does not have.
+
+    Each key is the field's API name, preceded by ``prefix``.
+    """
     view: dict[str, Any] = {}
     for field in newer_fields(type(record)):
         if value := getattr(record, field.attribute):

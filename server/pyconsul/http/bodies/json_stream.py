@@ -235,9 +235,12 @@ def object_stream(
 def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Yield the chunks of a JSON document with indentation added.
 
-    No input chunk may end inside a JSON string. msgspec is much faster than a loop over
-    the tokens, but it indents only whole documents. The input is therefore cut after
-    commas, and each part is completed with placeholders that are then removed again.
+    No input chunk may end inside a JSON string.
+
+    msgspec indents much faster than Python code, but accepts only complete documents.
+    This function therefore splits the input after commas. It turns each part into a
+    valid document by adding brackets and dummy values, indents it, and removes the
+    additions.
     """
     part = brackets = b""
     for piece in pieces:
@@ -256,14 +259,21 @@ def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _indent_after(brackets: bytes, rest: bytes) -> bytes:
-    """Indent the rest of a document, which follows a comma inside ``brackets``."""
+    """Indent ``rest``, the end of a JSON document that was split after a comma.
+
+    ``brackets`` holds the brackets that are still open at the split, such as ``[{``.
+    They determine the indentation level.
+    """
     if not brackets:
         return indented(rest)
     return indented(brackets.replace(b"{", b'{"":') + b"0," + rest).partition(b",")[2]
 
 
 def _open_brackets(text: bytes) -> bytes:
-    """Return the brackets that the start of a JSON document leaves open."""
+    """Return the unclosed brackets in ``text``, the beginning of a JSON document.
+
+    For example, ``[{"a":[1],`` gives ``[{``.
+    """
     unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
     brackets = b"".join(unescaped.split(b'"')[::2]).translate(None, _NOT_BRACKETS)
     while (fewer := brackets.replace(b"{}", b"").replace(b"[]", b"")) != brackets:

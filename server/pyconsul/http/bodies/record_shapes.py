@@ -38,11 +38,12 @@ def shape_of(
     snake_case: bool = True,
     **options: Any,
 ) -> Shape:
-    """Return the schema of a JSON object that has the fields of ``struct``.
+    """Return a validator for a JSON object that has the fields of ``struct``.
 
-    ``without`` lists wire names to leave out. If ``snake_case`` is false, the schema
-    does not accept a field's snake_case attribute name as an alias. ``options`` are
-    passed to ``Shape``.
+    ``nested`` maps the types of nested structs to custom validators. ``without`` lists
+    the JSON field names to leave out. If ``snake_case`` is false, the validator does
+    not accept snake_case aliases of the field names. ``options`` are passed to
+    ``Shape``.
     """
     fields: dict[str, Kind] = {}
     aliases: dict[str, str] = {}

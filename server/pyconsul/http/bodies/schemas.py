@@ -1,6 +1,6 @@
 """Schemas of the catalog request bodies that describe nodes, services and checks.
 
-The agent endpoints, which accept more spellings, reuse these schemas.
+The agent endpoints reuse these schemas, and also accept alternative field names.
 """
 
 from __future__ import annotations

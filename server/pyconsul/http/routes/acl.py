@@ -710,7 +710,10 @@ def read_template(request: Request) -> HandlerResult:
 
 
 def preview_template(request: Request) -> HandlerResult:
-    """Return the policy that a template gives for the variables in the body."""
+    """Render a built-in ACL policy template and return the resulting policy.
+
+    The request body has the template's variables.
+    """
 
     def respond() -> Response:
         name = request.argument

@@ -98,7 +98,10 @@ def read_one(
 def with_acl_access(
     request: Request, level: Level, respond: Callable[[], HandlerResult]
 ) -> HandlerResult:
-    """Call ``respond`` if the request's token has ``acl`` permission at ``level``."""
+    """Check that the request's token may read or write ACLs, then call ``respond``.
+
+    ``level`` selects whether ``acl:read`` or ``acl:write`` is required.
+    """
     resolver, token = request.app.resolver, token_of(request)
 
     def on_resolved(_: object) -> HandlerResult:

@@ -73,7 +73,7 @@ def check_rules(request: Request) -> HandlerResult:
 
 
 def intention_advice(request: Request) -> HandlerResult:
-    """Return the intentions that would allow the known connections and no others."""
+    """Return proposed intentions that allow only the known service connections."""
     return _call(request, "Intention.Advice")
 
 

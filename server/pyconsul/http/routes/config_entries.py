@@ -360,12 +360,13 @@ def read_fields(
 
 
 def _is_unset(field: Field, value: Any) -> bool:
-    """Return whether a JSON value leaves a field unset.
+    """Return whether a JSON value in a config entry counts as an omitted field.
 
-    ``null`` always does. For a field that was added after Consul 1.10, so does a zero
-    value, with two exceptions if the field is nullable: an empty struct is stored so
-    that Terraform reads back what it wrote, and 0 is stored because it is a meaningful
-    limit.
+    ``null`` always counts as omitted. A zero value, such as ``""``, counts as omitted
+    only for fields that were added after Consul 1.10.
+
+    Nullable fields keep two zero values. They keep ``{}``, so that Terraform reads back
+    what it wrote. They keep 0, because it is a meaningful limit.
     """
     if value is None or not field.optional or value:
         return value is None

@@ -185,12 +185,11 @@ def datacenters(request: Request) -> HandlerResult:
 
 
 def round_trip(request: Request) -> HandlerResult:
-    """Return the round-trip time between the two servers named by ``?from`` and
-    ``?to``.
+    """Return the round-trip time between the servers ``?from`` and ``?to``.
 
-    Each name has the form ``NODE.DATACENTER``. The time comes from the pings that
-    pyconsul servers record. Consul servers record none, but it is enough if one of the
-    two servers does. This endpoint is a pyconsul extension.
+    Each name has the form ``NODE.DATACENTER``. At least one of the two servers must run
+    pyconsul, because Consul servers do not record their ping times. This endpoint is a
+    pyconsul extension.
     """
     return asyncio.get_running_loop().create_task(_round_trip(request))
 

@@ -113,10 +113,10 @@ def keyring(request: Request) -> HandlerResult:
 
 
 def _is_remote_unreachable(response: KeyringResponse, own: str) -> bool:
-    """Return whether a gossip pool's keyring response failed only because a remote
-    datacenter is unreachable.
+    """Return whether a keyring operation failed only due to an unreachable datacenter.
 
-    ``own`` is the name of the local datacenter.
+    ``response`` is the result for one gossip pool. ``own`` is the name of the local
+    datacenter.
     """
     if response.wan:
         return bool(response.keys) and not response.messages

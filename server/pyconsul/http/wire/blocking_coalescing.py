@@ -102,14 +102,17 @@ class CoalescedBlockingRead:
 
     @property
     def is_vacant(self) -> bool:
-        """Whether no request is currently running to produce the subscribers' shared
-        response.
+        """Whether the shared blocking query is not running at the moment.
+
+        This is the case after the query has ended and before a waiting request restarts
+        it.
         """
         return self.request is None
 
     def take(self, request: Request) -> None:
-        """Make ``request`` the running blocking query whose response the subscribers
-        will share.
+        """Record that ``request`` now runs the shared blocking query.
+
+        The identical requests that are waiting will receive its response.
         """
         self.request = request
         self._wait_s = self._wait_s or request.coalesce_s
@@ -158,11 +161,10 @@ class CoalescedBlockingRead:
             run_sliced(self._broadcast(request, answer))
 
     def lost(self) -> None:
-        """Handle the loss of the running blocking query by starting a replacement.
+        """Restart a shared blocking query that timed out or lost its client.
 
-        The query is lost when it times out or its client disconnects. Of the identical
-        requests that wait for its response, the oldest then runs on behalf of the
-        others.
+        Identical requests might still be waiting for the query's response. The oldest
+        of them runs the query again, and the others wait for its response.
         """
         self.request = None
         if self.subscribers:

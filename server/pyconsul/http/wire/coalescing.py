@@ -81,8 +81,9 @@ class CoalescedRead:
             subscriber.on_response(request, answer)
 
     def lost(self) -> None:
-        """Restart the read for all waiting requests, because the client that ran it has
-        disconnected.
+        """Restart a shared read after the client that started it has disconnected.
+
+        The identical requests that are still waiting receive the new response.
         """
         self._flights.remove(self)
         subscribers = [*self.now, *self.next]

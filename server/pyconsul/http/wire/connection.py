@@ -152,8 +152,9 @@ class ServerContext(Protocol):
         ...
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return the metrics counter for requests like ``request``, or ``None`` if
-        there is none.
+        """Return the metrics counter for cache hits on requests like ``request``.
+
+        Return ``None`` if there is no counter.
         """
         ...
 
@@ -297,7 +298,11 @@ class Connection(asyncio.Protocol):
         self.parser = None
 
     def eof_received(self) -> bool:
-        """Keep a half-closed connection open if overload has delayed its request."""
+        """Handle the end of the client's data; return whether to stay connected.
+
+        The connection stays open only if a request is still queued because the agent is
+        overloaded, so that the client can receive the response.
+        """
         self._half_closed = True
         self._final |= self._delayed
         return self._delayed
@@ -359,7 +364,12 @@ class Connection(asyncio.Protocol):
         self._feed(data, idle)
 
     def _feed_unparsed(self, is_admitted: bool = False) -> None:
-        """Parse a large read in pieces, because it can hold thousands of requests."""
+        """Parse the buffered input from the client in small pieces.
+
+        One socket read can hold thousands of requests, so parsing pauses when the event
+        loop iteration's time budget is spent. ``is_admitted`` is true when parsing
+        resumes after a pause. The first piece is then parsed regardless of the budget.
+        """
         data, self._unparsed = self._unparsed, b""
         for at in range(0, len(data), _PARSE_BYTES):
             if self._close_after or self._final:
@@ -751,12 +761,13 @@ class Connection(asyncio.Protocol):
     # --- responses
 
     def _pump(self, is_admitted: bool = False) -> None:
-        """Run the connection's queued requests in order, stopping at one that has to
-        wait.
+        """Run the connection's queued requests in order, until one has to wait.
 
         This method also pauses reading from the socket while too many requests are
         queued or an ACL check is pending, and resumes reading afterwards.
-        ``is_admitted`` is true if the first request has waited in the request queue.
+
+        When the agent is overloaded, requests are delayed. ``is_admitted`` is true if
+        the first request has already been delayed and must run now.
         """
         backlog = self._backlog
         while backlog and self._pending_response is None and self._stream is None:
@@ -791,9 +802,10 @@ class Connection(asyncio.Protocol):
             self._server.loop.call_later(LINGER_SECONDS, self._close_unless_delayed)
 
     def _close_unless_delayed(self) -> None:
-        """End the blocking query of a client that has probably disconnected.
+        """Close a connection whose client has stopped sending and is probably gone.
 
-        The connection is closed, unless its request is still delayed by overload.
+        This ends any blocking query of that client. The connection stays open if a
+        request is still queued because the agent is overloaded.
         """
         if not self._delayed:
             self._transport.close()

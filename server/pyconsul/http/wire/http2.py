@@ -564,7 +564,7 @@ class Exchange:
 
 
 class AlpnSelector(asyncio.Protocol):
-    """Hands a TLS connection to the protocol that ALPN has selected."""
+    """Chooses HTTP/2 or HTTP/1.1 for a new TLS connection, as negotiated with ALPN."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server

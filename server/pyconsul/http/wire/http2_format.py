@@ -28,7 +28,7 @@ class HeadEncoder(dict[bytes, bytes]):
     """Encodes HTTP/1.1 response heads with HPACK, and caches each line's encoding."""
 
     def encode(self, head: bytes) -> bytes:
-        """Return the header block for a status line and its header lines."""
+        """Convert an HTTP/1.1 status line and headers to an HTTP/2 header block."""
         return b"".join(map(self.__getitem__, head.split(b"\r\n")))
 
     def __missing__(self, line: bytes) -> bytes:

@@ -235,8 +235,9 @@ class HttpServer:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return the metrics counter for requests like ``request``, or ``None`` if
-        there is none.
+        """Return the metrics counter for cache hits on requests like ``request``.
+
+        Return ``None`` if there is no counter.
         """
         return None if self.measure is None else self.measure.tally(request)
 

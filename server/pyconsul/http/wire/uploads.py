@@ -25,9 +25,10 @@ def close_upload(request: Request) -> None:
 
 
 def close_upload_after(request: Request, result: HandlerResult) -> None:
-    """Close the request's upload once the handler's ``result`` is ready.
+    """Close the request's temporary body file once the handler's ``result`` is ready.
 
-    The upload must stay open until then, because the handler might start late.
+    If ``result`` is a future, the handler might not have read the file yet, so the file
+    stays open until the future completes.
     """
     if isinstance(result, Response):
         close_upload(request)

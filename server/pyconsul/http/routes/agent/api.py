@@ -366,9 +366,8 @@ def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
     """Raise ``PermissionDeniedError`` for a write unless ``allowed`` is true.
 
     As in Consul, the error message names the missing permission, such as
-    ``service:write on web``. The resource comes from the most recent check that the
-    authorizer ``authz`` denied. A non-empty ``name`` replaces the service or node name
-    in the message.
+    ``service:write on web``. That permission is the last one that the authorizer
+    ``authz`` denied. If ``name`` is given, the message shows it in place of ``web``.
     """
     if not allowed:
         denied = authz.last_denied

@@ -28,10 +28,12 @@ _FILTERS = tuple((f"{one}_prefix:read?", "") for one in ("agent", "node", "servi
 def visible_reports(
     reports: Mapping[str, AgentReport], authz: Authorizer
 ) -> dict[str, AgentReport]:
-    """Return the reports of the agents that the token can read.
+    """Filter the agents' diagnostic reports by the token's ACL permissions.
 
-    Members and service and check fingerprints that the token cannot read are removed
-    from each report.
+    An agent's report is included only if the token has ``agent:read`` for it. A
+    report's list of suspected members keeps only the members that the token can read.
+    Its hashes of services and checks are removed unless the token can read the node and
+    all services.
     """
     # Fingerprints would let a caller confirm guesses of IDs that it cannot read.
     sees_ids = authz.decide_prefix("service", "").level >= Level.READ

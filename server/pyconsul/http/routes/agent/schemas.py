@@ -26,7 +26,12 @@ _NESTED = {
 
 
 def _service(sidecar: Shape, *, opaque: bool, opaque_connect: bool) -> Shape:
-    """Return the schema of a service whose sidecar has the schema ``sidecar``."""
+    """Return the validator for a service definition in a request body.
+
+    ``sidecar`` validates the nested sidecar service. If ``opaque`` is true, error
+    messages name only the service object, not the invalid field inside it.
+    ``opaque_connect`` does the same for the ``Connect`` object.
+    """
     connect = shape_of(
         ConnectDefinition, {ServiceDefinition: sidecar}, opaque=opaque_connect
     )

@@ -85,9 +85,9 @@ response is the encoded fragments joined by commas.
 
 
 def _parts(info: NodeInfo) -> list[_Part]:
-    """Split a node, its services and its checks into pieces of one JSON document.
+    """Return the JSON fragments that describe a node with its services and checks.
 
-    The pieces are encoded incrementally, because a node can have many services.
+    The caller encodes a few fragments at a time, because a node can have many services.
     """
     view = {
         "ID": info.id,
