@@ -30,7 +30,9 @@ class Flag(enum.Flag):
     the leader unless it is a stale read.
     """
     PRIMARY = enum.auto()
-    """The primary datacenter handles the call, whichever datacenter it specifies."""
+    """The primary datacenter handles the call, even if the request names another
+    datacenter.
+    """
     IDEMPOTENT = enum.auto()
     """The write is retried when its outcome is unknown."""
     NON_BLOCKING = enum.auto()
@@ -40,14 +42,14 @@ class Flag(enum.Flag):
     LAZY = enum.auto()
     """The read's handler can return a `LazyValue`, which is computed incrementally.
 
-    The flag is needed only if the stored data, and not just the request's arguments,
-    decides whether the result is a `LazyValue`.
+    If the request's arguments alone determine whether the handler returns a
+    `LazyValue`, the method does not need this flag.
     """
     IGNORES_TOKEN = enum.auto()
     """The request's token is ignored, even if it is expired or unknown."""
     READS_TOKEN = enum.auto()
-    """The write's handler receives the request's token. Other writes have it removed,
-    so that it cannot enter the Raft log.
+    """The write's handler receives the request's token. Without this flag, the
+    server removes the token from a write so that the token cannot enter the Raft log.
     """
     NO_CLIENT_CERT = enum.auto()
     """An agent can call the method before it has a TLS client certificate."""
