@@ -25,9 +25,10 @@ Write a config entry with `pyconsul config write` or
 [`PUT /v1/config`](http-api/config.md). Field names ignore case and underscores, so
 `connect_timeout` is the same as `ConnectTimeout`. A duration is a string such as `5s`.
 
-A dagger (†) marks a field that is newer than Consul 1.10, together with its members.
-[Config entry rules](config-entries.md) explains what that means in a cluster with older
-servers, and what happens to unsupported fields.
+A dagger (†) marks a field that Consul added after version 1.10. The mark also applies
+to the fields nested in it. [Config entry rules](config-entries.md) explains how a
+cluster with older servers treats the marked fields, and what happens to unsupported
+fields.
 """
 HELP = """
 Describe a field in the string that follows its constant in config_entry_kinds.py, in a

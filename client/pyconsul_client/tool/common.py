@@ -259,7 +259,8 @@ class Common(Block, group="General Options"):
     wait = field(
         read_wait,
         "0s",
-        "Time to wait for changes to settle, as the durations MIN or MIN:MAX.",
+        "Delay after a change, as MIN or MIN:MAX. The tool waits until the data has "
+        "been unchanged for MIN, but no longer than MAX.",
     )
 
 

@@ -141,7 +141,9 @@ class VaultSettings(Block):
     address = field(text, "", "URL of Vault, with its scheme.", flag="vault-addr")
     enabled = field(boolean, True, "If false, reading a secret is an error.", flag="")
     token = field(
-        text, "", "Vault token; a token file keeps it out of the process list."
+        text,
+        "",
+        "Vault token. Use -vault-agent-token-file to keep it out of the process list.",
     )
     vault_agent_token_file = field(
         text,

@@ -202,9 +202,11 @@ _TLS = obj(
                 "", no_effect("the gRPC listeners make no outgoing connections")
             ),
             "use_auto_cert": B(
-                "Makes `ports.grpc` require TLS with the certificate issued by the "
-                "servers, if HTTPS is enabled and `ports.grpc_tls` is not set. TLS "
-                "connections always get that certificate if `cert_file` is not set.",
+                "Makes `ports.grpc` require TLS with the agent's auto-encrypt or "
+                "auto-config certificate. The key applies only if HTTPS is enabled "
+                "and `ports.grpc_tls` is not set. If `cert_file` is not set, the "
+                "agent presents that certificate on TLS connections even without "
+                "this key.",
                 default="false",
             ),
         },
@@ -354,13 +356,13 @@ SCHEMA = obj(
             default="30s",
         ),
         policy_ttl=S(
-            "If this duration is shorter than `token_ttl`, client agents cache a "
-            "token's permissions for this duration instead.",
+            "An additional limit on how long client agents cache a token's "
+            "permissions. It has an effect only if it is shorter than `token_ttl`.",
             default="`token_ttl`",
         ),
         role_ttl=S(
-            "If this duration is shorter than `token_ttl`, client agents cache a "
-            "token's permissions for this duration instead.",
+            "An additional limit on how long client agents cache a token's "
+            "permissions. It has an effect only if it is shorter than `token_ttl`.",
             default="`token_ttl`",
         ),
         disabled_ttl=S("", no_effect("Consul no longer uses it")),
@@ -371,14 +373,17 @@ SCHEMA = obj(
                 "Set it on every agent."
             ),
             max_names=I(
-                "Names that the agent records before it folds or discards them. "
-                "100,000 names take up to 25 MiB.",
+                "Maximum number of resource names, such as KV keys, that the agent "
+                "records for least-privilege advice. At the limit, the agent merges "
+                "names into prefixes or discards new names. 100,000 names take up to "
+                "25 MiB.",
                 default="100000",
             ),
             shadow=S(
-                "Name of a policy against which servers test each new use, to log "
-                "those that it would not allow. `${accessor}` stands for the token's "
-                "accessor ID."
+                "Name of a policy to try out without enforcing it. Servers test each "
+                "newly recorded permission of a token against the policy, and log "
+                "the requests that it would deny. In the name, `${accessor}` stands "
+                "for the token's accessor ID."
             ),
         ),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
@@ -409,8 +414,9 @@ SCHEMA = obj(
             default=S("Token used for requests that do not provide one."),
             agent=S("Token used for the agent's own requests to the servers."),
             config_file_service_registration=S(
-                "Token used to register services and checks from configuration files "
-                "that set no token. Falls back to the `default` token."
+                "Token used to register the services and checks in configuration "
+                "files, unless their definition sets its own token. Falls back to "
+                "the `default` token."
             ),
             dns=S("Token used for DNS queries. Falls back to the `default` token."),
             managed_service_provider=ListOf(obj(accessor_id=S, secret_id=S))(
@@ -492,8 +498,8 @@ SCHEMA = obj(
             "replaced."
         ),
         disable_upgrade_migration=B(
-            "Promotes new servers regardless of their version, and never demotes "
-            "older servers."
+            "Turns off upgrade migration. Autopilot then promotes new servers to "
+            "voters regardless of their version, and never demotes older servers."
         ),
         last_contact_threshold=DURATION(
             "Maximum time without contact with the leader before a server is "
@@ -515,8 +521,8 @@ SCHEMA = obj(
             "How long a new server must be healthy before it becomes a voter."
         ),
         upgrade_version_tag=S(
-            "The `node_meta` key whose value upgrade migration compares instead of "
-            "pyconsul's version."
+            "The `node_meta` key that holds a server's version for upgrade "
+            "migration. Autopilot uses that version instead of pyconsul's version."
         ),
     ),
     bind_addr=S("IP address that gossip and server RPC bind to."),
@@ -570,8 +576,8 @@ SCHEMA = obj(
     connect=obj(
         enabled=B(
             "Enables the service mesh CA, which issues certificates for services and "
-            "agents. The default takes effect when no server of the datacenter runs "
-            "Consul 1.10 or earlier, or pyconsul 0.1.",
+            "agents. If you do not set the key, no CA is created while any server in "
+            "the datacenter runs pyconsul 0.1 or a Consul version up to 1.10.",
             default="true",
         ),
         ca_provider=S(
@@ -645,7 +651,8 @@ SCHEMA = obj(
         ),
         max_stale=DURATION(
             "Maximum time by which a server's result for a DNS query can lag behind "
-            "the leader. The agent reads an older result again from the leader."
+            "the leader. If a result lags by more than this time, the agent repeats "
+            "the query on the leader."
         ),
         node_ttl=DURATION("TTL of the records for node lookups."),
         only_passing=B(
@@ -804,9 +811,9 @@ SCHEMA = obj(
             "How long a server keeps serving requests after it leaves the cluster."
         ),
         raft_multiplier=I(
-            "Scales the Raft election timers, from 1 to 10. A larger value keeps "
-            "leadership stable on slow machines but delays the replacement of a "
-            "failed leader."
+            "Multiplier from 1 to 10 for the Raft election timers. A larger value "
+            "keeps leadership stable on slow machines but delays the replacement of "
+            "a failed leader."
         ),
         raft_realtime_priority=B(
             "Runs the thread that writes the Raft log with real-time priority, if the "
@@ -975,8 +982,8 @@ SCHEMA = obj(
         "", no_effect("deprecated; the TLS library chooses the order")
     ),
     translate_wan_addrs=B(
-        "Returns the `wan` tagged address of a node or service instead of its local "
-        "address when a query is for another datacenter."
+        "In queries for another datacenter, returns the `wan` tagged address of each "
+        "node or service instead of its local address."
     ),
     ui=B("Legacy name of `ui_config.enabled`."),
     ui_config=_UI,
@@ -988,8 +995,9 @@ SCHEMA = obj(
         user=S("User that owns the HTTP Unix sockets, as a name or UID."),
     ),
     use_streaming_backend=B(
-        "Lets a client agent subscribe to services, and answer blocking, cached and "
-        "stale health queries and DNS from its own copy."
+        "Lets a client agent keep a local copy of a service's instances, which the "
+        "servers update by streaming. The agent uses the copy for DNS queries and "
+        "for blocking, cached and stale health queries."
     ),
     verify_incoming=_VERIFY_INCOMING,
     verify_incoming_https=_VERIFY_HTTPS,

@@ -219,10 +219,11 @@ Shared parameters: consistency
     [consistency mode](getting-started/concepts.md#consistency-modes).
 ?consistent: Selects the consistent mode. It cannot be combined with `stale` or
     `cached`.
-?leader: Selects the default mode, even if `discovery_max_stale` is set.
-?max_stale: Selects the stale mode. Catalog, health and prepared query reads are
-    repeated on the leader if the server's last contact with the leader is older than
-    this duration.
+?leader: Selects the default consistency mode, in which the leader serves the read, even
+    if `discovery_max_stale` is set.
+?max_stale: Selects the stale mode. If the responding server has had no contact with the
+    leader for this duration, the read is repeated on the leader. The limit applies to
+    catalog, health and prepared query reads.
 
 Shared parameters: cached
 ?cached: Serves the response from the

@@ -128,9 +128,10 @@ _TLS_VERSIONS = _newer(
 """
 TLSMinVersion: `TLS_AUTO` (Envoy's default), `TLSv1_0`, `TLSv1_1`, `TLSv1_2` or
     `TLSv1_3`.
-TLSMaxVersion: The highest version, with the same values as `TLSMinVersion`.
-CipherSuites: IANA names, such as `TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384`. They apply
-    up to TLS 1.2. Leaf certificates have ECDSA keys, so include an ECDSA suite.
+TLSMaxVersion: The maximum TLS version. It accepts the same values as `TLSMinVersion`.
+CipherSuites: The allowed cipher suites, by IANA name, such as
+    `TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384`. The list applies only to TLS 1.2 and
+    earlier. Leaf certificates have ECDSA keys, so include an ECDSA suite.
 """
 _MODIFIERS = (
     Field("Add", "str", "map"),
@@ -144,7 +145,8 @@ _HEADER_MODIFIERS = _newer(
 RequestHeaders: [Header modifications](reference/config-entries.md#header-modification)
     for HTTP requests.
 ResponseHeaders: Header modifications for HTTP responses.
-Add: Headers to add. A header keeps its existing values.
+Add: Headers to add. If a header already exists, the new value is added to its existing
+    values.
 Set: Headers to set. The value replaces a header's existing values.
 Remove: The names of headers to remove.
 """
@@ -160,14 +162,17 @@ _PASSIVE_HEALTH_CHECK = _struct(
 )
 """
 PassiveHealthCheck: Outlier detection, which ejects an instance that keeps failing.
-Interval: The time between checks for instances that can return. The default is 10 s.
-MaxFailures: The consecutive failures that cause an ejection. The default is 5.
-EnforcingConsecutive5xx: The probability in percent that the ejection happens. The
-    default is 100, and 0 turns it off.
-MaxEjectionPercent: The largest share of instances that can be ejected. The default is
-    10.
-BaseEjectionTime: The duration of the first ejection. Repeated ejections last longer.
-    The default is 30 s.
+Interval: How often Envoy checks whether ejected instances can receive traffic again.
+    The default is 10 s.
+MaxFailures: The number of consecutive failures after which an instance is ejected. The
+    default is 5.
+EnforcingConsecutive5xx: The probability, in percent, that an instance is ejected when
+    it reaches `MaxFailures`. The default is 100. With 0, these failures never eject an
+    instance.
+MaxEjectionPercent: The maximum percentage of instances that can be ejected. The default
+    is 10.
+BaseEjectionTime: How long a failing instance is ejected from load balancing the first
+    time. Repeated ejections last longer. The default is 30 s.
 """
 _META = Field("Meta", "str", "map")
 _HEAD = (Field("Kind", "str", omit=False), Field("Name", "str", omit=False))
@@ -224,7 +229,8 @@ Paths.ListenerPort: The port on which the sidecar serves the path.
 Paths.Path: The exact path, such as `/metrics`.
 Paths.LocalPathPort: The application's port for the path.
 Paths.Protocol: `http` (the default) or `http2`.
-Paths.ParsedFromCheck: Set by the agent on the paths that come from checks.
+Paths.ParsedFromCheck: The agent sets this field to true on each path that it exposes
+    for a health check.
 """
 _UPSTREAM = (
     *_string_fields("Name", "EnvoyListenerJSON", "EnvoyClusterJSON", "Protocol"),
@@ -251,11 +257,11 @@ Overrides.Name: The name of the upstream service.
 EnvoyListenerJSON: An Envoy listener in JSON that replaces the generated one.
 EnvoyClusterJSON: An Envoy cluster in JSON that replaces the generated one.
 Overrides.Protocol: Overrides the protocol of the upstream service.
-ConnectTimeoutMs: The time in milliseconds to connect to the upstream.
+ConnectTimeoutMs: The timeout for connecting to the upstream, in milliseconds.
 Limits: Limits for calls to the upstream.
-MaxConnections: The most connections that each proxy opens to the service.
-MaxPendingRequests: The most HTTP requests that can wait for a connection.
-MaxConcurrentRequests: The most HTTP requests in progress.
+MaxConnections: The maximum number of connections that each proxy opens to the service.
+MaxPendingRequests: The maximum number of HTTP requests that can wait for a connection.
+MaxConcurrentRequests: The maximum number of concurrent HTTP requests.
 BalanceOutboundConnections: `exact_balance` spreads connections evenly over Envoy's
     threads.
 """
@@ -307,13 +313,13 @@ Protocol: `tcp`, `http`, `http2` or `grpc`. The default comes from `proxy-defaul
 ExternalSNI: The TLS server name (SNI) for a service that is outside the mesh.
 BalanceInboundConnections: `exact_balance` spreads connections evenly over Envoy's
     threads.
-MaxInboundConnections: The most connections that each sidecar accepts. It closes
-    additional connections.
-LocalConnectTimeoutMs: The time in milliseconds for a sidecar to connect to its
-    application. The default is 5 s.
-LocalRequestTimeoutMs: The time in milliseconds for the application to respond to its
-    sidecar. The default is 15 s. To allow longer requests, also raise the resolver's
-    `RequestTimeout`.
+MaxInboundConnections: The maximum number of connections that each sidecar accepts. It
+    closes additional connections.
+LocalConnectTimeoutMs: The timeout for a sidecar to connect to its application, in
+    milliseconds. The default is 5 s.
+LocalRequestTimeoutMs: How long a sidecar waits for its application's response, in
+    milliseconds. The default is 15 s. To allow longer requests, also raise the
+    resolver's `RequestTimeout`.
 """
 _PROXY_DEFAULTS = (
     *_HEAD,
@@ -341,16 +347,17 @@ Sets the defaults of all proxies.
 
 Name: Required. It must be `global`.
 Config: [Proxy settings](how-to/mesh/envoy.md#proxy-settings), such as `protocol`.
-AccessLogs: Envoy access logs for all sidecars and gateways. An `access_logs` block in a
-    proxy's registration replaces it for that proxy.
+AccessLogs: Envoy access logs for all sidecars and gateways. If a proxy's registration
+    has an `access_logs` block, the proxy uses that block instead.
 Enabled: Logs each HTTP request and each TCP connection.
 DisableListenerLogs: Omits connections that match no filter chain, such as those with an
     unknown SNI.
 Type: `stdout` (the default), `stderr` or `file`.
 Path: The log file, for the type `file`.
-JSONFormat: A JSON object with Envoy variables. The default has the addresses, status,
-    sizes and duration.
-TextFormat: A line of text with Envoy variables, instead of `JSONFormat`.
+JSONFormat: The format of a log line, as a JSON object with Envoy variables. The default
+    format logs the addresses, status, sizes and duration.
+TextFormat: The format of a log line, as text with Envoy variables. Use it instead of
+    `JSONFormat`.
 """
 _HEADER = (
     Field("Name", "str", omit=False),
@@ -374,11 +381,13 @@ _ROUTE_MATCH = (
     _string_list_field("Methods"),
 )
 """
-PathExact: The path must equal this value. Set at most one of the three path fields.
+PathExact: The path must equal this value. Set at most one of `PathExact`, `PathPrefix`
+    and `PathRegex`.
 PathPrefix: The path must start with this value.
 PathRegex: The path must match this regular expression.
 CaseInsensitive: Ignores case in the path.
-Header: Conditions on headers, all of which must match. Each has a `Name` and one test.
+Header: Conditions on headers, all of which must match. Each condition has a header
+    `Name` and one test, such as `Exact` or `Prefix`.
 Header.Name: The name of the header.
 QueryParam: Conditions on query parameters, all of which must match.
 QueryParam.Name: The name of the parameter.
@@ -388,7 +397,7 @@ Prefix: The value must start with this string.
 Suffix: The value must end with this string.
 Regex: The value must match this regular expression.
 Invert: Negates the test.
-Methods: HTTP methods, any of which can match.
+Methods: The request must use one of these HTTP methods.
 """
 _LOOSE_HEADER_MATCH = _unsupported(
     "this header match (use Regex instead)",
@@ -423,15 +432,18 @@ _SERVICE_ROUTER = (*_HEAD, Field("Routes", ROUTE, "list", omit=False), _META)
 header, query parameter or method.
 
 Routes: The routes. The first match applies.
-Match: The condition. A route without one matches every request.
+Match: The condition that a request must meet. A route without `Match` matches every
+    request.
 Match.HTTP: Conditions on the request, all of which must match.
 Destination: Where and how to send the request.
 RequestTimeout: Overrides the resolver's timeout for this route. A negative value means
     no limit.
 Service: The destination service. The default is the entry's `Name`.
-ServiceSubset: A subset from the destination's resolver.
-PrefixRewrite: Replaces the matched `PathPrefix` or `PathExact`.
-NumRetries: The most retries for one request.
+ServiceSubset: The name of a subset that the destination's `service-resolver` entry
+    defines.
+PrefixRewrite: The string that replaces the part of the path that `PathPrefix` or
+    `PathExact` matched.
+NumRetries: The maximum number of retries for one request.
 RetryOnConnectFailure: Retries if the connection fails.
 RetryOnStatusCodes: Retries on these HTTP status codes.
 IdleTimeout: The time after which a request ends if no data flows. The default is 5 min,
@@ -451,10 +463,11 @@ _SERVICE_SPLITTER = (*_HEAD, Field("Splits", SPLIT, "list", omit=False), _META)
 """
 Splits HTTP requests by percentage, for example for a canary deployment.
 
-Splits: The shares of the requests.
+Splits: The destinations, each with the percentage of requests that it receives.
 Weight: A percentage with up to two decimal places. The weights must add up to 100.
 Service: The destination service. The default is the entry's `Name`.
-ServiceSubset: A subset from the destination's resolver.
+ServiceSubset: The name of a subset that the destination's `service-resolver` entry
+    defines.
 """
 BALANCER = (
     Field("Policy", "str"),
@@ -489,11 +502,13 @@ LoadBalancer: How proxies
 LoadBalancer.Policy: `round_robin` (the default), `random`, `least_request`, `ring_hash`
     or `maglev`.
 RingHashConfig: Settings for `ring_hash`.
-MinimumRingSize: The fewest entries in the hash ring.
-MaximumRingSize: The most entries in the hash ring.
+MinimumRingSize: The minimum number of entries in the hash ring.
+MaximumRingSize: The maximum number of entries in the hash ring.
 LeastRequestConfig: Settings for `least_request`.
-ChoiceCount: The number of random instances among which the least busy one is chosen.
-HashPolicies: The request attributes that `ring_hash` and `maglev` hash.
+ChoiceCount: The number of instances that the proxy picks at random. The request goes to
+    the least busy of them.
+HashPolicies: The parts of a request that are hashed to choose an instance, for the
+    policies `ring_hash` and `maglev`.
 HashPolicies.Field: `header`, `cookie` or `query_parameter`.
 FieldValue: The name of the header, cookie or parameter.
 CookieConfig: Makes the proxy generate the cookie if it is missing.
@@ -545,15 +560,17 @@ _SERVICE_RESOLVER = (
 Selects the instances that receive a service's traffic, with subsets, redirects,
 [failover](how-to/mesh/traffic-management.md#failover) and load balancing.
 
-ConnectTimeout: The time for a caller's proxy to connect. The default is 5 s.
-RequestTimeout: The time for the service to respond to a caller's proxy. The default is
-    15 s. If a splitter leads to several resolvers, the longest timeout applies.
-DefaultSubset: The subset for traffic that names none. By default, all instances are
-    used.
+ConnectTimeout: The timeout for a caller's proxy to connect to the service. The default
+    is 5 s.
+RequestTimeout: How long a caller's proxy waits for the service's response. The default
+    is 15 s. If a `service-splitter` divides the traffic among several services, the
+    longest of their timeouts applies.
+DefaultSubset: The subset to use when no subset is specified. By default, all instances
+    are used.
 Subsets: Groups of instances, keyed by subset name.
 Filter: A [filter expression](reference/filters.md#instances-with-health) that selects
     the instances.
-OnlyPassing: Also excludes the instances whose status is `warning`.
+OnlyPassing: Excludes `warning` instances in addition to `critical` instances.
 Redirect: Sends all traffic to another service, subset or datacenter.
 Service: The target service. The default is the entry's `Name`.
 ServiceSubset: The target subset.
@@ -611,13 +628,14 @@ Listeners.Port: The port number.
 Listeners.Protocol: `tcp` (the default), `http`, `http2` or `grpc`. It must match the
     protocol of the services.
 Listeners.Services: The services on this port. A `tcp` listener has only one.
-Services.Name: The service name, or `*` for all services that have the listener's
-    HTTP-based protocol.
+Services.Name: The service name. On a listener with an HTTP-based protocol, `*` selects
+    all services that use the same protocol.
 Hosts: The `Host` headers that select this service. The default is `NAME.ingress.*`.
 Services.TLS: Has no supported fields.
-Listeners.TLS: Overrides the gateway's `TLS` fields. The listener uses TLS if either
-    block has `Enabled = true`.
-Defaults: Limits for calls to all services. A service's own values override them.
+Listeners.TLS: Overrides the gateway's `TLS` fields. The listener uses TLS if
+    `Listeners.TLS.Enabled` or the gateway's `TLS.Enabled` is true.
+Defaults: Default limits for the gateway's calls to services. Values in
+    `Listeners.Services` override these defaults.
 """
 _TERMINATING_GATEWAY = (
     *_HEAD,
@@ -709,8 +727,8 @@ ValidateClusters: Has no effect. Proxies always validate the clusters of a route
 TLS: TLS versions and cipher suites for mTLS.
 TLS.Incoming: Applies to connections that sidecars and terminating gateways accept.
 TLS.Outgoing: Applies to connections that sidecars and ingress gateways open. If
-    `Incoming` requires TLS 1.3 and this block sets no limit, proxies offer TLS 1.3
-    automatically.
+    `TLS.Incoming` requires TLS 1.3 and `TLS.Outgoing` sets no version limit, proxies
+    offer TLS 1.3 automatically.
 """
 
 _SERVICE_INTENTIONS = (
@@ -749,13 +767,14 @@ Holds all [intentions](how-to/mesh/intentions.md) for one destination.
 Name: Required. The destination service, or `*` for all services.
 Sources: One intention for each source.
 Sources.Name: The source service, or `*` for all services.
-Sources.Action: `allow` or `deny` for whole connections. Set either this field or
-    `Permissions`.
+Sources.Action: Whether to `allow` or `deny` connections from the source. Set either
+    this field or `Permissions`.
 Permissions: [L7 permissions](how-to/mesh/intentions.md#l7-permissions) for single
     requests. The first match applies.
 Permissions.Action: `allow` or `deny`.
 Permissions.HTTP: Conditions on the request, all of which must match.
-Precedence: Read-only. The servers compute it from the wildcards in the names.
+Precedence: Read-only. The servers compute the precedence from whether the source and
+    destination names are wildcards (`*`).
 LegacyID: Read-only. The ID of an intention that was created through the legacy API.
 Type: The only type is `consul`, which is the default.
 Description: A note for operators.

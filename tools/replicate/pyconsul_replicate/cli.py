@@ -28,7 +28,7 @@ Usage: pyconsul-replicate [options]
 
   Replicates KV trees from one datacenter or cluster to others, and keeps them
   in sync. Keys outside the trees are never touched. The status subcommand
-  shows the state of the instance that serves -status-addr.
+  shows the state of a running replicator, which it contacts at -status-addr.
 """
 
 

@@ -60,7 +60,8 @@ class SourceBlock(SideBlock):
     address = field(
         text,
         "",
-        "Agent to read from, if the destination's agent cannot reach the source.",
+        "Address of an agent in the source cluster. Use it if the destination's "
+        "agent cannot reach the source datacenter.",
         flag="source-addr",
     )
     token = field(text, "", "ACL token of the source.")
@@ -135,14 +136,16 @@ class Keys(common.Common, group=GROUP):
     allow_mass_delete = field(
         boolean,
         False,
-        "Allow deletes even if the source is empty, its index went backwards, or "
-        "they exceed -max-deletes.",
+        "Turn off delete protection. By default, the tool blocks deletes if the "
+        "source is empty, the source's index has decreased, or the number of deletes "
+        "exceeds -max-deletes.",
         group=SAFETY,
     )
     conflict = maybe(
         one_of(*POLICIES),
-        "Replicate in both directions with this conflict policy: refuse leaves both "
-        "versions unchanged; source, destination or last (seen) selects the winner.",
+        "Replicate in both directions with this conflict policy. If a key changed on "
+        "both sides, 'source' or 'destination' keeps that side's version, 'last' "
+        "keeps the version seen most recently, and 'refuse' changes neither side.",
     )
     delete = field(boolean, True, flag="")
     delete_after = field(
@@ -161,7 +164,8 @@ class Keys(common.Common, group=GROUP):
     filter = field(
         text,
         "",
-        "Replicate only keys that match this expression over Key, Value and Flags.",
+        "Replicate only the keys that match this filter expression. The expression "
+        "can test Key, Value and Flags.",
     )
     leader = maybe_one(LeaderBlock)
     locks = field(
@@ -186,8 +190,8 @@ class Keys(common.Common, group=GROUP):
     origin = field(
         boolean, False,
         "Tag replicated keys with their source datacenter in the high bits of their "
-"flags. Tagged keys are not replicated further, and a destination's own keys "
-"are not changed.",
+        "flags. A tagged key is never replicated again, which prevents loops. "
+        "Untagged keys in the destination are never changed.",
     )  # fmt: skip
     prefix = many(PrefixBlock)
     push = field(
@@ -201,12 +205,15 @@ class Keys(common.Common, group=GROUP):
         text, "", "HOST:PORT or unix:PATH for /metrics, /status and /health."
     )
     status_dir = field(
-        text, DEFAULT_STATUS_DIR, "KV prefix of the status keys.", offers="keys"
+        text,
+        DEFAULT_STATUS_DIR,
+        "KV prefix of the keys in which the tool records its replication status.",
+        offers="keys",
     )
     verify = field(
         boolean, False,
-        "Compare both sides with consistent reads and exit; with -once, after "
-"replicating. Exits with status 2 if they differ.",
+        "Compare the source and the destination with consistent reads, and exit. The "
+        "exit status is 2 if they differ. With -once, replicate before comparing.",
     )  # fmt: skip
 
 
@@ -231,14 +238,15 @@ FLAGS = [
     ),
     Flag(
         "exclude",
-        "String prefix of source keys to exclude.",
+        "Skip the source keys that start with this string.",
         KEY,
         multiple=True,
         group=GROUP,
     ),
     Flag(
         "exclude-match",
-        "Glob, or re:REGEX, of source keys to exclude.",
+        "Skip the source keys that match this glob pattern, or a regular expression "
+        "written as re:REGEX.",
         multiple=True,
         group=GROUP,
     ),

@@ -52,16 +52,14 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: pyconsul watch [options] [child...]
 
-  Watches for changes in a given data view from Consul. If a child process
-  is specified, it will be invoked with the latest results on changes, as
-  JSON on its standard input and with their index in CONSUL_INDEX.
-  Otherwise, the latest values are dumped to stdout and the watch
-  terminates.
+  Watches Consul data, such as a key or a service, and runs the child command
+  when the data changes. The child receives the data as JSON on standard
+  input, and the data's index in CONSUL_INDEX. Without a child command, the
+  watch prints the current data and exits.
 
-  Providing the watch type is required, and other parameters may be
-  required or supported depending on the watch type: key, keyprefix,
-  services, nodes, service, checks, event, query. With -file, the watches and
-  their handlers are read from files instead.
+  Set -type to key, keyprefix, services, nodes, service, checks, event or
+  query. Some types need additional flags, such as -key for the key type. With
+  -file, the watches and their handlers are read from files instead of flags.
 
   If the child fails on the first result, the watch exits. Later failures
   are reported and the watch continues; see -on-error."""

@@ -96,30 +96,33 @@ _HANDLING = (
     Flag("skip-first", "Do not handle the initial result, only later changes.", BOOL),
     Flag(
         "diff",
-        "Pass the old and new data, and the names of added, changed and removed "
-        "items. CONSUL_EVENT is set to added, changed or removed.",
+        "Pass the handler both the old and the new data, and the names of the added, "
+        "changed and removed items. CONSUL_EVENT is set to added, changed or removed.",
         BOOL,
     ),
     Flag(
         "debounce",
-        "Combine changes until there has been none for MIN, but for at most MAX, and "
-        "then handle the latest data. MAX defaults to four times MIN.",
+        "Delay the handler until the data has been unchanged for MIN, but no longer "
+        "than MAX. The handler then receives the latest data. MAX defaults to four "
+        "times MIN.",
         Kind("min[:max]", _debounce),
         (0.0, 0.0),
     ),
     Flag(
         "parallel",
-        "How to treat changes while the handler runs: call it once more with the "
-        "latest data (join), stop it and call it again (replace), call it for each "
-        "change (queue), or ignore them (drop). The default is join.",
+        "What to do if the data changes while the handler is running. 'join' runs "
+        "the handler once more with the latest data, and 'queue' runs it once for "
+        "each change. 'replace' stops the handler and starts it again. 'drop' "
+        "ignores the changes. The default is join.",
         one_of("join", "replace", "queue", "drop"),
         "join",
     ),
     Flag(
         "on-error",
-        "When a failed handler stops the watch with status 1: only on the first "
-        "result (first), always (exit) or never (continue). The default is first, or "
-        "continue with -file.",
+        "What to do if the handler fails. 'exit' stops the watch with status 1, and "
+        "'continue' keeps watching. 'first' stops the watch only if the handler "
+        "fails on the first result. The default is 'first', except that -file makes "
+        "it 'continue'.",
         one_of("first", "exit", "continue"),
     ),
     Flag(
@@ -154,8 +157,8 @@ FLAGS = (
     ),
     Flag(
         "passingonly",
-        "Specifies if only hosts passing all checks are displayed, true or "
-        "false. Optional for 'service' type.",
+        "If true, include only the instances that pass all checks. Optional for "
+        "'service' type.",
         words("true", "false"),
     ),
     Flag(
@@ -164,11 +167,12 @@ FLAGS = (
         words(*STATES),
     ),
     Flag("name", "Specifies an event name to watch. Only for 'event' type."),
-    Flag("filter", "Expression that selects from the results."),
+    Flag("filter", "Include only the results that match this filter expression."),
     Flag(
         "shell",
-        "Use a shell to run the command. If this flag is not set, arguments that a "
-        "shell would split are run directly instead.",
+        "Use a shell to run the command. If you omit this flag and a shell would "
+        "split one of the arguments, for example at a space, the command runs "
+        "without a shell.",
         BOOL,
         True,
     ),

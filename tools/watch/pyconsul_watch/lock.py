@@ -44,17 +44,15 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: pyconsul lock [options] prefix child...
 
-  Acquires a lock or semaphore at a given path, and invokes a child process
-  when successful. The child process can assume the lock is held while it
-  executes. If the lock is lost or communication is disrupted the child
-  process will be sent a SIGTERM signal and given time to gracefully exit.
-  After the grace period expires the process will be hard terminated.
+  Acquires a lock or semaphore at a KV prefix, and runs a child process while
+  it holds the lock. If the lock is lost or communication is disrupted, the
+  child receives SIGTERM. The child is killed if it does not exit within a
+  grace period.
 
-  When -n=1, only a single lock holder or leader exists providing mutual
-  exclusion. Setting a higher value switches to a semaphore allowing multiple
-  holders to coordinate.
+  With -n=1, only one process can hold the lock at a time. With a higher -n,
+  the lock is a semaphore that up to that many processes can hold.
 
-  The prefix provided must have write privileges.
+  The ACL token needs write permission on the prefix.
 
       $ pyconsul lock -child-exit-code jobs/backup ./backup.sh
       $ pyconsul lock -skip-if-held jobs/nightly ./nightly.sh"""
@@ -147,8 +145,8 @@ _FLAGS = (
     *SERVER_FLAGS,
     Flag(
         "child-exit-code",
-        "Exit 2 if the child process exited with an error if this is true, "
-        "otherwise this doesn't propagate an error from the child.",
+        "Exit with status 2 if the child process fails. Without this flag, a failure "
+        "of the child does not affect the exit status.",
         BOOL,
     ),
     Flag(
@@ -166,8 +164,8 @@ _FLAGS = (
     Flag("shell", "Use a shell to run the command.", BOOL, True),
     Flag(
         "skip-if-held",
-        "Exit with status 0 without running the command if the lock is held by "
-        "others; with -timeout, if it is still held after that time.",
+        "If another process holds the lock, skip the command and exit with status 0. "
+        "With -timeout, first wait that long for the lock.",
         BOOL,
     ),
     Flag("pass-stdin", "Pass stdin to the child process.", BOOL),

@@ -39,15 +39,17 @@ def _sample(text: str, *labels: str) -> Declared:
 
 _REQUESTS = {
     "api.http": _timer(
-        "Time from the first byte of an HTTP request to the response. Every cached "
-        "response is counted, but only one in 256 is timed.",
+        "Time from the first byte of an HTTP request to the response. Responses from "
+        "the HTTP response cache are all counted, but the duration is measured for "
+        "only one in 256 of them.",
         "method",
         "path",
     ),
     "http.connections": _gauge("Open HTTP connections."),
     "http.kept_answers": _gauge("Responses in the HTTP response cache."),
     "acl.advice.discarded": _gauge(
-        "Uses that were not recorded because `acl.advice.max_names` was reached."
+        "Permission uses that least-privilege advice did not record because "
+        "`acl.advice.max_names` was reached."
     ),
     "audit.dropped": _gauge(
         "Events that a sink of the [audit log](audit-log.md) has dropped since the "
@@ -57,7 +59,8 @@ _REQUESTS = {
     "audit.failing": _gauge("1 while an audit sink cannot write, otherwise 0.", "sink"),
     "audit.queued_bytes": _gauge("Size of an audit sink's unwritten events.", "sink"),
     "dns.domain_query": _timer(
-        "Duration of a DNS query. A burst of cached responses is timed as a whole.",
+        "Duration of a DNS query. If several queries are served from the cache in "
+        "one burst, the duration of the whole burst is measured.",
         "node",
     ),
     "dns.ptr_query": _timer("Duration of a reverse DNS query.", "node"),
@@ -82,13 +85,23 @@ _CLIENTS = {
     "client.rpc.exceeded": _counter("RPC calls rejected by `limits.rpc_rate`."),
     "client.known_servers": _gauge("Servers to which the agent can send RPC calls."),
     "client.views": _gauge("Open [service views](../how-to/use/streaming.md)."),
-    "client.view_bytes": _gauge("Estimated memory of the service views, in bytes."),
+    "client.view_bytes": _gauge(
+        "Estimated bytes of memory for the agent's streamed copies of service "
+        "instances (service views)."
+    ),
 }
 _RPC = {
     "rpc.request": _counter("Calls received on the RPC port."),
-    "rpc.request.failed": _counter("Timed calls, such as writes, that failed."),
+    "rpc.request.failed": _counter(
+        "Failed calls on the RPC port. Only the methods that have a duration metric, "
+        "such as KV writes (`kvs.apply`), are counted."
+    ),
     "rpc.local": _counter("Calls from the server's own HTTP and DNS interfaces."),
-    "rpc.local.failed": _counter("Timed local calls, such as writes, that failed."),
+    "rpc.local.failed": _counter(
+        "Failed calls from the server's own HTTP and DNS interfaces. Only the "
+        "methods that have a duration metric, such as KV writes (`kvs.apply`), are "
+        "counted."
+    ),
     "rpc.rate_limit.exceeded": _counter("Calls above `limits.request_limits`."),
     "rpc.connections": _gauge("Open connections to the RPC port."),
     "rpc.handshakes_waiting": _gauge("Connections that wait for a TLS handshake."),
@@ -96,7 +109,10 @@ _RPC = {
     "rpc.queries_blocking": _gauge("Blocking queries that wait for a change."),
     "rpc.query_groups": _gauge("Blocking queries, with identical ones counted once."),
     "rpc.subscriptions": _gauge("Subscriptions of client agents on this server."),
-    "rpc.subscription_feeds": _gauge("Event feeds that the subscriptions share."),
+    "rpc.subscription_feeds": _gauge(
+        "Buffers of recent service changes (feeds). The subscriptions to a service "
+        "share a feed."
+    ),
     "area.connections.outgoing": _gauge("Connections to servers in network areas."),
 }
 _RAFT = {
@@ -128,7 +144,9 @@ _RAFT = {
     "raft.last_index": _gauge("Index of the last stored log entry."),
     "raft.last_log_index": _gauge("The same value as `raft.last_index`."),
     "raft.term": _gauge("The current term."),
-    "raft.peers": _gauge("This server and the other voters."),
+    "raft.peers": _gauge(
+        "Number of Raft peers, counting this server and the other voters."
+    ),
     "raft.fsm.pending": _gauge("Committed entries that wait to be applied."),
     "raft.thread.main.saturation": _sample(
         "Fraction of time, from 0 to 1, in which the event loop used the CPU. The "
@@ -138,11 +156,12 @@ _RAFT = {
         "Fraction of time, from 0 to 1, spent applying log entries."
     ),
     "raft.leader.oldestLogAge": _gauge(
-        "Age of the leader's oldest log entry in milliseconds, at most the server's "
-        "uptime. A follower that needs longer to restore a snapshot cannot catch up."
+        "Age of the leader's oldest log entry in milliseconds. The value never "
+        "exceeds the server's uptime. If restoring a snapshot takes a follower "
+        "longer than this age, the follower cannot catch up."
     ),
     "raft.fsm.lastRestoreDuration": _gauge(
-        "Milliseconds that loading the last snapshot took, if one was loaded."
+        "Duration of the last snapshot restore in milliseconds, if there was one."
     ),
     "raft.rpc.installSnapshot": _timer(
         "Time for a follower to receive and install the leader's snapshot."
@@ -176,7 +195,9 @@ _GOSSIP = {
     "serf.member.join": _counter("Members that joined the LAN pool."),
     "serf.member.left": _counter("Members that left the LAN pool."),
     "serf.member.failed": _counter("Members of the LAN pool that failed."),
-    "serf.member.update": _counter("Tag changes in the LAN pool."),
+    "serf.member.update": _counter(
+        "Changes to the tags of members in the LAN gossip pool."
+    ),
     "serf.member.reap": _counter("Members that were removed from the LAN pool."),
     "serf.events": _counter("User events received."),
     "serf.queue.Event": _sample("User events queued for broadcast.", "network"),
@@ -225,7 +246,7 @@ _AGENT = {
     "limits.reached": _counter("Times that a limit was reached.", "limit"),
     "runtime.loop_lag": _timer(
         "Delay of a timer on the event loop, measured ten times per second. Raft "
-        "heartbeats and gossip probes have the same lag."
+        "heartbeats and gossip probes are delayed by the same amount."
     ),
     "runtime.request_delay": _timer(
         "Time that an HTTP request, RPC request or RPC reply waited because the agent "
@@ -237,7 +258,9 @@ _AGENT = {
     "runtime.cpu_seconds": _gauge("CPU time used since startup."),
     "runtime.num_goroutines": _gauge("Number of asyncio tasks."),
     "runtime.gc_pause_ns": _sample("A garbage collection pause in nanoseconds."),
-    "runtime.total_gc_pause_ns": _gauge("Sum of the pauses since startup."),
+    "runtime.total_gc_pause_ns": _gauge(
+        "Total duration of garbage collection pauses since startup."
+    ),
     "runtime.total_gc_runs": _gauge("Garbage collections since startup."),
 }
 _HOST = {
@@ -245,8 +268,12 @@ _HOST = {
     "host.memory.total": _gauge("Physical memory in bytes."),
     "host.memory.available": _gauge("Bytes that programs can allocate."),
     "host.memory.free": _gauge("Bytes that are not used, even for caches."),
-    "host.memory.used": _gauge("Bytes that are not available."),
-    "host.memory.used_percent": _gauge("Percentage of memory that is not available."),
+    "host.memory.used": _gauge(
+        "Bytes of memory in use: the total minus `host.memory.available`."
+    ),
+    "host.memory.used_percent": _gauge(
+        "`host.memory.used` as a percentage of the total memory."
+    ),
     "host.cpu.total": _gauge("Percentage of time that the CPU was busy.", "cpu"),
     "host.cpu.user": _gauge("Percentage of time in user mode.", "cpu"),
     "host.cpu.system": _gauge("Percentage of time in kernel mode.", "cpu"),

@@ -34,10 +34,9 @@ AGENT = Command(
 )
 VALIDATE = Command(
     "Usage: pyconsul validate [options] FILE_OR_DIRECTORY...\n\n"
-    "  Performs a thorough sanity test on Consul configuration files. For each "
-    "file\n  or directory given, the validate command will attempt to parse the "
-    'contents\n  just as the "pyconsul agent" command would, and catch any errors.'
-    "\n\n  Returns 0 if the configuration is valid, or 1 if there are problems.",
+    "  Checks configuration files for errors. It parses each given file or\n"
+    '  directory in the same way as "pyconsul agent".\n\n'
+    "  Returns 0 if the configuration is valid, or 1 if there are problems.",
     _validate,
     VALIDATE_FLAGS.values(),
     operand=FILE,

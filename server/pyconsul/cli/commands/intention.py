@@ -324,8 +324,8 @@ CHECK = _QueryCommand(
 )
 MATCH = _QueryCommand(
     "Usage: pyconsul intention match [options] SERVICE\n\n"
-    "  Prints the intentions that apply to a service, in evaluation order. The first\n"
-    "  intention that matches a connection decides.",
+    "  Prints the intentions that apply to a service, in evaluation order. The\n"
+    "  first intention that matches a connection allows or denies it.",
     _match,
     (
         Flag(

@@ -85,7 +85,8 @@ LOGIN = Command(
 )
 LOGOUT = Command(
     "Usage: pyconsul logout [options]\n\n"
-    "  Deletes the request's ACL token, which must come from 'pyconsul login'.\n\n"
+    "  Deletes the ACL token that this command is run with. The token must come\n"
+    "  from 'pyconsul login'.\n\n"
     "      $ pyconsul logout -token-file=token",
     _logout,
     server=True,

@@ -47,7 +47,8 @@ def _reason(error: OSError, path: str) -> str:
 _SAVE_FLAGS = (
     Flag(
         "append-filename",
-        "Comma-separated values to append to the file name: version, dc, node, status.",
+        "Comma-separated details of the agent to append to the file name: version, "
+        "dc, node or status (leader or follower).",
     ),
 )
 

@@ -45,9 +45,11 @@ _SECTIONS: dict[str, tuple[tuple[str, str, Kind, str], ...]] = {
         ("lock-key", "lock_key", TEXT,
          "KV key for leader election. The default is consul-snapshot/lock."),
         ("max-failures", "max_failures", INT,
-         "Consecutive failures after which the lock is released. The default is 3."),
+         "Number of consecutive failed backups after which the leader releases its "
+         "lock, so that another instance can take over. The default is 3."),
         ("local-scratch-path", "local_scratch_path", DIRECTORY,
-         "Directory for temporary files. The default is the system's."),
+         "Directory for temporary files. The default is the system's temporary "
+         "directory."),
     ),
     "log": (
         ("log-level", "level", _LEVEL, "Minimum log level. The default is INFO."),
@@ -86,7 +88,7 @@ _SECTIONS: dict[str, tuple[tuple[str, str, Kind, str], ...]] = {
         ("aws-s3-server-side-encryption", "s3_server_side_encryption", BOOL,
          "Request server-side encryption with keys that S3 manages."),
         ("aws-s3-static-snapshot-name", "s3_static_snapshot_name", TEXT,
-         "Overwrite the object with this name each time. Disables -retain."),
+         "Fixed S3 object name, which every backup overwrites. Disables -retain."),
         ("aws-s3-force-path-style", "s3_force_path_style", BOOL,
          "Put the bucket name in the URL's path instead of its host name."),
         ("aws-s3-enable-kms", "s3_enable_kms", BOOL,
@@ -201,9 +203,9 @@ def _options(config: Config) -> Options:
 AGENT = Command(
     "Usage: pyconsul snapshot agent [options]\n\n"
     "  Saves verified snapshots to directories, S3, Azure Blob Storage or Google\n"
-    "  Cloud Storage, and deletes old ones. Several instances elect a leader and\n"
-    "  report their health in the catalog. With -interval=0, the command takes one\n"
-    "  backup and exits.\n\n"
+    "  Cloud Storage, and deletes old ones. If you run several instances, they\n"
+    "  elect a leader to take the backups. Each instance reports its health in the\n"
+    "  catalog. With -interval=0, the command takes one backup and exits.\n\n"
     "      $ pyconsul snapshot agent -local-path=/var/backups/consul -retain=48",
     _run,
     (

@@ -47,7 +47,11 @@ CONFIG_FLAGS = (
 """The flags that ``snapshot agent`` shares with the commands that read its archives."""
 SOURCE_FLAGS = (
     *CONFIG_FLAGS,
-    Flag("latest", "Use the newest archive in the directory or prefix FILE.", BOOL),
+    Flag(
+        "latest",
+        "Treat FILE as a directory or key prefix, and use the newest archive in it.",
+        BOOL,
+    ),
 )
 SOURCE_HELP = (
     "\n\n  FILE can be a URL: s3://BUCKET/KEY, az://CONTAINER/NAME or gs://BUCKET/NAME.\n"

@@ -340,8 +340,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("acl/explain", GET=explain, acl=rpc_acl("ACL.Explain"))
     """
     GET /v1/acl/explain
-    Returns whether the request's token has a permission, and the rule that decides it.
-    This endpoint is a pyconsul extension.
+    Returns whether the request's token has a given permission, and which ACL rule
+    allows or denies the access. This endpoint is a pyconsul extension.
     ?resource: Required. The resource type, such as `key` or `service`.
     ?segment: The name of the key, service or other resource.
     ?access: Required. `read`, `list` or `write`.

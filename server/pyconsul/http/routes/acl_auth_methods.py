@@ -127,8 +127,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("acl/binding-rule", PUT=create_rule, acl=ACL_WRITE)
     """
     PUT /v1/acl/binding-rule
-    Creates a binding rule and returns it. The rule grants `BindName` to logins whose
-    identity matches `Selector`.
+    Creates a binding rule and returns it. If the identity of a login matches
+    `Selector`, the new token gets the role, identity or policy that `BindName` names.
     Shared: dc
     Body: _RULE
     Example: /v1/acl/binding-rule {"AuthMethod": "$AUTH_METHOD", "BindType": "service",

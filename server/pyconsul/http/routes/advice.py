@@ -44,10 +44,12 @@ def _call(request: Request, method: str, **fields: Any) -> HandlerResult:
 
 """
 Shared parameters: advice
-?window: How far back the advice looks, as a duration that is rounded up to whole UTC
-    days. The default is `672h`.
-?min-days: Omits from a proposed policy the rules that were used on fewer days.
-?deny-rest: Adds rules that deny everything else to a proposed policy.
+?window: The period of recorded usage on which least-privilege advice is based. The
+    duration is rounded up to whole UTC days. The default is `672h`.
+?min-days: The minimum number of days on which a rule must have been used to appear in
+    the proposed ACL policy.
+?deny-rest: Adds `deny` rules to the proposed ACL policy, so that it denies everything
+    that it does not explicitly allow.
 """
 
 
@@ -93,16 +95,18 @@ def add_routes(routes: Routes) -> None:
     routes.add("acl/advice/", GET=read_advice, acl=rpc_acl("ACL.AdviceRead"))
     """
     GET /v1/acl/advice/{accessor_id}
-    Returns the proposed policy of a token, as `Rules`, with `Evidence` for each rule,
-    `Refused` and `Warnings`. The status is 404 if the token has no recorded uses.
+    Returns a proposed least-privilege policy for a token. In the response, `Rules` is
+    the policy and `Evidence` supports each rule. `Refused` lists the requests that ACLs
+    denied. The response also has `Warnings`. The status is 404 if the token has no
+    recorded uses.
     Shared: dc, advice
     Example: /v1/acl/advice/$ACCESSOR_ID?window=168h
     """
     routes.add("acl/advice/check", PUT=check_rules, acl=rpc_acl("ACL.AdviceCheck"))
     r"""
     PUT /v1/acl/advice/check
-    Returns the recorded uses of a token that `Rules` would not allow. It changes
-    nothing.
+    Tests the ACL rules in the body's `Rules` against a token's recorded requests, and
+    returns the requests that the rules would not allow. It changes nothing.
     Shared: dc, advice
     Body: _CHECK
     Example: /v1/acl/advice/check {"AccessorID": "$ACCESSOR_ID", "Rules": "operator =
@@ -115,7 +119,8 @@ def add_routes(routes: Routes) -> None:
     )
     """
     GET /v1/connect/intentions/advice
-    Proposes intentions that allow the known connections.
+    Proposes intentions that allow each mesh connection that is declared as an upstream
+    or was observed.
     Shared: dc, advice
     Example: /v1/connect/intentions/advice
     """

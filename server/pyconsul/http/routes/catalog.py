@@ -58,8 +58,9 @@ def add_routes(routes: Routes) -> None:
     """
     PUT /v1/catalog/register
     Registers a node, and optionally a service and checks, directly in the catalog. Use
-    it for external services. On a node that runs an agent, anti-entropy removes what
-    the agent does not know. `SkipNodeUpdate` leaves an existing node unchanged.
+    it for external services. If the node runs an agent, that agent's anti-entropy sync
+    removes any service or check that is not registered with the agent. `SkipNodeUpdate`
+    leaves an existing node unchanged.
     Body: REGISTER
     Example: /v1/catalog/register {"Node": "search-1", "Address": "192.0.2.10",
         "Service": {"Service": "search", "Port": 9200}}

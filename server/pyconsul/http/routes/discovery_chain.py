@@ -97,14 +97,14 @@ def add_routes(routes: Routes) -> None:
     GET /v1/discovery-chain/{service}
     Returns a service's compiled [discovery
     chain](how-to/mesh/traffic-management.md#inspect-the-discovery-chain).
-    ?compile-dc: Compiles the chain for a caller in this datacenter.
+    ?compile-dc: The datacenter of the calling service, for which the chain is compiled.
     Shared: blocking, consistency, dc, cached
     Example: /v1/discovery-chain/orders
 
     POST /v1/discovery-chain/{service}
     Returns a discovery chain that is compiled with the overrides in the body:
     `OverrideProtocol`, `OverrideConnectTimeout` and `OverrideMeshGateway.Mode`.
-    ?compile-dc: Compiles the chain for a caller in this datacenter.
+    ?compile-dc: The datacenter of the calling service, for which the chain is compiled.
     Shared: blocking, consistency, dc, cached
     Example: /v1/discovery-chain/orders {"OverrideConnectTimeout": "2s"}
     """

@@ -70,14 +70,16 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
     Example: /v1/kv/app/database-url?raw
 
     PUT /v1/kv/{key}
-    Stores the body as the key's value. Returns `true`, or `false` if the condition
-    fails. Use at most one of `cas`, `acquire` and `release`.
+    Stores the body as the key's value. Returns `true` on success, or `false` if a
+    `cas`, `acquire` or `release` condition is not met. Use at most one of `cas`,
+    `acquire` and `release`.
     ?flags: An unsigned 64-bit integer to store with the key.
     ?cas: Writes only if the key's `ModifyIndex` equals this value. 0 means that the key
         must not exist.
-    ?acquire: Writes and locks the key for this session ID, unless another session holds
-        the lock or a lock delay applies.
-    ?release: Writes and unlocks the key if this session ID holds the lock.
+    ?acquire: The ID of a session that acquires the key's lock with this write. The
+        write fails if another session holds the lock or a lock delay applies.
+    ?release: The ID of a session that releases the key's lock with this write. The
+        session must hold the lock.
     Shared: dc
     Example: /v1/kv/app/port?cas=0 8080
 

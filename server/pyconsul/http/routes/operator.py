@@ -174,7 +174,8 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/operator/usage
     Counts the nodes, services and service instances.
-    ?global: Counts in every datacenter. Such a request does not block.
+    ?global: Returns the counts of every datacenter. A request with `global` cannot be a
+        blocking query.
     Shared: blocking, consistency, dc
     Example: /v1/operator/usage
     """

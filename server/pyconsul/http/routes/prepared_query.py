@@ -167,7 +167,8 @@ def add_routes(routes: Routes) -> None:
     Example: /v1/query/$QUERY_ID/execute?limit=3
 
     GET /v1/query/{id_or_name}/explain
-    Returns the query that a name selects, with its template variables filled in.
+    Returns the definition of the prepared query that matches the name or ID. For a
+    query template, the variables are filled in.
     ?near: Accepted as for `execute`. It has no effect.
     ?limit: Accepted as for `execute`. It has no effect.
     ?connect: Accepted as for `execute`. It has no effect.

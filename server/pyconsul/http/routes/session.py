@@ -76,8 +76,9 @@ def add_routes(routes: Routes) -> None:
     PUT /v1/session/create
     Creates a session and returns its `ID`. The body is optional. By default, the
     session belongs to this agent's node, depends on the `serfHealth` check, has no TTL
-    and has a `LockDelay` of 15 seconds. `Behavior` is `release` (the default) or
-    `delete`, and says what happens to the session's locked keys on invalidation.
+    and has a `LockDelay` of 15 seconds. When the session is invalidated, `Behavior`
+    determines whether its locked keys are unlocked (`release`, the default) or deleted
+    (`delete`).
     Shared: dc
     Body: _CREATE
     Example: /v1/session/create {"Name": "leader-election", "TTL": "30s"}

@@ -30,8 +30,8 @@ def add_routes(routes: Routes) -> None:
     )
     """
     GET /v1/internal/ui/service-topology/{service}
-    Returns a service's upstreams and downstreams, with the decisions of their
-    intentions.
+    Returns a service's upstreams and downstreams, and whether intentions allow each
+    connection.
     ?kind: Required. Empty for a service, or `ingress-gateway`.
     Shared: blocking, consistency, dc
     Example: /v1/internal/ui/service-topology/orders?kind=

@@ -78,10 +78,11 @@ def add_routes(routes: Routes, *, max_body: int) -> None:
     """
     PUT /v1/txn
     Runs an array of operations atomically, and returns `Results`. If one fails, nothing
-    changes, and the response has status 409 and `Errors`. All types support the verbs
-    `get`, `set`, `cas`, `delete` and `delete-cas`. `KV` also supports `get-tree`,
-    `get-or-empty`, `delete-tree`, `lock`, `unlock`, `check-index`, `check-session` and
-    `check-not-exists`. Consistency modes apply only to read-only transactions.
+    changes, and the response has status 409 and `Errors`. All operation types support
+    the verbs `get`, `set`, `cas`, `delete` and `delete-cas`. `KV` also supports
+    `get-tree`, `get-or-empty`, `delete-tree`, `lock`, `unlock`, `check-index`,
+    `check-session` and `check-not-exists`. Consistency modes apply only to read-only
+    transactions.
     Shared: consistency, dc
     Body: TXN_OP
     Example: /v1/txn [{"KV": {"Verb": "check-not-exists", "Key": "app/owner"}}, {"KV":

@@ -79,7 +79,12 @@ FLAGS = [
         "Print what would be written, without writing files or running commands.",
         BOOL,
     ),
-    Flag("explain", "List every dependency with its index, age and templates.", BOOL),
+    Flag(
+        "explain",
+        "List every query that the templates depend on, with its index, its age and "
+        "the templates that use it.",
+        BOOL,
+    ),
     Flag("parse-only", "Parse configuration and templates, and exit.", BOOL),
     Flag(
         "reap",

@@ -45,8 +45,8 @@ class NomadRetry(common.Retry):
     enabled = field(boolean, True, "Retry failed Nomad requests.", flag="nomad-retry")
     attempts = maybe(
         number,
-        "Attempts to get the first result of a lookup; 0 is unlimited. The default "
-        "is 12 with -once, and otherwise unlimited.",
+        "Maximum number of attempts to get the first result of a lookup; 0 is "
+        "unlimited. The default is 12 with -once, and otherwise unlimited.",
     )
 
 
@@ -86,10 +86,12 @@ class NomadSettings(Block):
         flag="nomad-addr",
     )
     enabled = field(boolean, True, "If false, a Nomad lookup is an error.", flag="")
-    namespace = field(text, "", "Namespace of lookups that do not name one.")
-    region = field(text, "", "Region of lookups that do not name one.")
+    namespace = field(text, "", "Default Nomad namespace for lookups.")
+    region = field(text, "", "Default Nomad region for lookups.")
     token = field(
-        text, "", "Nomad ACL token; a token file keeps it out of the process list."
+        text,
+        "",
+        "Nomad ACL token. Use -nomad-token-file to keep it out of the process list.",
     )
     token_file = field(
         text,

@@ -376,7 +376,8 @@ class FileConfig(common.Common, group="Command Options"):
     template_path = field(
         strings,
         [],
-        "Extension: additional directory that include and import search.",
+        "Additional directory to search for the files that a template includes or "
+        "imports (pyconsul extension).",
         offers="folders",
     )
     once = field(
@@ -385,8 +386,8 @@ class FileConfig(common.Common, group="Command Options"):
     exit_code_compat = field(
         boolean,
         False,
-        "Extension: exit with status 12 on a stop signal, as consul-template "
-        "does, instead of 0.",
+        "Exit with status 12 instead of 0 on a stop signal, as consul-template does "
+        "(pyconsul extension).",
     )
     log_file = maybe_one(LogFileBlock)
     deduplicate = maybe_one(DedupBlock)
@@ -415,32 +416,36 @@ class FileConfig(common.Common, group="Command Options"):
         offers=("auto", "gotemplate", "jinja2"),
     )
     destination_root = field(
-        text, "", "Extension: write no file outside this directory.", offers="folders"
+        text,
+        "",
+        "Never write a file outside this directory (pyconsul extension).",
+        offers="folders",
     )
     status_addr = field(
         text, "", "Address to serve the status on: HOST:PORT or unix:/PATH."
     )
     status_render = maybe(
         boolean,
-        "Extension: serve rendered output, which might contain secrets, at /render. "
-        "By default this is enabled only on a loopback address or a Unix socket.",
+        "Serve the rendered output at /render (pyconsul extension). The output might "
+        "contain secrets. By default, /render is served only on a loopback address "
+        "or a Unix socket.",
     )
     telemetry = maybe_one(TelemetryBlock)
     watch_config = field(
         boolean,
         False,
-        "Extension: reload automatically when a configuration file changes.",
+        "Reload automatically when a configuration file changes (pyconsul extension).",
     )
     on_reload_error = field(
         one_of("keep", "die"),
         "keep",
-        "Extension: what to do when a reloaded configuration is invalid: keep the "
-        "previous one, or die.",
+        "What to do if a reloaded configuration is invalid: 'keep' continues with "
+        "the previous configuration, and 'die' exits (pyconsul extension).",
     )
     watch_templates = field(
         boolean,
         True,
-        "Extension: reload a template automatically when its file changes.",
+        "Reload a template automatically when its file changes (pyconsul extension).",
     )
     vault = one(VaultSettings, group=VAULT_GROUP)
     nomad = one(NomadSettings, group=NOMAD_GROUP)

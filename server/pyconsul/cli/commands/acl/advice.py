@@ -208,8 +208,9 @@ CHECK = Command(
 )
 INTENTIONS = Command(
     "Usage: pyconsul intention advice [options]\n\n"
-    "  Prints the commands that would allow the declared and observed mesh\n"
-    "  connections and deny all others. Recording needs acl.advice.enabled.",
+    "  Prints proposed 'intention create' commands. The proposed intentions allow\n"
+    "  each mesh connection that is declared as an upstream or was observed, and\n"
+    "  deny all others. Connections are observed only if acl.advice.enabled is set.",
     _intentions,
     (_WINDOW,),
     server=True,

@@ -24,7 +24,12 @@ _FIELD_WIDTH = 17
 _FLAGS = (
     Flag("base64", "Print values in base64.", BOOL),
     Flag("detailed", "Also print the key's indexes, flags and session.", BOOL),
-    Flag("keys", "Print only the key names under the prefix, up to -separator.", BOOL),
+    Flag(
+        "keys",
+        "Print only the key names under the prefix. Each name is truncated at the "
+        "next -separator, as in a directory listing.",
+        BOOL,
+    ),
     Flag("recurse", "Print all keys under the prefix, with their values.", BOOL),
     Flag(
         "separator",

@@ -37,7 +37,11 @@ def _export(flags: Flags) -> int:
 
 
 _IMPORT_FLAGS = (
-    Flag("prefix", "Prefix to add to every key, followed by a slash.", KEY),
+    Flag(
+        "prefix",
+        "Prefix to add to every key. A slash separates the prefix from the key.",
+        KEY,
+    ),
 )
 
 

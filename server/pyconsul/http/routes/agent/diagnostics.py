@@ -75,10 +75,12 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     )
     """
     GET /v1/operator/diagnostics
-    Returns a report from each agent in the datacenter, by node name: its security
-    settings, certificate expiry, fullest limits and failed gossip probes.
-    [`pyconsul doctor`](how-to/operate/doctor.md) reads it. Consul lacks this endpoint.
-    It is not forwarded, so `dc` must be this agent's datacenter.
+    Returns a report from each agent in the datacenter, keyed by node name. A report has
+    the agent's security settings, certificate expiry, failed gossip probes and the
+    limits that are closest to being reached.
+    [`pyconsul doctor`](how-to/operate/doctor.md) reads these reports. Consul lacks this
+    endpoint. The request is not forwarded to other datacenters, so `dc` must be this
+    agent's datacenter.
     Shared: dc
     Example: /v1/operator/diagnostics
     """

@@ -121,8 +121,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     )
     """
     GET /v1/event/list
-    Lists the most recent events that this agent received. The index is a hash, so
-    compare it only for equality.
+    Lists the most recent events that this agent received. The `X-Consul-Index` header
+    is a hash, so a higher value does not mean newer data. Compare it only for equality.
     ?name: Selects the events that have this name.
     Shared: blocking
     Example: /v1/event/list

@@ -361,8 +361,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     routes.add("agent/service/", GET=authorized(handlers.read), acl=SERVICE_READ)
     """
     GET /v1/agent/service/{service_id}
-    Returns a local service. A proxy's configuration includes the central defaults. This
-    endpoint blocks on a hash instead of an index.
+    Returns a local service. A proxy's configuration includes the central defaults. For
+    a blocking query, pass `hash` instead of `index`.
     ?hash: Waits until the `X-Consul-ContentHash` response header would differ from this
         value.
     ?wait: The longest time to wait, such as `30s`.
@@ -423,8 +423,9 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     )
     """
     GET /v1/agent/health/service/name/{service}
-    Returns the health of each local instance of a service. The least healthy instance
-    determines the status, as for a single instance.
+    Returns the health of each local instance of a service. The HTTP status reflects the
+    least healthy instance: 200 for passing, 429 for warning, and 503 for critical or
+    maintenance.
     ?format: `text` returns only the health status.
     Example: /v1/agent/health/service/name/$SERVICE_NAME
     """
