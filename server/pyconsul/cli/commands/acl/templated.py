@@ -198,7 +198,8 @@ READ = Command(
 PREVIEW = Command(
     "Usage: pyconsul acl templated-policy preview [options]\n\n"
     "  Prints the rules that a templated policy grants.\n\n"
-    "      $ pyconsul acl templated-policy preview -name=builtin/service -var=name:web",
+    "      $ pyconsul acl templated-policy preview -name=builtin/service \\\n"
+    "          -var=name:web",
     _preview,
     (
         _NAME,
