@@ -20,12 +20,19 @@ from pyconsul.testing import Agent, run_agent
 
 PYCONSUL = [sys.executable, "-m", "pyconsul.cli.main"]
 PLAIN = {key: text for key, text in os.environ.items() if "CONSUL" not in key}
+SETTINGS = {"disable_remote_exec": False, "connect": {"enabled": True}}
+HELP_GROUPS = (
+    "Command",
+    "Amazon S3",
+    "Azure Blob Storage",
+    "Google Cloud Storage",
+    "HTTP API",
+)
 
 
 @pytest.fixture(scope="module")
 def agent() -> Iterator[Agent]:
-    settings = {"disable_remote_exec": False, "connect": {"enabled": True}}
-    with run_agent(name="n1", process=True, settings=settings) as running:
+    with run_agent(name="n1", process=True, settings=SETTINGS) as running:
         yield running
 
 
@@ -49,10 +56,17 @@ def typed(step: Step, folder: Path, env: dict[str, str]) -> None:
     assert pattern(step.err).fullmatch(done.stderr), told
 
 
-@pytest.mark.parametrize("scene", SCENES)
+@pytest.mark.parametrize("scene", [name for name in SCENES if name != "snapshots"])
 def test_scene(agent: Agent, tmp_path: Path, scene: str) -> None:
     for step in SCENES[scene]:
         typed(step, tmp_path, agent.environ)
+
+
+def test_snapshot_scene(tmp_path: Path) -> None:
+    """Use a new agent, because a snapshot shows what other scenes left behind."""
+    with run_agent(name="n1", process=True, settings=SETTINGS) as agent:
+        for step in SCENES["snapshots"]:
+            typed(step, tmp_path, agent.environ)
 
 
 class _Answers(http.server.BaseHTTPRequestHandler):
@@ -169,11 +183,11 @@ def test_help_is_laid_out(tmp_path: Path, command: str) -> None:
         text=True,
         check=True,
     )
-    usage, *groups = re.split(r"\n(HTTP API|Command) Options\n", done.stdout)
+    usage, *groups = re.split(r"\n(\S.*) Options\n", done.stdout)
     assert usage.startswith(f"Usage: pyconsul {command}")
     assert max(map(len, done.stdout.splitlines())) <= 80
     titles, texts = groups[::2], groups[1::2]
-    assert titles == [one for one in ("Command", "HTTP API") if one in titles]
+    assert titles == [one for one in HELP_GROUPS if one in titles]
     for text in texts:
         names = re.findall(r"^  -([\w-]+)(?:=<[^>]+>)?$", text, re.MULTILINE)
         assert names == sorted(names)
