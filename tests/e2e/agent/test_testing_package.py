@@ -11,8 +11,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -34,19 +34,32 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def quickest(make: Callable[[], AbstractContextManager[Any]]) -> float:
-    taken: list[float] = []
+def python_start_s() -> float:
+    """Return the mean time to start an empty Python.
+
+    The minimum would hide the load, because a process this short often gets a core
+    to itself even on a busy machine.
+    """
+    count = 10
+    before = time.monotonic()
+    for _ in range(count):
+        subprocess.run([sys.executable, "-I", "-c", ""], check=True)
+    return (time.monotonic() - before) / count
+
+
+def assert_starts_within(
+    make: Callable[[], AbstractContextManager[Any]], python_starts: int
+) -> None:
+    """Try three times, each with its own baseline, because the load changes."""
+    ratios: list[float] = []
     for _ in range(3):
+        baseline = python_start_s()
         before = time.monotonic()
         with make():
-            taken.append(time.monotonic() - before)
-    return min(taken)
-
-
-@contextmanager
-def empty_python() -> Iterator[None]:
-    subprocess.run([sys.executable, "-I", "-c", ""], check=True)
-    yield
+            ratios.append((time.monotonic() - before) / baseline)
+        if ratios[-1] < python_starts:
+            break
+    assert min(ratios) < python_starts
 
 
 def test_an_agent_answers_http_and_dns(consul_agent: Agent) -> None:
@@ -220,9 +233,8 @@ def test_a_cluster_in_a_child_process(consul_child_cluster: Cluster) -> None:
 
 
 def test_they_are_quick_to_start() -> None:
-    python = quickest(empty_python)
-    assert quickest(run_agent) < AGENT * python
-    assert quickest(run_cluster) < CLUSTER * python
+    assert_starts_within(run_agent, AGENT)
+    assert_starts_within(run_cluster, CLUSTER)
 
 
 @pytest.mark.parametrize("counts", [(0, 1), (3, -1)])
