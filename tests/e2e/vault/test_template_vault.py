@@ -136,8 +136,10 @@ def test_a_lease_is_renewed_and_replaced_before_its_maximum_ttl(
     first = text_of(tmp_path / "out")
     second = text_of(tmp_path / "out", first)
     assert works(consul, second)
-    before = tool.text().rpartition("wrote ")[0]
-    assert "renewed for 4s" in before
+    # The tool logs a write after it has replaced the file.
+    tool.said("wrote ", 2)
+    between_writes = tool.text().split("wrote ")[1]
+    assert "renewed for 4s" in between_writes
     assert "[WARN]" not in tool.text()
     assert first not in tool.text()
 
