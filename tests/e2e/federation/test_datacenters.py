@@ -131,16 +131,21 @@ def test_config_entries_are_there_while_the_primary_is_away(
     who = "/v1/connect/intentions/match?by=destination&name=web"
     other.eventually(who, lambda found: found["web"])
     copies = "/v1/operator/replication?dc=dc3"
-    [copy] = world["dc2"].nodes[0].get(copies)["Copies"]
+
+    def config_entries(status: Any) -> Any:
+        # The status also lists the replicators of the mesh, which is on by default.
+        [found] = [one for one in status["Copies"] if one["Name"] == "config entries"]
+        return found
+
+    observer = world["dc2"].nodes[0]
+    copy = config_entries(observer.get(copies))
     assert (copy["UpToDate"], copy["Index"] > 0, copy["Error"]) == (True, True, "")
     primary.signal(signal.SIGSTOP)
     try:
-        behind = (
-            world["dc2"]
-            .nodes[0]
-            .eventually(copies, lambda found: not found["Copies"][0]["UpToDate"], 20)
+        behind = observer.eventually(
+            copies, lambda found: not config_entries(found)["UpToDate"], 20
         )
-        assert behind["Copies"][0]["Error"]
+        assert config_entries(behind)["Error"]
         assert other.get(path)["Protocol"] == "http"
         assert other.get(who)["web"][0]["Action"] == "deny"
         status, _, _ = other.request("PUT", "/v1/config", entry, timeout=30)
@@ -150,7 +155,7 @@ def test_config_entries_are_there_while_the_primary_is_away(
     primary.eventually("/v1/status/leader", bool)
     assert primary.put("/v1/config", entry | {"Protocol": "grpc"}) is True
     other.eventually(path, lambda found: found["Protocol"] == "grpc", 20)
-    assert other.get(copies)["Copies"][0]["UpToDate"]
+    assert config_entries(other.get(copies))["UpToDate"]
 
 
 def test_lan_and_wan_do_not_run_into_each_other(world: dict[str, Cluster]) -> None:
