@@ -77,7 +77,7 @@ def fetch(port: int, path: str, host: str = "localhost") -> str:
         response = connection.getresponse()
         text = response.read().decode()
         return text if response.status == 200 else str(response.status)
-    except OSError as error:
+    except (OSError, http.client.IncompleteRead) as error:
         return type(error).__name__
     finally:
         connection.close()

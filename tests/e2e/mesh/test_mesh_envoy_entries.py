@@ -152,7 +152,11 @@ def get(port, path, host="127.0.0.1", timeout=10, **headers):
     with contextlib.closing(connection):
         connection.request("GET", path, headers={"Host": "localhost", **headers})
         response = connection.getresponse()
-        return response.status, response.headers, response.read().decode()
+        try:
+            return response.status, response.headers, response.read().decode()
+        except http.client.IncompleteRead as error:
+            # A drained listener closes its connections; eventually() retries OSError.
+            raise ConnectionResetError("the response was cut off") from error
 
 
 def wait_for_status(port, path, status):
@@ -266,11 +270,15 @@ def test_routes_splits_and_gateways_modify_headers(mesh):
 
 
 def test_a_case_insensitive_route_retries_on_5xx(mesh):
-    assert fetch(mesh.to_api, "/flaky/first") == "500"
+    paths = (f"/flaky/{number}" for number in range(1 << 20))
+    # A listener that an earlier test replaced may still drain and cut a response.
+    status = eventually(
+        lambda: fetch(mesh.to_api, next(paths)), lambda got: got in ("500", "ok")
+    )
+    assert status == "500"
     match = {"HTTP": {"PathPrefix": "/FLAKY/", "CaseInsensitive": True}}
     route = {"Match": match, "Destination": {"RetryOn": ["5xx"], "NumRetries": 1}}
     mesh.write("service-router", "api", Routes=[route])
-    paths = (f"/flaky/{number}" for number in range(1 << 20))
     eventually(lambda: fetch(mesh.to_api, next(paths)), lambda body: body == "ok")
 
 
