@@ -48,7 +48,12 @@ def is_read_only_policy(item: Any) -> bool:
 
 def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -> None:
     said = json.loads((stored / "said.json").read_text())
-    server = agents(f"-data-dir={stored / 'data'}", f"-config-file={stored}/server.hcl")
+    server = agents(
+        f"-data-dir={stored / 'data'}",
+        f"-config-file={stored}/server.hcl",
+        # The samples are older than the default limit of seven days.
+        '-hcl=server_rejoin_age_max="876000h"',
+    )
     assert (stored / "data/node-id").read_text() in str(server.get("/v1/agent/self"))
     deadline = time.monotonic() + 30  # the agent tells the catalog of its services
     while True:

@@ -81,7 +81,11 @@ def test_default_client_verification_applies_to_the_grpc_tls_port():
         ({"Namespace": "team"}, {}, []),
         ({}, {"JWT": {"Providers": [{"Name": "okta"}]}}, ["deny"]),
         (
-            {"Permissions": [{"Action": "allow", "JWT": {"Providers": [1]}}]},
+            {
+                "Permissions": [
+                    {"Action": "allow", "JWT": {"Providers": [{"Name": "okta"}]}}
+                ]
+            },
             {},
             ["deny"],
         ),
