@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, cast
 
 from pyconsul.config.key_types import (
     BYTES,
@@ -106,6 +106,36 @@ class AuditConfig:
     enabled: bool = False
     sink: tuple[AuditSink, ...] = ()
     filter: tuple[AuditFilter, ...] = ()
+
+
+def drop_unrecognized_audit(document: Any) -> bool:
+    """Remove an ``audit`` value that has none of the section's keys from a parsed file.
+
+    Returns whether a value was removed. Earlier versions ignored ``audit`` whatever its
+    value was, so a file with such a value must remain valid.
+    """
+    if not isinstance(document, dict):
+        return False
+    keys = cast("dict[str, Any]", document)
+    dropped = [
+        key
+        for key, value in keys.items()
+        if key.lower() == "audit" and value is not None and not _has_audit_key(value)
+    ]
+    for key in dropped:
+        del keys[key]
+    return bool(dropped)
+
+
+def _has_audit_key(value: Any) -> bool:
+    # An HCL block parses as a list of maps.
+    blocks = cast("list[Any]", value) if isinstance(value, list) else [value]
+    return any(
+        key.lower() in AUDIT.fields
+        for block in blocks
+        if isinstance(block, dict)
+        for key in cast("dict[str, Any]", block)
+    )
 
 
 def audit_config(raw: Mapping[str, Any]) -> AuditConfig:

@@ -99,7 +99,7 @@ def build(
     merge(merged, flags.scalars)
     for text in flags.hcl:
         form = "json" if text.lstrip().startswith("{") else "hcl"
-        merge(merged, parse_text(text, form, "flag.hcl"))
+        merge(merged, parse_text(text, form, "flag.hcl", messages.append))
     result_fields = _Builder(merged, dev, host, messages).finish()
     result_fields["config_sources"] = tuple(flags.sources)
     return AgentConfig(**result_fields)

@@ -7,6 +7,7 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
+from pyconsul.config.audit import drop_unrecognized_audit
 from pyconsul.config.decode import decode
 from pyconsul.config.json_text import JsonTextError, loads
 from pyconsul.types.errors import ConfigError
@@ -67,7 +68,7 @@ def _read_file(
         text = decoded(data)
     except ValueError as error:
         raise ConfigError(f"failed to parse {path}: {error}") from None
-    found = parse_text(text, kind, path)
+    found = parse_text(text, kind, path, warn)
     keys = _resolve_tls_paths(path, found)
     secret = [path] if world_readable and _has_secrets(found) else []
     for name in secret + [key for key in keys if _is_world_readable(key)]:
@@ -117,7 +118,9 @@ def _resolve_tls_paths(path: str, found: dict[str, Any]) -> list[str]:
     return keys
 
 
-def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
+def parse_text(
+    text: str, kind: str, source: str, warn: Callable[[str], None] = lambda _: None
+) -> dict[str, Any]:
     """Parse and decode one configuration document; ``kind`` is ``json`` or ``hcl``."""
     if not text.strip():
         return {}
@@ -130,6 +133,11 @@ def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
             raw = loads(text)
         except JsonTextError as error:
             raise ConfigError(f"failed to parse {source}: {error}") from None
+    if drop_unrecognized_audit(raw):
+        warn(
+            f"{source}: audit has no effect, because it is not a block with enabled "
+            "and sink"
+        )
     return decode(raw, source, kind)
 
 

@@ -37,6 +37,14 @@ def test_sinks_and_filters_are_repeatable_blocks():
     assert made.warnings == ()
 
 
+@pytest.mark.parametrize("value", ["true", "3", '["x"]', '{ a = "b" }'])
+def test_a_value_that_earlier_versions_ignored_only_warns(value):
+    made = build(parse_flags(["-dev", f"-hcl=audit = {value}"], AGENT_FLAGS), HOST)
+    assert not made.audit.enabled
+    (warning,) = made.warnings
+    assert warning.startswith("flag.hcl: audit has no effect")
+
+
 def test_auditing_without_acls_warns():
     (warning,) = config(SINK, acl="").warnings
     assert "acl.enabled" in warning
