@@ -17,7 +17,7 @@ from pathlib import Path
 
 from acl import ROOT, SETTINGS, TOKEN, limited_token, seed
 from harness import agent, wrk
-from run import PUT, say
+from run import PUT, put_keys, say
 
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
@@ -88,6 +88,7 @@ def cost() -> None:
             started = agent(f"-config-file={path}", data_dir=str(folder / str(is_on)))
             run = stack.enter_context(started)
             seed(run)
+            put_keys(run.http, [f"put/k{number}" for number in range(KEYS)])
             agents.append((run, TOKEN % limited_token(run)))
         say("\n| request | goal | of the rate without | rate |\n|---|---|---|---|")
         for name, path, script in (
