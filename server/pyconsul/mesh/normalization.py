@@ -59,13 +59,18 @@ def connection_manager_fields(mesh: Plain | None) -> Plain:
     fields: Plain = {"normalize_path": not settings[_DISABLED]}
     if settings["MergeSlashes"]:
         fields["merge_slashes"] = True
-    if settings[_ESCAPED_SLASHES] in _ACTIONS[_ESCAPED_SLASHES]:
-        fields["path_with_escaped_slashes_action"] = settings[_ESCAPED_SLASHES]
-    if settings[_UNDERSCORES] in _ACTIONS[_UNDERSCORES]:
+    if settings[_ESCAPED_SLASHES]:
+        fields["path_with_escaped_slashes_action"] = _action(settings, _ESCAPED_SLASHES)
+    if settings[_UNDERSCORES]:
         fields["common_http_protocol_options"] = {
-            "headers_with_underscores_action": settings[_UNDERSCORES]
+            "headers_with_underscores_action": _action(settings, _UNDERSCORES)
         }
     return fields
+
+
+def _action(settings: Plain, name: str) -> str:
+    # A restored entry can have an unknown action, which must not allow the request.
+    return settings[name] if settings[name] in _ACTIONS[name] else "REJECT_REQUEST"
 
 
 def evasion_warning(intentions: Plain, mesh: Plain | None) -> str | None:

@@ -51,12 +51,21 @@ def tls_problem(settings: Plain) -> str:
 
 
 def envoy_tls_parameters(settings: Plain) -> Plain:
-    """Return Envoy's ``TlsParameters`` message for TLS settings."""
+    """Return Envoy's ``TlsParameters`` message for TLS settings.
+
+    A restored entry can have an unknown minimum version, or only unknown cipher suites.
+    TLS 1.3 is then required, because Envoy's defaults might allow more than intended.
+    """
     suites: list[str] = settings.get("CipherSuites") or []
+    known = [_SUITES[name] for name in suites if name in _SUITES]
+    least = _version(settings, "TLSMinVersion")
+    is_unknown = settings.get("TLSMinVersion") not in (None, "", _AUTO, *_VERSIONS)
+    if is_unknown or (suites and not known):
+        least = TLS_1_3
     found = {
-        "tls_minimum_protocol_version": _version(settings, "TLSMinVersion"),
+        "tls_minimum_protocol_version": least,
         "tls_maximum_protocol_version": _version(settings, "TLSMaxVersion"),
-        "cipher_suites": [_SUITES[name] for name in suites if name in _SUITES],
+        "cipher_suites": known,
     }
     return {name: value for name, value in found.items() if value}
 

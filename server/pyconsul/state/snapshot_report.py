@@ -23,7 +23,11 @@ from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_inspect import check_state
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.tables import virtual_ips
-from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
+from pyconsul.state.tables.config_entries import (
+    CONFIG_ENTRY,
+    decode_record,
+    unpack_record,
+)
 from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, POLICIES
 from pyconsul.state.unused_records import (
     ENTERPRISE_TYPES,
@@ -35,7 +39,7 @@ from pyconsul.state.unused_records import (
     as_map,
     describe_unused,
 )
-from pyconsul.types.config_entries import ConfigEntry, newer_fields
+from pyconsul.types.config_entries import ConfigEntry, has_malformed, newer_fields
 from pyconsul.types.config_entry_kinds import KINDS
 from pyconsul.types.gomsgpack import (
     MsgpackError,
@@ -129,6 +133,9 @@ class _Survey:
                 self._counts[unused] += 1
         elif number == CONFIG_ENTRY:
             self._add_entry(decode_record(body).entry)
+            kind, request = unpack_record(body)
+            if has_malformed(KINDS[kind], request["Entry"]):
+                self._counts[f"malformed values in {kind} config entries"] += 1
         else:
             fields = as_map(body)
             self._add_tenants(fields, fields.get("Service"), fields.get("Check"))

@@ -138,6 +138,31 @@ def is_zero(value: Any) -> bool:
     return not value
 
 
+def has_malformed(fields: tuple[Field, ...], given: Plain) -> bool:
+    """Return whether ``fill_zero_values`` would discard a value of ``given``."""
+    return any(is_malformed(field, given.get(field.name)) for field in fields)
+
+
+def is_malformed(field: Field, value: Any) -> bool:
+    """Return whether a field's value, or a part of it, has the wrong type.
+
+    An empty value of any type counts as the field's zero value.
+    """
+    if not value:
+        return False
+    items: list[Any] = [value]
+    if field.form in ("list", "map"):
+        if type(value) is not (list if field.form == "list" else dict):
+            return True
+        items = [*cast(Any, value if field.form == "list" else value.values())]
+    if isinstance(field.of, str):
+        return not all(_has_type(field.of, item) for item in items)
+    return any(
+        not isinstance(item, dict) or has_malformed(field.of, cast(Plain, item))
+        for item in items
+    )
+
+
 def _completed(field: Field, value: Any) -> Any:
     if value is None:
         return field.zero
@@ -150,7 +175,7 @@ def _completed(field: Field, value: Any) -> Any:
             for item in items
             if isinstance(item, dict)
         ]
-    if not isinstance(value, dict):
+    if field.form == "list" or not isinstance(value, dict):
         return field.zero
     mapping = cast(Plain, value)
     if field.form == "map":

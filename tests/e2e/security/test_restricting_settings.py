@@ -89,6 +89,11 @@ def test_default_client_verification_applies_to_the_grpc_tls_port():
             {},
             ["deny"],
         ),
+        (
+            {"Permissions": [{"Action": "allow", "JWT": {"Providers": [1]}}]},
+            {},
+            ["deny"],
+        ),
         ({"Permissions": [{"HTTP": {"Header": [{"Contains": "x"}]}}]}, {}, ["deny"]),
     ],
 )

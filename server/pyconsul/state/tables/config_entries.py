@@ -39,6 +39,7 @@ from pyconsul.state.tables.chain_validation import (
     failover_services,
     with_failover_callers,
 )
+from pyconsul.state.tables.malformed_entries import restrict_malformed
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
     ConfigEntry,
@@ -411,7 +412,8 @@ def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:
 def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
     """Build a ``ConfigEntry`` from its decoded msgpack map.
 
-    Missing fields are set to their Go zero values.
+    Missing and malformed fields are set to their Go zero values, except that a
+    malformed restriction gets its strictest value.
     """
     try:
         fields = cast(Plain, validate_free_form(plain, "Entry"))
@@ -422,6 +424,7 @@ def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
     if not isinstance(name, str) or not (type(created) is type(modified) is int):
         raise MsgpackError("msgpack decode error: config entry is malformed")
     if kind in KINDS:
+        restrict_malformed(kind, name, fields)
         fields = fill_zero_values(KINDS[kind], fields)
     if kind == _INTENTIONS:
         for source in fields["Sources"] or ():

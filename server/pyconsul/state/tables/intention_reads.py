@@ -85,7 +85,8 @@ def _sources(entry: ConfigEntry) -> Iterator[Intention]:
         if unknown & _OTHER_ORIGIN:
             continue
         source = from_plain(plain, SourceIntention)
-        if unknown or not is_zero(entry.fields.get("JWT")):
+        # A source that was denied as malformed still has its stored permissions.
+        if unknown or source.action == "deny" or not is_zero(entry.fields.get("JWT")):
             source = replace(source, action="deny", permissions=None)
         one = Intention(
             id=source.legacy_id,
