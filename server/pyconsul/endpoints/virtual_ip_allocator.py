@@ -7,6 +7,9 @@ their addresses before the entry is proposed. A background task covers the rest:
 replicated config entries, instances that an older leader registered, and addresses that
 are no longer needed.
 
+The background task never rewrites a stored instance, so an instance can lack the tagged
+address until its next registration. DNS and proxies read the table of virtual IPs.
+
 Addresses are counted upwards and are not reused, so a cached DNS response never leads
 to another service.
 """
@@ -25,7 +28,6 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
-from pyconsul.state import commands
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import configured_services
 from pyconsul.state.tables.virtual_ips import (
@@ -37,7 +39,6 @@ from pyconsul.state.tables.virtual_ips import (
 )
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.messages import TxnOp, TxnRequest, TxnServiceOp
 from pyconsul.types.records import NodeService, ServiceAddress
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL, VIRTUAL
 from pyconsul_client.limits import Limit
@@ -238,7 +239,7 @@ class VirtualIPAllocator:
             await self._propose({row.name: row.offset for row in batch})
 
     async def _reconcile(self) -> int:
-        """Update the virtual IPs and the instances' tagged addresses to match the mesh.
+        """Assign and release virtual IPs to match the mesh.
 
         Return the number of mesh instances.
         """
@@ -249,8 +250,6 @@ class VirtualIPAllocator:
             chosen = {name: self._choose(name, survey) for name in batch}
             if assign := {name: offset for name, offset in chosen.items() if offset}:
                 await self._propose(assign)
-        for stale in _batches(await await_sliced(self._stale_instances())):
-            await asyncio.gather(*(self._retag(*one) for one in stale))
         for batch in _batches(await await_sliced(self._expired(survey))):
             await self._propose({}, batch)
         return survey.instances
@@ -300,20 +299,6 @@ class VirtualIPAllocator:
             self._proposed[name.lower()] = offset
             return offset
         return self._next_offset(name)
-
-    def _stale_instances(self) -> SlicedWork[list[tuple[str, NodeService]]]:
-        found: list[tuple[str, NodeService]] = []
-        for node, service in self._state.mesh_instances():
-            offset = self._offset(mesh_name(service))
-            if offset and (tagged := _tagged(service, offset)) is not service:
-                found.append((node, tagged))
-            yield
-        return found
-
-    def _retag(self, node: str, service: NodeService) -> asyncio.Future[object]:
-        # The check-and-set fails if the instance was changed or removed after the scan.
-        op = TxnOp(service=TxnServiceOp(verb="cas", node=node, service=service))
-        return self._log.propose(commands.encode_txn(TxnRequest(ops=[op])))
 
     def _expired(self, survey: _Survey) -> SlicedWork[list[str]]:
         now, before = self._now(), self._unused_since

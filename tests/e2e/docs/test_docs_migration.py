@@ -116,7 +116,7 @@ def test_server_by_server_and_back(tmp_path):
         *steps("Replace the client agents"),
         "soon shows health/service/web?passing n4",
         "intact",
-        "soon shows catalog/service/web-sidecar-proxy consul-virtual",
+        "soon shows discovery-chain/web AutoVirtualIPs",
         *("on 3", start_consul, "soon voters 2", "on 2", leave_pyconsul),
         *("on 3", "soon voters 1", "on 4", "intact"),
         "shows health/service/web?passing n4",

@@ -155,9 +155,22 @@ def test_addresses_are_assigned_when_the_last_older_server_is_gone():
         await mesh.register(*(proxy(f"s{n}") for n in range(101)))
         await mesh.settle()
         assert (mesh.tag("s0-proxy"), mesh.address("s0")) == (None, "")
+        stored = mesh.state.get_service("n", "s0-proxy")
         mesh.older_server("reap")
         await mesh.settle()
-        assert len({mesh.tag(f"s{n}-proxy") for n in range(101)} - {None}) == 101
+        assert len({mesh.address(f"s{n}") for n in range(101)} - {""}) == 101
+        assert mesh.state.get_service("n", "s0-proxy") == stored
+        await mesh.register(proxy("s0"))
+        assert mesh.tag("s0-proxy") == mesh.address("s0")
+
+    run(main)
+
+
+def test_a_restore_assigns_addresses_without_rewriting_instances():
+    async def main():
+        mesh = await Mesh().start(instance("n", "db", Connect={"Native": True}))
+        assert (mesh.address("db"), mesh.tag("db")) == ("240.0.0.1", None)
+        assert len(mesh.log.commands) == 1
 
     run(main)
 
@@ -169,7 +182,7 @@ def test_an_address_that_a_user_chose_never_belongs_to_another_service():
         assert (mesh.address("api"), mesh.address("web")) == ("240.0.0.2", "240.0.0.3")
         await mesh.register(proxy("db", "240.0.0.3"))
         await mesh.settle()
-        assert mesh.tag("web-proxy") == mesh.address("web") == "240.0.0.5"
+        assert mesh.address("web") == "240.0.0.5"
 
     run(main)
 
@@ -234,7 +247,7 @@ def test_addresses_are_recovered_from_the_catalog_after_an_older_leader():
             native("b", "240.0.0.4"),
             native("c", "240.0.0.4"),
         )
-        assert [*map(mesh.tag, "abc")] == ["240.0.0.5", "240.0.0.4", "240.0.0.6"]
+        assert [*map(mesh.address, "abc")] == ["240.0.0.5", "240.0.0.4", "240.0.0.6"]
 
     run(main)
 
