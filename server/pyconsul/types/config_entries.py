@@ -152,9 +152,9 @@ def is_malformed(field: Field, value: Any) -> bool:
         return False
     items: list[Any] = [value]
     if field.form in ("list", "map"):
-        if type(value) is not (list if field.form == "list" else dict):
+        if value.__class__ is not (list if field.form == "list" else dict):
             return True
-        items = [*cast(Any, value if field.form == "list" else value.values())]
+        items = [*(value if field.form == "list" else value.values())]
     if isinstance(field.of, str):
         return not all(_has_type(field.of, item) for item in items)
     return any(
