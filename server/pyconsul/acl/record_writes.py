@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Protocol
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
+from pyconsul.types.tagged_addresses import VIRTUAL, receives_mesh_traffic
 
 ABSENT: Final = ""
 """The placeholder name of a node that does not exist in the catalog.
@@ -61,6 +62,8 @@ class RecordKind(Enum):
 
     No rule applies to an unnamed query unless it is a template.
     """
+    VIRTUAL_IP = auto()
+    """An assigned virtual IP, which ACL rules match by the name of its service."""
 
 
 class RecordKey(NamedTuple):
@@ -192,7 +195,8 @@ class RecordWrites:
         """Return whether the token may register a service instance.
 
         It needs ``service:write`` for the service, for any instance that is replaced,
-        and for a proxy's destination service.
+        for a proxy's destination service, and for the service whose virtual IP the
+        instance takes over with its tagged address ``virtual``.
         """
         authz = self._authz
         allowed = authz.service_write(service.service) and self.service(
@@ -201,6 +205,10 @@ class RecordWrites:
         if allowed and service.kind == "connect-proxy":
             destination = (service.proxy or {}).get("DestinationServiceName")
             allowed = authz.service_write(str(destination or ""))
+        chosen = (service.tagged_addresses or {}).get(VIRTUAL)
+        if allowed and chosen is not None and receives_mesh_traffic(service):
+            holders = self._owners(RecordKind.VIRTUAL_IP, chosen.address)
+            allowed = all(map(authz.service_write, holders))
         if allowed:
             self._claim(service.service, RecordKind.SERVICE, service.id, node)
         return allowed

@@ -76,6 +76,9 @@ class PendingWrites:
             case RecordKind.QUERY:
                 query = state.table(QUERIES).find(key.name)
                 return query_owners(query) if query else ()
+            case RecordKind.VIRTUAL_IP:
+                holder = state.virtual_ips.holder(key.name)
+                return (holder.name,) if holder else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
         """Make the ACL checks of later writes consider an uncommitted write.

@@ -40,7 +40,11 @@ from pyconsul.state.tables.virtual_ips import (
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.records import NodeService, ServiceAddress
-from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL, VIRTUAL
+from pyconsul.types.tagged_addresses import (
+    ASSIGNED_VIRTUAL,
+    VIRTUAL,
+    receives_mesh_traffic,
+)
 from pyconsul_client.limits import Limit
 
 T = TypeVar("T")
@@ -73,10 +77,12 @@ class _Survey:
     wanted: dict[str, str] = field(default_factory=dict[str, str])
     """The services that need an address, with their names as registered."""
     tagged: dict[str, int] = field(default_factory=dict[str, int])
-    """The virtual IP that each service's instances have as a tagged address.
+    """The virtual IP that each service can recover from its instances' tagged address.
 
     Each IP is stored as its offset from 240.0.0.0.
     """
+    contested: set[int] = field(default_factory=set[int])
+    """The offsets in ``tagged`` that several services claim, and none recovers."""
     manual: dict[int, str] = field(default_factory=dict[int, str])
     """Maps each IP that a user set as the tagged address ``virtual`` to its service.
 
@@ -113,20 +119,21 @@ class VirtualIPAllocator:
     def tag(self, service: NodeService) -> NodeService:
         """Return the service with its virtual IP added to its ``TaggedAddresses``.
 
-        A service outside the mesh is returned unchanged. The caller must already have
-        authorized the registration. If the service has no virtual IP yet, this method
-        immediately proposes one to Raft, so the assignment is applied before the
-        registration.
+        A ``consul-virtual`` tag that the client sent is replaced or removed. A service
+        outside the mesh is returned unchanged. The caller must already have authorized
+        the registration. If the service has no virtual IP yet, this method immediately
+        proposes one to Raft, so the assignment is applied before the registration.
         """
-        name = mesh_name(service)
-        if not name:
+        if not receives_mesh_traffic(service):
             return service
-        offset = self._offset(name)
-        if not offset and self._manual is not None and not self._older_servers.find():
-            self._manual.update(_manual_offsets(service, name))
-            if offset := self._next_offset(name):
+        name = mesh_name(service)
+        offset = self._offset(name) if name else 0
+        if self._manual is not None:
+            self._manual.update(_manual_offsets(service))
+            is_due = name and not offset and not self._older_servers.find()
+            if is_due and (offset := self._next_offset(name)):
                 self._propose({name: offset})
-        return _tagged(service, offset) if offset else service
+        return _tagged(service, offset)
 
     def assign(self, entry: ConfigEntry) -> None:
         """Assign virtual IPs to the services of a config entry before it is written.
@@ -255,19 +262,23 @@ class VirtualIPAllocator:
         return survey.instances
 
     def _survey(self) -> SlicedWork[_Survey]:
-        survey = _Survey()
+        survey, table = _Survey(), self._state.virtual_ips
+        claimants: dict[int, str] = {}
         for name in self._state.virtual_ip_users().value:
             survey.wanted[name.lower()] = name
-        for _, service in self._state.mesh_instances():
-            name = mesh_name(service)
+        for service in self._state.mesh_instances():
             survey.instances += 1
-            survey.wanted[name.lower()] = name
-            survey.manual.update(_manual_offsets(service, name))
-            tag = (service.tagged_addresses or {}).get(ASSIGNED_VIRTUAL)
-            if tag is not None and self._state.virtual_ips.find(name) is None:
-                # A user could have set the tag, and must not exhaust the range.
-                offset = offset_of(tag.address)
-                survey.tagged[name.lower()] = offset if offset < OFFSET_MAX // 2 else 0
+            survey.manual.update(_manual_offsets(service))
+            if name := mesh_name(service):
+                survey.wanted[name.lower()] = name
+            # An older leader stores any tag that a client sends. Such a tag must not
+            # revive a released address, exhaust the range or take another's address.
+            if name and table.find(name) is None:
+                offset = _tag_offset(service, ASSIGNED_VIRTUAL)
+                if table.last < offset < OFFSET_MAX // 2:
+                    survey.tagged[name.lower()] = offset
+                    if claimants.setdefault(offset, name.lower()) != name.lower():
+                        survey.contested.add(offset)
             yield
         return survey
 
@@ -293,6 +304,7 @@ class VirtualIPAllocator:
         offset = survey.tagged.get(name.lower(), 0)
         if (
             _is_usable(offset, name, survey)
+            and offset not in survey.contested
             and not self._state.virtual_ips.is_taken(offset)
             and offset not in self._proposed.values()
         ):
@@ -331,22 +343,28 @@ def _is_usable(offset: int, name: str, survey: _Survey) -> bool:
     return bool(offset) and survey.manual.get(offset, name.lower()) == name.lower()
 
 
-def _manual_offsets(service: NodeService, name: str) -> dict[int, str]:
-    tag = (service.tagged_addresses or {}).get(VIRTUAL)
-    offset = offset_of(tag.address) if tag is not None else 0
-    return {offset: name.lower()} if offset else {}
+def _tag_offset(service: NodeService, tag: str) -> int:
+    found = (service.tagged_addresses or {}).get(tag)
+    return offset_of(found.address) if found is not None else 0
+
+
+def _manual_offsets(service: NodeService) -> dict[int, str]:
+    offset = _tag_offset(service, VIRTUAL)
+    return {offset: (mesh_name(service) or service.service).lower()} if offset else {}
 
 
 def _tagged(service: NodeService, offset: int) -> NodeService:
     """Return ``service`` with the virtual IP at ``offset`` as a tagged address.
 
-    If it already has that tagged address, return the same object.
+    If ``offset`` is 0, the tagged address is removed.
     """
-    tags = service.tagged_addresses or {}
-    tag = ServiceAddress(address=str(NETWORK[offset]), port=service.port)
-    if tags.get(ASSIGNED_VIRTUAL) == tag:
+    tags = {**(service.tagged_addresses or {})}
+    if offset:
+        address = str(NETWORK[offset])
+        tags[ASSIGNED_VIRTUAL] = ServiceAddress(address=address, port=service.port)
+    elif tags.pop(ASSIGNED_VIRTUAL, None) is None:
         return service
-    return replace(service, tagged_addresses={**tags, ASSIGNED_VIRTUAL: tag})
+    return replace(service, tagged_addresses=tags or None)
 
 
 def _batches(items: list[T]) -> Iterable[list[T]]:

@@ -536,14 +536,19 @@ class StateStore:
         """Read the sorted names of all proxied and Connect-native services."""
         return self._reads.mesh_services()
 
-    def mesh_instances(self) -> Iterator[tuple[str, NodeService]]:
-        """Yield the node name and record of each proxy and Connect-native instance.
+    def mesh_instances(self) -> Iterator[NodeService]:
+        """Yield each proxy, Connect-native instance and configured terminating gateway.
 
         The state can change during the iteration.
         """
-        for group in [*self._catalog.connect.values()]:
+        catalog, kind = self._catalog, "terminating-gateway"
+        for group in [*catalog.connect.values()]:
             for instance in [*group.members.values()]:
-                yield instance.node_entry.node.node, instance.svc
+                yield instance.svc
+        for name in [name for of, name in self._config.rows if of == kind]:
+            if (group := catalog.groups.get(name.lower())) is not None:
+                found = [one.svc for one in group.members.values()]
+                yield from (one for one in found if one.kind == kind)
 
     @property
     def virtual_ips(self) -> VirtualIPTable:

@@ -28,6 +28,13 @@ VERSIONS = (6, 4)
 _LAN, _WAN = "lan", "wan"
 
 
+def receives_mesh_traffic(service: NodeService) -> bool:
+    """Return whether transparent proxies use the virtual addresses of an instance."""
+    if service.kind in ("connect-proxy", "terminating-gateway"):
+        return True
+    return bool(service.connect and service.connect.get("Native"))
+
+
 def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
     """Return the node with its address replaced by its tagged WAN address, if any.
 

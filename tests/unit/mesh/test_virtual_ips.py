@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from endpoints_fakes import Cluster, run
+from msgspec.structs import replace
 from newer_snapshots import (
     instance,
     older_server,
@@ -17,6 +18,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.dns.names import NOTHING, Lookup, parse_name
 from pyconsul.endpoints import catalog
 from pyconsul.endpoints import virtual_ip_allocator as allocator
+from pyconsul.endpoints.catalog_writes import propose_register
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.snapshot_inspect import plain, records
 from pyconsul.state.tables.config_entries import encode_config_entry, entry_from_wire
@@ -32,6 +34,7 @@ from pyconsul.types.messages import (
 )
 from pyconsul.types.records import NodeService, ServiceAddress
 
+ALLOW_ALL = Authorizer([], default_allow=True)
 DENY_ALL = Authorizer([], default_allow=False)
 
 
@@ -236,18 +239,68 @@ def test_restored_addresses_stay_and_are_written_as_records():
     run(main)
 
 
-def test_addresses_are_recovered_from_the_catalog_after_an_older_leader():
-    def native(name, address):
-        tags = {"consul-virtual": {"Address": address}}
-        return instance("n", name, Connect={"Native": True}, TaggedAddresses=tags)
+def native(name, address):
+    tags = {"consul-virtual": {"Address": address}}
+    return instance("n", name, Connect={"Native": True}, TaggedAddresses=tags)
 
+
+def test_addresses_are_recovered_from_the_catalog_after_an_older_leader():
     async def main():
         mesh = await Mesh().start(
             native("a", "255.255.255.254"),
             native("b", "240.0.0.4"),
             native("c", "240.0.0.4"),
+            native("d", "240.0.0.2"),
         )
-        assert [*map(mesh.address, "abc")] == ["240.0.0.5", "240.0.0.4", "240.0.0.6"]
+        # Nothing shows whether b or c had the address, so neither gets it.
+        found = [*map(mesh.address, "abcd")]
+        assert found == ["240.0.0.5", "240.0.0.6", "240.0.0.7", "240.0.0.2"]
+
+    run(main)
+
+
+def test_a_stored_tag_does_not_recover_a_released_address():
+    async def main():
+        counter = record(33, {"IP": packed_ip(9), "IsCounter": True})
+        mesh = await Mesh().start(counter, native("thief", "240.0.0.4"))
+        assert mesh.address("thief") == "240.0.0.10"
+
+    run(main)
+
+
+@pytest.mark.parametrize("kind", ["connect-proxy", "terminating-gateway"])
+@pytest.mark.parametrize("has_older_server", [False, True])
+def test_a_registration_cannot_set_the_assigned_tag(kind, has_older_server):
+    async def main():
+        mesh = await Mesh().start()
+        await mesh.register(proxy("web"))
+        if has_older_server:
+            mesh.older_server("join")
+        tags = {"consul-virtual": ServiceAddress(address="240.0.0.1")}
+        thief = replace(proxy("thief"), kind=kind, tagged_addresses=tags)
+        op = TxnServiceOp(verb="set", node="n", service=replace(thief, id="second"))
+        await propose_register(mesh.server, registration(thief), ALLOW_ALL)
+        await mesh.ask("Txn.Apply", TxnRequest(ops=[TxnOp(service=op)]))
+        assert "240.0.0.1" not in (mesh.tag("thief-proxy"), mesh.tag("second"))
+
+    run(main)
+
+
+@pytest.mark.parametrize("kind", ["connect-proxy", "terminating-gateway"])
+@pytest.mark.parametrize("is_scanned", [False, True])
+def test_a_chosen_address_is_skipped_by_later_assignments(kind, is_scanned):
+    async def main():
+        mesh = await Mesh().start()
+        await mesh.register(proxy("api"))
+        links = {"Name": "api-proxy", "Services": [{"Name": "api"}]}
+        entry = entry_from_wire("terminating-gateway", links)
+        await mesh.log.propose(encode_config_entry(ConfigEntryRequest(entry=entry)))
+        chosen = replace(proxy("api", "240.0.0.2"), kind=kind)
+        await propose_register(mesh.server, registration(chosen), ALLOW_ALL)
+        if is_scanned:
+            await mesh.settle()
+        await mesh.register(proxy("web"))
+        assert mesh.address("web") == "240.0.0.3"
 
     run(main)
 

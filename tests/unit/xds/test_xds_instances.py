@@ -106,6 +106,22 @@ async def test_a_transparent_proxy_matches_each_ip_address_once(servers):
 
 
 @simulated
+async def test_an_instance_cannot_take_the_virtual_ip_of_another_upstream(servers):
+    tagged = {"consul-virtual": ServiceAddress(address="127.9.0.1")}
+    direct = {"TransparentProxy": {"DialedDirectly": True}}
+    servers.instances["a", "dc1"] = [instance("127.0.1.1", tagged_addresses=tagged)]
+    servers.instances["b", "dc1"] = [instance("127.9.0.1", proxy=direct)]
+    servers.instances["c", "dc1"] = [instance("127.0.1.2")]
+    servers.virtual_ips["c"] = ["127.9.0.1"]
+    envoy = await envoy_of(servers, sidecar(Mode="transparent"))
+    listener = envoy.get("listeners", "outbound_listener:127.0.0.1:15001")
+    assert [
+        one["filters"][0]["typed_config"]["cluster"]
+        for one in listener["filter_chains"]
+    ] == [cluster("c"), "original-destination"]
+
+
+@simulated
 async def test_a_query_runs_in_the_datacenter_of_its_upstream(servers):
     query = {"DestinationName": "q", "DestinationType": "prepared_query"}
     servers.instances["q", "dc1"] = [instance("127.0.1.1")]

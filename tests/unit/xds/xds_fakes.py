@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 from jumping_time import run
 from light_envoy import KINDS, TYPES, LightEnvoy, discovery, plain
+from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache
@@ -69,6 +70,7 @@ class Servers:
         self.gateway_services = []
         self.datacenters = ["dc1"]
         self.central = {}
+        self.virtual_ips = {}
         self.clock_offset = 0
         self.blocked = []
         self._entries = {}
@@ -131,7 +133,9 @@ class Servers:
                     mesh_gateway=args.override_mesh_gateway.mode,
                 )
                 found = compile_chain(lambda *key: self._entries.get(key), request)
-                return SimpleNamespace(chain=found.compiled)
+                assigned = self.virtual_ips.get(args.name)
+                chain = replace(found.compiled, auto_virtual_ips=assigned)
+                return SimpleNamespace(chain=chain)
             case "ConfigEntry.Get":
                 if args.kind in self.unknown_kinds:
                     raise ConsulError(f"invalid config entry kind: {args.kind}")

@@ -27,7 +27,7 @@ class LocalOwners:
         """Return the names that decide ACL access to the local record ``key``.
 
         For a service instance, the result holds its service name. For a health check,
-        it holds the ID of the check's service. For any other record, it holds this
+        it holds the ID of the check's service. For a node, it holds this
         agent's node name. Records whose IDs differ from ``key`` only by case are
         included.
         """
@@ -35,6 +35,8 @@ class LocalOwners:
             return self._service_names(key.name)
         if key.kind is RecordKind.CHECK:
             return self._service_ids(key.name)
+        if key.kind is RecordKind.VIRTUAL_IP:
+            return ()  # The leader checks the address when the agent syncs.
         return (self._local.options.node,)
 
     def _service_names(self, service_id: str) -> list[str]:

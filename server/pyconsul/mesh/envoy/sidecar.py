@@ -398,16 +398,19 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
     chains: list[Plain] = []
     found: list[Plain] = []
     owners: dict[str, str] = {}
-    # An address that a user chose overrides one that the servers assigned.
+    # An address that a user chose overrides one that the servers assigned, because the
+    # leader authorizes that choice. No other address of an instance can override it.
     chosen = [
         _claim(inputs, owners, to, _tagged(inputs, to, VIRTUAL)) for to in implied
     ]
     for to, virtual in zip(implied, chosen, strict=True):
-        instances = inputs.instances(to.name)
-        # The chain has the address even if the service has no instances of its own.
         assigned = upstream_chain(inputs, to).auto_virtual_ips
-        assigned = assigned or _tagged(inputs, to, ASSIGNED_VIRTUAL)
-        virtual += _claim(inputs, owners, to, assigned)
+        virtual += _claim(inputs, owners, to, assigned or ())
+    for to, virtual in zip(implied, chosen, strict=True):
+        instances = inputs.instances(to.name)
+        # Some Consul versions report the assigned address only on the instances.
+        if not upstream_chain(inputs, to).auto_virtual_ips:
+            virtual += _claim(inputs, owners, to, _tagged(inputs, to, ASSIGNED_VIRTUAL))
         if virtual:
             chains.append(_matching(virtual, upstream_filter(inputs, to)))
         direct = _claim(inputs, owners, to, map(_host, filter(_is_direct, instances)))

@@ -119,6 +119,10 @@ class VirtualIPTable:
         """Return whether a service has the virtual IP at this offset from 240.0.0.0."""
         return offset in self._names
 
+    def holder(self, address: str) -> VirtualIP | None:
+        """Return the assignment of an address in dotted form, or ``None``."""
+        return self.by_name.get(self._names.get(offset_of(address), ""))
+
     def read(self, service: str) -> Read:
         """Read the address of a service, which is ``""`` if the service has none."""
         found, journal = self.find(service), self._journal

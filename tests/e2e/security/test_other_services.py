@@ -1,0 +1,65 @@
+"""A token for one service neither attracts nor learns of another service."""
+
+import pytest
+
+from pyconsul.testing import run_agent
+from pyconsul_client.errors import ApiError
+
+RULES = 'service_prefix "web" { policy = "write" } node_prefix "" { policy = "write" }'
+REGISTER = "/v1/agent/service/register"
+
+
+def create_token(agent, name, rules):
+    agent.request("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
+    token = agent.request("PUT", "/v1/acl/token", {"Policies": [{"Name": name}]})
+    return token["SecretID"]
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with run_agent(token="root", settings={"connect": {"enabled": True}}) as running:
+        for one in ("i1", "web2-sidecar-proxy"):
+            check = {"CheckID": f"{one}-check", "TTL": "1h"}
+            service = {"ID": one, "Name": "payroll", "Check": check}
+            running.request("PUT", REGISTER, service | {"Connect": {"Native": True}})
+        yield running
+
+
+@pytest.fixture(scope="module")
+def web(agent):
+    return create_token(agent, "web", RULES)
+
+
+def denial(agent, token, path, body=None):
+    with pytest.raises(ApiError, match="Permission denied") as error:
+        agent.request("PUT", path, body, token=token)
+    return str(error.value)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"Connect": {"Native": True}},
+        {"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}},
+        {"Kind": "terminating-gateway"},
+    ],
+)
+def test_choosing_an_assigned_virtual_ip_needs_write_access(agent, web, fields):
+    def assigned():
+        found = agent.wait_for(
+            "/v1/discovery-chain/payroll", lambda one: "AutoVirtualIPs" in one["Chain"]
+        )
+        return found["Chain"]["AutoVirtualIPs"][0]
+
+    def registration(address):
+        tags = {"virtual": {"Address": address}}
+        service = {"Service": "web", "Port": 1, "TaggedAddresses": tags, **fields}
+        return {"Node": "n", "Address": "127.0.9.1", "Service": service}
+
+    path, address = "/v1/catalog/register", assigned()
+    assert agent.request("PUT", path, registration("240.9.9.9"), token=web)
+    body = registration(address)
+    assert "payroll" not in denial(agent, web, path, body)
+    op = {"Service": {"Verb": "set", "Node": "n", "Service": body["Service"]}}
+    assert "payroll" not in denial(agent, web, "/v1/txn", [op])
+    assert assigned() == address
