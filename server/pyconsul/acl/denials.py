@@ -74,15 +74,16 @@ def denial_text(
         return PERMISSION_DENIED
     permission = f"{missing.resource}:{missing.level.name.lower()}"
     text = f"{PERMISSION_DENIED}: {subject} lacks permission '{permission}'"
-    if not _can_show_name(authz, missing, requested):
+    if not can_show_name(authz, missing, requested):
         return text
     name = replace_invalid_utf8(missing.name)
     return f"{text} on {json.dumps(name, ensure_ascii=False)}"
 
 
-def _can_show_name(
+def can_show_name(
     authz: Authorizer, missing: MissingPermission, requested: Collection[str]
 ) -> bool:
+    """Return whether an error can name the resource of a missing permission."""
     if missing.resource in UNNAMED_RESOURCES:
         return False
     return (

@@ -63,3 +63,40 @@ def test_choosing_an_assigned_virtual_ip_needs_write_access(agent, web, fields):
     op = {"Service": {"Verb": "set", "Node": "n", "Service": body["Service"]}}
     assert "payroll" not in denial(agent, web, "/v1/txn", [op])
     assert assigned() == address
+
+
+TTL = {"Name": "c", "TTL": "1h"}
+SIDECAR = {"SidecarService": {"Port": 1}}
+ON_THE_NODE = {"Node": "node-1", "SkipNodeUpdate": True}
+REPLACEMENT = {"ID": "i1", "Service": "web"}
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (REGISTER, {"Name": "web", "ID": "i1"}),
+        (REGISTER, {"Name": "web", "Check": TTL | {"CheckID": "i1-check"}}),
+        (REGISTER, {"Name": "web", "ID": "web2", "Port": 1, "Connect": SIDECAR}),
+        ("/v1/agent/service/deregister/i1", None),
+        ("/v1/agent/service/maintenance/i1?enable=true", None),
+        ("/v1/agent/check/register", TTL | {"ServiceID": "i1"}),
+        ("/v1/agent/check/register", TTL | {"ID": "i1-check"}),
+        ("/v1/agent/check/register", TTL | {"ID": "_service_maintenance:i1"}),
+        ("/v1/catalog/register", ON_THE_NODE | {"Service": REPLACEMENT}),
+        ("/v1/catalog/register", ON_THE_NODE | {"Check": {"CheckID": "i1-check"}}),
+        (
+            "/v1/txn",
+            [{"Service": {"Verb": "set", "Node": "node-1", "Service": REPLACEMENT}}],
+        ),
+    ],
+)
+def test_a_denial_does_not_name_a_hidden_service(agent, web, path, body):
+    text = denial(agent, web, path, body)
+    assert "service:write" in text
+    assert "payroll" not in text
+
+
+def test_a_denial_names_a_readable_service(agent):
+    reader = create_token(agent, "reader", 'service "payroll" { policy = "read" }')
+    text = denial(agent, reader, "/v1/agent/service/deregister/i1")
+    assert "Missing service:write on payroll" in text

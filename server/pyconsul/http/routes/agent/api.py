@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.denials import describe_denial
+from pyconsul.acl.denials import can_show_name, describe_denial
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.acl.resolver import is_anonymous
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
@@ -362,18 +362,31 @@ def require(allowed: bool, missing: str = "") -> None:
         raise PermissionDeniedError(*([text] if text else []))
 
 
-def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
+def require_write(
+    allowed: bool,
+    authz: Authorizer,
+    name: str = "",
+    *,
+    requested: Collection[str] | None = None,
+) -> None:
     """Raise ``PermissionDeniedError`` for a write unless ``allowed`` is true.
 
     As in Consul, the error message names the missing permission, such as
     ``service:write on web``. That permission is the last one that the authorizer
     ``authz`` denied. If ``name`` is given, the message shows it in place of ``web``.
+
+    If ``requested`` holds the names that the client sent, any other service name is
+    shown only if the token may read that service.
     """
-    if not allowed:
-        denied = authz.last_denied
-        require(
-            False, f"{denied.resource}:write on {name or denied.name}" if denied else ""
-        )
+    if allowed:
+        return
+    denied, missing = authz.last_denied, ""
+    if denied is not None:
+        missing = f"{denied.resource}:write"
+        is_checked = requested is not None and denied.resource == "service"
+        if name or not is_checked or can_show_name(authz, denied, requested or ()):
+            missing += f" on {name or denied.name}"
+    require(False, missing)
 
 
 def empty_response_after(done: Done | None) -> HandlerResult:

@@ -46,6 +46,7 @@ class _Checks:
         """
         if self._agent.check(check_id) is not None:
             writes = self._agent.record_writes(authz)
+            # Consul names the check's service even if the token cannot read it.
             require_write(writes.check(self._agent.node_name, check_id), authz)
         elif self._agent.acl_enabled:
             raise UnknownCheckError(check_id)
@@ -91,7 +92,8 @@ class _Checks:
             service_id=service.id if service else "",
         )
         writes = self._agent.record_writes(authz)
-        require_write(writes.set_check(self._agent.node_name, check), authz)
+        allowed = writes.set_check(self._agent.node_name, check)
+        require_write(allowed, authz, requested=(definition.service_id,))
 
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a check."""

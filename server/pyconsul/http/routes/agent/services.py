@@ -234,14 +234,17 @@ class _Services:
         require_write(may_replace, authz, given.name)
         for record in self._agent.planned_records(given):
             if isinstance(record, NodeService):
-                require_write(writes.set_service(node, record), authz)
+                destination = (record.proxy or {}).get("DestinationServiceName")
+                names = (record.service, str(destination or ""))
+                require_write(writes.set_service(node, record), authz, requested=names)
             else:
-                require_write(writes.set_check(node, record), authz)
+                require_write(writes.set_check(node, record), authz, requested=())
 
     def _require_write(self, service_id: str, authz: Authorizer) -> None:
         if self._agent.service(service_id) is not None:
             writes = self._agent.record_writes(authz)
-            require_write(writes.service(self._agent.node_name, service_id), authz)
+            allowed = writes.service(self._agent.node_name, service_id)
+            require_write(allowed, authz, requested=(service_id,))
         elif self._agent.acl_enabled:
             raise UnknownServiceError(service_id)
 
