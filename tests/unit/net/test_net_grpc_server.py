@@ -1,10 +1,13 @@
-"""HTTP/2 flow control and unknown methods in the gRPC server."""
+"""HTTP/2 flow control, unknown methods and dead clients in the gRPC server."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import socket
+import struct
+import sys
 
 import pytest
 from h2.connection import H2Connection
@@ -12,6 +15,7 @@ from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from h2.settings import SettingCodes
 
 from pyconsul.lib.grpc import framed
+from pyconsul.net.rpc.streaming import grpc_server
 from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
 
 
@@ -84,5 +88,46 @@ def test_a_connection_whose_call_sends_no_message_is_closed():
         async with open_call("/a/Greet", idle_s=0.05) as (_, next_event):
             with pytest.raises((AssertionError, ConnectionError)):
                 await next_event(TrailersReceived)
+
+    asyncio.run(main())
+
+
+def drop_all_packets(sock):
+    """Make a socket behave like a host that has vanished without a FIN or a reset."""
+    attach_filter, return_constant = 26, 0x06
+    program = ctypes.create_string_buffer(struct.pack("HBBI", return_constant, 0, 0, 0))
+    argument = struct.pack("HP", 1, ctypes.addressof(program))
+    sock.setsockopt(socket.SOL_SOCKET, attach_filter, argument)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a socket filter")
+@pytest.mark.parametrize("has_unacknowledged_data", [False, True])
+def test_the_connection_of_a_vanished_client_is_closed(
+    monkeypatch, has_unacknowledged_data
+):
+    for name in ("_KEEPALIVE_IDLE_S", "_KEEPALIVE_INTERVAL_S", "_KEEPALIVE_PROBES"):
+        monkeypatch.setattr(grpc_server, name, 1)
+
+    async def connect(listener):
+        closed = asyncio.Event()
+        client = socket.create_connection(listener.getsockname())
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: GrpcConnection(on_close=closed.set), listener.accept()[0]
+        )
+        await asyncio.to_thread(client.recv, 1024)
+        return client, transport, closed
+
+    async def main():
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            idle, idle_transport, idle_closed = await connect(listener)
+            gone, transport, closed = await connect(listener)
+        with idle, gone:
+            drop_all_packets(gone)
+            if has_unacknowledged_data:
+                transport.write(b"event")
+            await asyncio.wait_for(closed.wait(), 20)
+            assert not idle_closed.is_set()
+            idle_transport.abort()
+            await idle_closed.wait()
 
     asyncio.run(main())

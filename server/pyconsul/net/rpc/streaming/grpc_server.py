@@ -8,7 +8,9 @@ its handler sends through a ``Call`` object whenever it has data.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import socket
 from collections.abc import Callable, Mapping
 from typing import Protocol, cast
 from urllib.parse import quote
@@ -35,6 +37,12 @@ UNREAD_BYTES_MAX = Limit(16 << 20, "subscription_bytes")
 """Unread bytes of a client agent's subscription or an Envoy's xDS stream; the stream is
 closed and the client resubscribes.
 """
+_KEEPALIVE_IDLE_S = 60
+"""Seconds of silence before the kernel probes a client. A client agent sends a PING
+after 30 s, so a live agent is never probed.
+"""
+_KEEPALIVE_INTERVAL_S = 10
+_KEEPALIVE_PROBES = 3
 _FRAMES_PER_ITERATION = 128
 _RESPONSE_HEADERS = hpack.encode(
     [(b":status", b"200"), (b"content-type", b"application/grpc")]
@@ -151,8 +159,10 @@ class GrpcConnection(asyncio.Protocol):
     # -- transport events
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the server's settings and start the idle timer."""
+        """Send the server's settings, and start TCP keepalive and the idle timer."""
         self._transport = cast("asyncio.Transport", transport)
+        if (sock := transport.get_extra_info("socket")) is not None:
+            _enable_keepalive(sock)
         self._flush()
         self._close_if_idle(was_active=True)
 
@@ -357,3 +367,21 @@ class GrpcConnection(asyncio.Protocol):
             if not data:
                 return
             transport.write(data)
+
+
+def _enable_keepalive(sock: socket.socket) -> None:
+    """Make the kernel close a connection whose client has vanished without a FIN."""
+    timeout_s = _KEEPALIVE_IDLE_S + _KEEPALIVE_PROBES * _KEEPALIVE_INTERVAL_S
+    options = {
+        "TCP_KEEPIDLE": _KEEPALIVE_IDLE_S,
+        "TCP_KEEPALIVE": _KEEPALIVE_IDLE_S,  # This is the name on macOS.
+        "TCP_KEEPINTVL": _KEEPALIVE_INTERVAL_S,
+        "TCP_KEEPCNT": _KEEPALIVE_PROBES,
+        # The kernel sends no probes while data is unacknowledged.
+        "TCP_USER_TIMEOUT": timeout_s * 1000,
+    }
+    with contextlib.suppress(OSError):  # The socket is closed or does not use TCP.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in options.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
