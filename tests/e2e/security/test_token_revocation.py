@@ -1,16 +1,20 @@
-"""Deleted and narrowed tokens stop working in every cache, on servers and clients."""
+"""Deleted, expired and narrowed tokens stop working in every cache of every agent."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
+import math
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 
+import httpx
 import pytest
 from dnslib import DNSRecord
 
+from pyconsul.endpoints.acl import tokens
 from pyconsul.testing import run_agent, run_cluster
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
@@ -38,13 +42,15 @@ def agent(cluster, request):
 
 
 class Token:
-    def __init__(self, agent, rules=READ):
+    def __init__(self, agent, rules=READ, **fields):
         self._agent = agent
         body = {"Name": uuid.uuid4().hex, "Rules": rules}
         self._policy = agent.request("PUT", "/v1/acl/policy", body)
         links = {"Policies": [{"ID": self._policy["ID"]}]}
-        token = agent.request("PUT", "/v1/acl/token", links)
+        token = agent.request("PUT", "/v1/acl/token", links | fields)
         self.secret, self._accessor = token["SecretID"], token["AccessorID"]
+        end = token.get("ExpirationTime")
+        self.expires = datetime.fromisoformat(end).timestamp() if end else math.inf
 
     def delete(self):
         self._agent.request("DELETE", f"/v1/acl/token/{self._accessor}")
@@ -98,6 +104,65 @@ def test_cached_responses_end_with_their_token(cluster, agent, change):
     if agent in cluster.clients:
         until(lambda: not any(visible()))
     assert not any(visible())
+
+
+HEALTH = "/v1/health/service/payments"
+VIEW_READS = (f"{HEALTH}?cached", f"{HEALTH}?stale", f"{HEALTH}?index=1")
+CATALOG = "/v1/catalog/service/payments"
+FORWARDED_READS = (HEALTH, CATALOG, f"{CATALOG}?stale")
+"""A server answers these from its RPC reply cache when they repeat."""
+
+
+@pytest.mark.parametrize("version", ["HTTP/1.1", "HTTP/2"])
+@pytest.mark.parametrize("change", ["delete", "expire"])
+def test_views_and_cached_replies_end_with_their_token(
+    cluster, monkeypatch, change, version
+):
+    monkeypatch.setattr(tokens, "TTL_MIN", 0)
+    (server,), (agent,) = cluster.servers, cluster.clients
+    paths = (*VIEW_READS, *FORWARDED_READS)
+
+    def read(path):
+        return client.get(path, headers={"X-Consul-Token": token.secret})
+
+    def is_served_from_caches():
+        responses = [read(path) for path in paths for _ in range(4)]
+        assert {one.http_version for one in responses} == {version}
+        backends = {
+            read(one).headers.get("X-Consul-Query-Backend") for one in VIEW_READS
+        }
+        return backends == {"streaming"} and all(ADDRESS in r.text for r in responses)
+
+    def statuses():
+        return {path: read(path).status_code for path in paths}
+
+    protocols = {"http1": version == "HTTP/1.1", "http2": version == "HTTP/2"}
+    options = {"base_url": agent.url, "timeout": 90, "trust_env": False, **protocols}
+    with httpx.Client(**options) as client, httpx.Client(**options) as blocking:
+        index = blocking.get(HEALTH, params={"token": ROOT}).headers["X-Consul-Index"]
+        # On a busy machine, a short-lived token can expire before the caches are warm.
+        for ttl in ("2s", "8s", "30s"):
+            token = Token(server, ExpirationTTL=ttl if change == "expire" else "1h")
+            until(
+                lambda one=token: is_served_from_caches() or time.time() > one.expires
+            )
+            if time.time() < token.expires:
+                break
+        assert time.time() < token.expires
+        with ThreadPoolExecutor() as pool:
+            query = {"index": index, "wait": "10m", "token": token.secret}
+            waiting = pool.submit(blocking.get, HEALTH, params=query)
+            read(f"{HEALTH}?index={index}&wait=200ms")  # The other query now blocks.
+            if change == "delete":
+                token.delete()
+                assert {read(path).status_code for path in FORWARDED_READS} == {403}
+                until(lambda: set(statuses().values()) == {403})
+            else:
+                while time.time() <= token.expires:
+                    statuses()  # Keep every cache in use until the last moment.
+                    time.sleep(0.01)
+            assert statuses() == dict.fromkeys(paths, 403)
+            assert waiting.result().status_code == 403
 
 
 def test_cached_reads_of_a_client_do_not_reach_the_server(cluster):
