@@ -3,30 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
+import resource
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
 
 import pytest
 from dnslib import DNSRecord
 
-from pyconsul.testing import Agent, Cluster, run_agent, run_cluster
+from pyconsul.testing import Agent, Cluster, harness, hosts, run_agent, run_cluster
 from pyconsul.types.errors import ConfigError
 from pyconsul_client import ApiError, TransportError
 
 pytest_plugins = ["pyconsul.testing.plugin"]
-# The manual's promise, with a margin, in starts of an empty Python: a busy
-# machine slows these down as well.
-AGENT, CLUSTER = 20, 70
+LONG_TIMER_S = 0.35  # This is more than the longest election timeout of a test agent.
 
 
 def listens(port: int) -> bool:
@@ -34,32 +31,24 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def python_start_s() -> float:
-    """Return the mean time to start an empty Python.
-
-    The minimum would hide the load, because a process this short often gets a core
-    to itself even on a busy machine.
-    """
+def python_start_cpu_s() -> float:
+    """Return the mean CPU time that starting an empty Python takes."""
     count = 10
-    before = time.monotonic()
+    before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     for _ in range(count):
         subprocess.run([sys.executable, "-I", "-c", ""], check=True)
-    return (time.monotonic() - before) / count
+    return (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before) / count
 
 
-def assert_starts_within(
-    make: Callable[[], AbstractContextManager[Any]], python_starts: int
-) -> None:
-    """Try three times, each with its own baseline, because the load changes."""
-    ratios: list[float] = []
-    for _ in range(3):
-        baseline = python_start_s()
-        before = time.monotonic()
-        with make():
-            ratios.append((time.monotonic() - before) / baseline)
-        if ratios[-1] < python_starts:
-            break
-    assert min(ratios) < python_starts
+class LoopWithoutLongTimers(asyncio.SelectorEventLoop):
+    """Postpones long timers, so that a startup that waits for one times out."""
+
+    is_starting = True
+
+    def call_at(self, when, callback, *args, context=None):
+        if self.is_starting and when - self.time() > LONG_TIMER_S:
+            when += 3600
+        return super().call_at(when, callback, *args, context=context)
 
 
 def test_an_agent_answers_http_and_dns(consul_agent: Agent) -> None:
@@ -232,9 +221,29 @@ def test_a_cluster_in_a_child_process(consul_child_cluster: Cluster) -> None:
     assert leader.request("PUT", "/v1/kv/a", b"1") is True
 
 
-def test_they_are_quick_to_start() -> None:
-    assert_starts_within(run_agent, AGENT)
-    assert_starts_within(run_cluster, CLUSTER)
+@pytest.mark.parametrize(
+    ("make", "python_starts"), [(run_agent, 10), (run_cluster, 45)]
+)
+def test_they_are_quick_to_start(monkeypatch, make, python_starts) -> None:
+    """Startup needs little CPU time and waits for no long timer.
+
+    The limits are about three times the normal CPU time, in starts of an empty Python.
+    """
+    # Frequent polls would add CPU time in proportion to the machine's load.
+    monkeypatch.setattr(harness, "_POLL_S", 0.1)
+    ratios: list[float] = []
+    # The first start also imports modules, and a stall can cause another election.
+    for _ in range(4):
+        loop = LoopWithoutLongTimers()
+        monkeypatch.setattr(hosts, "loop_factory", lambda one=loop: lambda: one)
+        baseline, before = python_start_cpu_s(), time.process_time()
+        with contextlib.suppress(TimeoutError), make():
+            ratios.append((time.process_time() - before) / baseline)
+            loop.is_starting = False
+        if ratios and ratios[-1] < python_starts:
+            return
+    assert ratios, "startup waits for a long timer"
+    assert min(ratios) < python_starts
 
 
 @pytest.mark.parametrize("counts", [(0, 1), (3, -1)])
