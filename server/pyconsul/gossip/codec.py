@@ -214,10 +214,10 @@ _decode_error = msgspec.msgpack.Decoder(_Error).decode
 # Probing.
 
 
-def encode_ping(ping: Ping) -> bytes:
-    """Encode a ping; source fields that are empty are left out."""
-    head = pack_text(ping.node) + b"\xa5SeqNo" + pack_uint(ping.seq)
-    count = 2
+def _with_source(
+    ping: Ping | IndirectPing, head: bytes, count: int
+) -> tuple[bytes, int]:
+    """Append a ping's non-empty source fields to ``count`` encoded map entries."""
     if ping.source_host:
         count += 1
         head += b"\xaaSourceAddr" + pack_host(ping.source_host)
@@ -227,6 +227,13 @@ def encode_ping(ping: Ping) -> bytes:
     if ping.source_port:
         count += 1
         head += b"\xaaSourcePort" + pack_uint(ping.source_port)
+    return head, count
+
+
+def encode_ping(ping: Ping) -> bytes:
+    """Encode a ping; source fields that are empty are left out."""
+    head = pack_text(ping.node) + b"\xa5SeqNo" + pack_uint(ping.seq)
+    head, count = _with_source(ping, head, 2)
     return bytes((MessageType.PING, 0x80 | count)) + b"\xa4Node" + head
 
 
@@ -248,16 +255,7 @@ def encode_indirect_ping(ping: IndirectPing) -> bytes:
         + b"\xa5SeqNo"
         + pack_uint(ping.seq)
     )
-    count = 5
-    if ping.source_host:
-        count += 1
-        head += b"\xaaSourceAddr" + pack_host(ping.source_host)
-    if ping.source_node:
-        count += 1
-        head += b"\xaaSourceNode" + pack_text(ping.source_node)
-    if ping.source_port:
-        count += 1
-        head += b"\xaaSourcePort" + pack_uint(ping.source_port)
+    head, count = _with_source(ping, head, 5)
     first = bytes((MessageType.INDIRECT_PING, 0x80 | count))
     return first + head + b"\xa6Target" + pack_host(ping.target_host)
 

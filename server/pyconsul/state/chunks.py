@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import msgspec
 
+from pyconsul.lib.protobuf import varint
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import Plain, raw_bytes
 
@@ -121,9 +122,7 @@ def encode_chunk_info(place: ChunkInfo) -> bytes:
     """
     fields = ((_OP, place.op), (_POSITION, place.position), (_COUNT, place.count))
     return b"".join(
-        bytes((number << 3,)) + _encode_varint(value)
-        for number, value in fields
-        if value
+        bytes((number << 3,)) + varint(value) for number, value in fields if value
     )
 
 
@@ -157,15 +156,6 @@ def decode_chunk_info(extensions: bytes) -> ChunkInfo:
 
 def _is_valid(place: ChunkInfo) -> bool:
     return 0 <= place.position < place.count <= MAX_CHUNKS
-
-
-def _encode_varint(value: int) -> bytes:
-    found = bytearray()
-    while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
-        value >>= 7
-    found.append(value)
-    return bytes(found)
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
