@@ -13,6 +13,7 @@ import statistics
 import sys
 import tempfile
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from acl import ROOT, SETTINGS, TOKEN, limited_token, seed
@@ -28,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "support"))
 from advice_workloads import WORKLOADS, Score, score
 
 SEEDS = (8001, 8002, 8003)
-ROUNDS = 7
+PAIRS, ROUNDS = 8, 3
 KEYS = 10_000
 UNCACHED = """
 local n = 0
@@ -37,6 +38,12 @@ request = function()
   return wrk.format("GET", "/v1/kv/put/k" .. n %% %d .. "?n=" .. n)
 end
 """
+REQUESTS = (
+    ("KV GET, cache hit", "/v1/kv/a", ""),
+    ("health, cache hit", "/v1/health/service/web", ""),
+    ("KV GET, 10,000 names, never cached", "/", UNCACHED % KEYS),
+    ("durable PUT, 64 connections", "/", PUT),
+)
 
 
 def quality() -> None:
@@ -78,10 +85,26 @@ def memory() -> None:
 
 def cost() -> None:
     """Print the request rate with advice on, relative to advice off."""
+    # Two identical processes can differ by 3 %, so several pairs are measured.
+    pairs = [measure_pair(number) for number in range(PAIRS)]
+    say("\n| request | goal | relative rate | range of the pairs |\n|---|---|---|---|")
+    for name, *_ in REQUESTS:
+        shares = sorted(pair[name] for pair in pairs)
+        spread = f"{shares[0]:.2f} to {shares[-1]:.2f}"
+        say(f"| {name} | >= 0.95 | {statistics.median(shares):.2f} | {spread} |")
+
+
+def measure_pair(number: int) -> dict[str, float]:
+    """Start a server with advice and one without, and return their relative rates.
+
+    The servers share one core and are loaded at the same time, so changes of the
+    machine's speed affect both equally.
+    """
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        agents = []
-        for is_on in (False, True):
+        pool = stack.enter_context(ThreadPoolExecutor(2))
+        agents = {}
+        for is_on in (False, True) if number % 2 else (True, False):
             path = folder / f"{is_on}.json"
             acl = SETTINGS["acl"] | {"advice": {"enabled": is_on}}
             path.write_text(json.dumps({"acl": acl}))
@@ -89,28 +112,26 @@ def cost() -> None:
             run = stack.enter_context(started)
             seed(run)
             put_keys(run.http, [f"put/k{number}" for number in range(KEYS)])
-            agents.append((run, TOKEN % limited_token(run)))
-        say("\n| request | goal | of the rate without | rate |\n|---|---|---|---|")
-        for name, path, script in (
-            ("KV GET, cache hit", "/v1/kv/a", ""),
-            ("health, cache hit", "/v1/health/service/web", ""),
-            ("KV GET, 10,000 names, never cached", "/", UNCACHED % KEYS),
-            ("durable PUT, 64 connections", "/", PUT),
-        ):
-            rates = [
-                [
-                    wrk(
-                        f"http://127.0.0.1:{run.http_port}{path}", script=script + token
-                    )
-                    for run, token in agents
-                ]
-                for _ in range(ROUNDS)
-            ]
-            share = statistics.median(on / off for off, on in rates)
-            rate = statistics.median(on for _, on in rates)
-            say(f"| {name} | >= 0.95 | {share:.2f} | {rate:,.0f}/s |")
-        rows = json.loads(agents[1][0].http("GET", f"/v1/acl/advice?token={ROOT}"))
+            agents[is_on] = run, TOKEN % limited_token(run)
+
+        def share(path: str, script: str) -> float:
+            rates = {
+                is_on: pool.submit(
+                    wrk,
+                    f"http://127.0.0.1:{run.http_port}{path}",
+                    script=script + token,
+                )
+                for is_on, (run, token) in agents.items()
+            }
+            return rates[True].result() / rates[False].result()
+
+        shares = {
+            name: statistics.median(share(path, script) for _ in range(ROUNDS))
+            for name, path, script in REQUESTS
+        }
+        rows = json.loads(agents[True][0].http("GET", f"/v1/acl/advice?token={ROOT}"))
         assert max(row["Uses"] for row in rows) > KEYS, "the requests were not recorded"
+        return shares
 
 
 if __name__ == "__main__":

@@ -1,18 +1,23 @@
-"""Measure in turns: durable writes beside etcd, or all rows beside another program.
+"""Compares durable writes with etcd, or all rows with another Consul or pyconsul.
 
     make bench ARGS=writes
-    python tests/bench/beside.py OTHER/.venv/bin/pyconsul [ROUNDS]
     python tests/bench/beside.py consul [ROUNDS]
+    python tests/bench/beside.py OTHER/.venv/bin/pyconsul [ROUNDS] --together
 
-Two things on one machine are compared fairly only in turns: each round measures all,
-the next one in the opposite order, and medians are shown. CPU is that of the server for
-a request, which other work on the machine disturbs least. Servers are not pinned.
+By default, the servers can use all cores and are measured alternately. Each round
+reverses the order. A ratio is the median of the rounds' ratios.
+
+On a shared machine, two identical programs can differ by 10 % in such a run. With
+``--together``, both servers share one core and are loaded at the same time, so changes
+of the machine's speed affect both equally. Use it to compare two pyconsul versions.
 """
 
 from __future__ import annotations
 
+import argparse
 import base64
 import contextlib
+import os
 import re
 import resource
 import selectors
@@ -20,13 +25,22 @@ import shutil
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import BIN, Agent, agent, dnsperf, free_ports, quantile, wait_for
+from harness import (
+    BIN,
+    LOAD_CORE,
+    Agent,
+    agent,
+    dnsperf,
+    free_ports,
+    quantile,
+    wait_for,
+)
 from run import (
     RANDOM_GET,
     index_of,
@@ -39,7 +53,7 @@ from run import (
 )
 
 KEYS = 1000
-SECONDS = 3
+SECONDS = 1
 _VALUE = "v" * 64
 # Requests are made once, so that the load costs the same for all.
 _MADE = """
@@ -140,17 +154,25 @@ def woken(run: Agent, count: int) -> Load:
 
 
 def in_turns(
-    name: str, pids: Sequence[int], loads: Sequence[Load], rounds: int
+    name: str,
+    pids: Sequence[int],
+    loads: Sequence[Load],
+    rounds: int,
+    together: bool = False,
 ) -> None:
     """Print a row: rate, 99 % and CPU of each, then ratios to the last."""
     found: list[list[tuple[float, float, float]]] = [[] for _ in loads]
     order = list(range(len(loads)))
+
+    def measure(at: int) -> None:
+        before = cpu_s(pids[at])
+        rate, late, count = loads[at]()
+        cost = (cpu_s(pids[at]) - before) / count * 1e6
+        found[at].append((rate, late, cost))
+
     for _ in range(rounds):
-        for at in order:
-            before = cpu_s(pids[at])
-            rate, late, count = loads[at]()
-            cost = (cpu_s(pids[at]) - before) / count * 1e6
-            found[at].append((rate, late, cost))
+        with ThreadPoolExecutor(len(loads) if together else 1) as pool:
+            list(pool.map(measure, order))
         order.reverse()
     shown: list[str] = []
     middle = [
@@ -159,7 +181,12 @@ def in_turns(
     ]
     for rate, late, cost in middle:
         shown.append(f"{rate:,.0f}/s, {late:.1f} ms, {cost:.0f} us")
-    rate, cost = (middle[0][at] / middle[-1][at] for at in (0, 2))
+    # The machine's speed drifts, so compare each round with its neighbor.
+    pairs = list(zip(found[0], found[-1], strict=True))
+    rate, cost = (
+        statistics.median(ours[at] / theirs[at] for ours, theirs in pairs)
+        for at in (0, 2)
+    )
     say(f"| {name} | {' | '.join(shown)} | {rate:.2f} | {cost:.2f} |")
 
 
@@ -183,7 +210,7 @@ def etcd(folder: str) -> Generator[tuple[int, int]]:
             process.wait()
 
 
-def bench_writes(rounds: int = 5) -> None:
+def bench_writes(rounds: int = 15) -> None:
     """Durable writes, ours and etcd's (by its HTTP gateway), in turns."""
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
@@ -204,10 +231,17 @@ def bench_writes(rounds: int = 5) -> None:
 
 def main() -> int:
     """Measure this pyconsul and another program with the same flags."""
-    found = shutil.which(sys.argv[1])
+    parser = argparse.ArgumentParser(description=main.__doc__)
+    parser.add_argument("program")
+    parser.add_argument("rounds", nargs="?", type=int, default=15)
+    parser.add_argument("--together", action="store_true")
+    arguments = parser.parse_args()
+    found = shutil.which(arguments.program)
     if found is None:
-        raise SystemExit(f"{sys.argv[1]}: not a program")
-    other, rounds = Path(found), int((*sys.argv[2:], 5)[0])
+        raise SystemExit(f"{arguments.program}: not a program")
+    other, rounds, together = Path(found), arguments.rounds, arguments.together
+    if together:
+        os.sched_setaffinity(0, {int(LOAD_CORE)})
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     with contextlib.ExitStack() as stack:
@@ -220,7 +254,7 @@ def main() -> int:
                 agent(
                     f"-config-file={settings}",
                     data_dir=folder,
-                    pin=False,
+                    pin=together,
                     program=program,
                 )
             )
@@ -243,10 +277,10 @@ def main() -> int:
             ("list of 1,000 keys", "/v1/kv/list/?recurse", 64, ""),
         ):
             loads = [load(run.http_port, path, connections, script) for run in runs]
-            in_turns(name, pids, loads, rounds)
+            in_turns(name, pids, loads, rounds, together)
         for rtype in ("A", "SRV") if shutil.which("dnsperf") else ():
             loads = [questions(run.dns_port, rtype) for run in runs]
-            in_turns(f"DNS {rtype}", pids, loads, rounds)
+            in_turns(f"DNS {rtype}", pids, loads, rounds, together)
         count = min(10_000, (hard - 1000) // 2)
         waves = [woken(run, count) for run in runs]
         in_turns(f"a change that {count:,} wait for", pids, waves, rounds)
