@@ -138,7 +138,9 @@ def test_series_are_bounded() -> None:
     series = metrics.samples("s")
     for at in range(1000):
         series.add(at)
-    assert len(series.kept) == KEPT
+    series.aggregate()
+    assert series.kept == list(range(1000 - KEPT, 1000))
+    assert (series.low, series.high, series.total) == (0, 999, sum(range(1000)))
     assert series.count == 1000
 
 
@@ -399,4 +401,5 @@ def test_a_client_counts_failed_reads_but_not_cancelled_ones() -> None:
         await asyncio.sleep(0)
         return metrics
 
-    assert asyncio.run(run()).counter("client.rpc.failed").total == 1
+    counters, _ = asyncio.run(run()).totals(0)
+    assert dict(counters)["consul.client.rpc.failed", ()] == 1

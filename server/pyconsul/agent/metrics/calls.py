@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from pyconsul.agent.metrics.registry import Metrics, Series
@@ -60,7 +61,7 @@ class MeteredCaller:
         series = self._timed.get(method)
         if series is None and not self._all_failures:
             return self._inner.call(method, args)
-        started = self._clock()
+        started = 0.0 if series is None else self._clock()
         try:
             reply = self._inner.call(method, args)
         except Exception:
@@ -72,7 +73,7 @@ class MeteredCaller:
         elif isinstance(reply, Reply):
             series.add((self._clock() - started) * 1000)
         else:
-            when_done(reply, _Ended(self, series, started))
+            when_done(reply, partial(self._on_done, series, started))
         return reply
 
     def _count_failure(self, done: Future[Reply]) -> None:
@@ -80,7 +81,7 @@ class MeteredCaller:
         if not done.cancelled() and done.exception() is not None:
             self._failed.add()
 
-    def ended(self, series: Series, started: float, done: Future[Reply]) -> None:
+    def _on_done(self, series: Series, started: float, done: Future[Reply]) -> None:
         """Record the metrics of an RPC call after its future ``done`` has completed.
 
         A failed or cancelled call is counted as a failure. For a successful call, the
@@ -91,15 +92,3 @@ class MeteredCaller:
             self._failed.add()
         else:
             series.add((self._clock() - started) * 1000)
-
-
-class _Ended:
-    __slots__ = ("_caller", "_series", "_started")
-
-    def __init__(self, caller: MeteredCaller, series: Series, started: float) -> None:
-        self._caller = caller
-        self._series = series
-        self._started = started
-
-    def __call__(self, done: Future[Reply]) -> None:
-        self._caller.ended(self._series, self._started, done)

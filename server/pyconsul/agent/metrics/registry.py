@@ -2,7 +2,7 @@
 
 Names are dotted (``consul.http.request``), labels are name-value pairs, and times are
 in milliseconds. Callers look up a ``Series`` once and keep it, so recording a
-measurement costs only a few additions. The registry does not read the clock. The caller
+measurement only appends to a list. The registry does not read the clock. The caller
 ends each interval by calling ``rotate``.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from operator import mul
 
 from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul_client.limits import Limit
@@ -19,7 +20,7 @@ INTERVAL_S = 10
 NAMES_MAX = Limit(4096, "metrics_series")
 """Metric series. Additional series are not recorded."""
 KEPT = 64
-"""The number of individual values that a series keeps per interval.
+"""The number of most recent values that a series keeps per interval.
 
 They are used to compute quantiles and are sent to statsd.
 """
@@ -32,10 +33,12 @@ class Series:
     """The aggregated values of one counter or sampled metric.
 
     It keeps aggregates, such as count and sum, for the current interval and since
-    startup.
+    startup. Values are aggregated in batches, which is several times cheaper than one
+    by one, so call ``aggregate`` before you read an aggregate.
     """
 
     __slots__ = (
+        "_pending",
         "all_count",
         "all_total",
         "count",
@@ -51,6 +54,7 @@ class Series:
 
     def __init__(self, key: Key) -> None:
         self.key = key
+        self._pending: list[float] = []
         self.shown = True
         self.all_count = 0
         self.all_total = 0.0
@@ -69,17 +73,22 @@ class Series:
 
     def add(self, value: float = 1.0) -> None:
         """Add a counter increment or a sample value."""
-        self.count += 1
-        self.total += value
-        self.squares += value * value
-        if value < self.low:
-            self.low = value
-        if value > self.high:
-            self.high = value
-        if len(self.kept) < KEPT:
-            self.kept.append(value)
-        else:
-            self.kept[self.count * 40503 % KEPT] = value
+        self._pending.append(value)
+        if len(self._pending) >= KEPT:
+            self.aggregate()
+
+    def aggregate(self) -> None:
+        """Update the aggregates with the values that were added since the last call."""
+        values = self._pending
+        if not values:
+            return
+        self._pending = []
+        self.count += len(values)
+        self.total += sum(values)
+        self.squares += sum(map(mul, values, values))
+        self.low = min(self.low, *values)
+        self.high = max(self.high, *values)
+        self.kept = (self.kept + values)[-KEPT:]
 
     def add_many(self, count: int, value: float) -> None:
         """Add ``count`` equal measurements."""
@@ -233,12 +242,17 @@ class Metrics:
     def _has_capacity(self) -> bool:
         return not NAMES_MAX.is_full(len(self))
 
+    def _aggregate(self) -> None:
+        for series in (*self._counters.values(), *self._samples.values()):
+            series.aggregate()
+
     def snapshot(self, number: int) -> Interval:
         """Return the metrics recorded so far in the current interval, without a reset.
 
         ``number`` identifies the interval, which starts at Unix time ``number *
         INTERVAL_S``.
         """
+        self._aggregate()
         return Interval(
             number,
             sorted(self._gauges.items()),
@@ -275,6 +289,7 @@ class Metrics:
         without labels is always included, even if it is zero. Prometheus needs the zero
         to detect a counter's first increase.
         """
+        self._aggregate()
 
         def recent(table: dict[Key, Series]) -> list[Series]:
             shown = [
