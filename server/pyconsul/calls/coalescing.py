@@ -42,57 +42,8 @@ It reports every failure through that future instead of raising.
 _SECOND = 1_000_000_000
 
 
-class _RoundTrip:
-    """Tracks the RPC request in flight for one non-blocking read query.
-
-    Identical reads that arrive in the meantime wait until that request finishes. One
-    new request is then sent for all of them.
-    """
-
-    __slots__ = ("_args", "_key", "_method", "_owner", "next", "now")
-
-    def __init__(self, owner: ReadCoalescer, key: Any, method: str, args: Any) -> None:
-        self._owner = owner
-        self._key = key
-        self._method = method
-        self._args = args
-        self.now: list[Future[Reply]] = []
-        self.next: list[tuple[float, Future[Reply]]] = []
-        """The reads that wait for the next request, as ``(arrival time, future)``
-        pairs.
-        """
-
-    def start(self) -> Future[Reply]:
-        """Send the RPC read to a server and return the future of its reply.
-
-        Only the caller that started this request receives its reply. Identical reads
-        that arrive while it is in flight share a separate request afterwards.
-        """
-        upstream = self._owner.start(self._method, self._args)
-        when_done(upstream, self._on_done)
-        return upstream
-
-    def _on_done(self, done: Future[Reply]) -> None:
-        readers = self.now
-        if not readers and not self.next:
-            self._owner.remove_trip(self._key)
-            return
-        waiting = [
-            (arrived_at, read) for arrived_at, read in self.next if not read.done()
-        ]
-        self.now = [read for _, read in waiting]
-        self.next = []
-        if not done.cancelled() and isinstance(done.exception(), NoLeaderError):
-            owner = self._owner
-            for arrived_at, read in waiting:
-                owner.loop.call_at(
-                    arrived_at + owner.hold_s, fail, read, NoLeaderError()
-                )
-        if self.now:
-            self.start()
-        else:
-            self._owner.remove_trip(self._key)
-        copy_outcome(readers, done)
+_Waiting = list[tuple[float, "Future[Reply]"]]
+"""Reads that wait for the next request, as ``(arrival time, future)`` pairs."""
 
 
 class _JoinedRead:
@@ -253,7 +204,9 @@ class ReadCoalescer:
         self.hold_s = hold_s
         self.random = random
         self.deadlines = TimerWheel()
-        self._trips: dict[Any, _RoundTrip] = {}
+        self._in_flight: dict[Any, Future[Reply]] = {}
+        """The latest request for each non-blocking query that is in flight."""
+        self._waiting: dict[Future[Reply], _Waiting] = {}
         self._groups: dict[Any, _Group] = {}
 
     @property
@@ -262,7 +215,7 @@ class ReadCoalescer:
         return asyncio.get_running_loop()
 
     def __len__(self) -> int:
-        return len(self._trips) + len(self._groups)
+        return len(self._in_flight) + len(self._groups)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
         """Send a read and return a future of its reply.
@@ -273,22 +226,37 @@ class ReadCoalescer:
             return self._wait(method, args)
         key: Any = (method, args)
         try:
-            trip = self._trips.get(key)
+            earlier = self._in_flight.get(key)
         except TypeError:
-            trip = self._trips.get(key := _key(method, args))
-        if trip is None:
-            trip = self._trips[key] = _RoundTrip(self, key, method, args)
-            return trip.start()
+            earlier = self._in_flight.get(key := _key(method, args))
+        if earlier is None:
+            return self._send(key, method, args)
         reader: Future[Reply] = self.loop.create_future()
-        trip.next.append((self.loop.time(), reader))
+        waiting = self._waiting.get(earlier)
+        if waiting is None:
+            waiting = self._waiting[earlier] = []
+            when_done(earlier, partial(self._send_next, key, method, args))
+        waiting.append((self.loop.time(), reader))
         return reader
 
-    def remove_trip(self, key: Any) -> None:
-        """Stop tracking the shared RPC request for the query that ``key`` identifies.
+    def _send(self, key: Any, method: str, args: Any) -> Future[Reply]:
+        request = self._in_flight[key] = self.start(method, args)
+        # The future that the callback receives is the default value for ``pop``.
+        when_done(request, partial(self._in_flight.pop, key))
+        return request
 
-        This is called when no read is waiting for the request.
-        """
-        self._trips.pop(key, None)
+    def _send_next(
+        self, key: Any, method: str, args: Any, earlier: Future[Reply]
+    ) -> None:
+        """Send one request for all reads that waited for the request ``earlier``."""
+        waiting = [one for one in self._waiting.pop(earlier) if not one[1].done()]
+        if not waiting:
+            return
+        if not earlier.cancelled() and isinstance(earlier.exception(), NoLeaderError):
+            for arrived_at, read in waiting:
+                self.loop.call_at(arrived_at + self.hold_s, fail, read, NoLeaderError())
+        request = self._send(key, method, args)
+        when_done(request, partial(copy_outcome, [read for _, read in waiting]))
 
     def remove_group(self, group: _Group) -> None:
         """Unregister a group of identical blocking reads, so no new read joins it."""

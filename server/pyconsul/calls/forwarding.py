@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from asyncio import Future, TimerHandle
 from dataclasses import dataclass
+from functools import cached_property
 from random import Random
 from typing import Any, Protocol
 
@@ -145,8 +146,8 @@ class ForwardedCall(EagerFuture):
     def __init__(
         self, owner: ForwardedCalls, method: str, args: Any, repeats: bool
     ) -> None:
-        loop = asyncio.get_running_loop()
-        EagerFuture.__init__(self, loop=loop)
+        loop = owner.loop
+        EagerFuture.__init__(self, loop)
         now = loop.time()
         self._owner = owner
         self.method = method
@@ -372,6 +373,11 @@ class ForwardedCalls:
         """Calls that are waiting for their next attempt."""
         self.in_flight: dict[ForwardedCall, None] = {}
         """Calls that were sent and are waiting for a reply."""
+
+    @cached_property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop on which the calls run."""
+        return asyncio.get_running_loop()
 
     def start(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, Future
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache
 from typing import Any, TypeVar, cast, overload
 
 from pyconsul.types.errors import CommandError
@@ -13,6 +13,8 @@ from pyconsul.types.errors import CommandError
 _future: Any = Future
 _init = _future.__init__
 _set_result = _future.set_result
+
+_NOT_VALUES = (Future, BaseException)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -44,26 +46,16 @@ class EagerFuture(Future[Any]):
         "_eager_callbacks",
     )  # An instance dict would cost as much as the future.
 
-    def __init__(self, *, loop: AbstractEventLoop) -> None:
+    def __init__(self, loop: AbstractEventLoop) -> None:
         _init(self, loop=loop)
         self._eager_callbacks: tuple[Callable[[Future[Any]], object], ...] = ()
-
-    def add_eager_callback(self, callback: Callable[[Future[Any]], object]) -> None:
-        """Add a callback that runs immediately when this future's result is set.
-
-        The callback receives the future. After an exception or a cancellation, it runs
-        in the next event loop iteration.
-        """
-        if self.done():
-            self.add_done_callback(callback)
-        else:
-            self._eager_callbacks += (callback,)
 
     def set_result(self, result: Any) -> None:
         """Set the result and run the eager callbacks immediately."""
         _set_result(self, result)
         # This repeats ``_run_callbacks`` because every request passes here often.
-        callbacks, self._eager_callbacks = self._eager_callbacks, ()
+        callbacks = self._eager_callbacks
+        self._eager_callbacks = ()
         for callback in callbacks:
             try:
                 callback(self)
@@ -103,8 +95,8 @@ def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> Non
     For an ``EagerFuture``, the callback runs as soon as the result is set, without
     waiting for the next event loop iteration.
     """
-    if isinstance(future, EagerFuture):
-        future.add_eager_callback(callback)
+    if isinstance(future, EagerFuture) and not future.done():
+        future._eager_callbacks += (callback,)  # pyright: ignore[reportPrivateUsage]
     else:
         future.add_done_callback(callback)
 
@@ -164,7 +156,8 @@ def then(
     """
     if not isinstance(value, Future):
         return function(value)
-    return _Chain(cast("Future[Any]", value), function, failed, cancels=True)
+    source: Future[Any] = value  # pyright: ignore[reportUnknownVariableType]
+    return _Chain(source, function, failed, source)
 
 
 def then_shielded(
@@ -179,36 +172,38 @@ def then_shielded(
     ``proposed``, and ``function`` still runs. If the proposal fails with a
     ``CommandError``, the text ``refusal`` is prefixed to the error message.
     """
-    failed = partial(_prefix_error, refusal) if refusal else None
-    return _Chain(proposed, function, failed, cancels=False)
+    return _Chain(proposed, function, _prefixer(refusal) if refusal else None, None)
 
 
-def _prefix_error(prefix: str, error: BaseException) -> BaseException:
-    is_command = isinstance(error, CommandError)
-    return CommandError(f"{prefix}{error}") if is_command else error
+@lru_cache(maxsize=64)
+def _prefixer(prefix: str) -> Callable[[BaseException], BaseException]:
+    def add_prefix(error: BaseException) -> BaseException:
+        is_command = isinstance(error, CommandError)
+        return CommandError(f"{prefix}{error}") if is_command else error
+
+    return add_prefix
 
 
 class _Chain(EagerFuture):
     """A future for the result of applying a function to another future's result.
 
     This is a class because a self-referencing closure would leave a reference cycle for
-    the garbage collector on every request.
+    the garbage collector on every request. ``awaited`` is ``source`` if cancelling this
+    future must cancel ``source``, and otherwise ``None``.
     """
 
-    __slots__ = ("_awaited", "_cancels", "_failed", "_function")
+    __slots__ = ("_awaited", "_failed", "_function")
 
     def __init__(
         self,
         source: Future[Any],
         function: Callable[[Any], Any],
         failed: Callable[[BaseException], Any] | None,
-        *,
-        cancels: bool,
+        awaited: Future[Any] | None,
     ) -> None:
         _init(self, loop=source.get_loop())
         self._eager_callbacks = ()
-        self._awaited: Future[Any] | None = source if cancels else None
-        self._cancels = cancels
+        self._awaited = awaited
         self._function = function
         self._failed = failed
         if isinstance(source, EagerFuture) and not source.done():
@@ -220,9 +215,8 @@ class _Chain(EagerFuture):
         """Cancel this future and the future that it is waiting for."""
         if not super().cancel(msg):
             return False
-        awaited, self._awaited = self._awaited, None
-        if awaited is not None:
-            awaited.cancel()
+        if self._awaited is not None:
+            self._awaited.cancel()
         return True
 
     def _convert(self, done: Future[Any]) -> None:
@@ -231,19 +225,19 @@ class _Chain(EagerFuture):
 
         This future completes with the function's return value or exception.
         """
+        is_shielded = self._awaited is None
         self._awaited = None
-        if done.cancelled() or (self._cancels and self.done()):
+        if done.cancelled() or (self.done() and not is_shielded):
             self.cancel()
             return
-        error = done.exception()
-        if error is not None:
+        if (error := done.exception()) is not None:
             self._adopt(error if self._failed is None else self._failed(error))
             return
         try:
             outcome = self._function(done.result())
         except Exception as raised:
             outcome = raised
-        if isinstance(outcome, (Future, BaseException)):
+        if isinstance(outcome, _NOT_VALUES):
             self._adopt(outcome)
         elif not self.done():
             self.set_result(outcome)

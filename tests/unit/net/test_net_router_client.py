@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from pyconsul.lib.futures import when_done
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.errors import RpcConnectionError, broken_call
 from pyconsul.types.errors import (
@@ -288,3 +289,19 @@ async def test_waits_are_as_long_as_the_configuration_says(agent: Agent) -> None
     assert 500 <= left.max_query_time / 10**9 <= 600
     assert left.min_query_index == 9
     waiting[0].cancel()
+
+
+@client
+async def test_waiting_reads_do_not_depend_on_a_later_callers_request(agent):
+    """The first caller reads again as soon as it has its reply, and then cancels."""
+    first, again = agent.call("KVS.Get", GET), []
+    when_done(first, lambda _: again.append(agent.call("KVS.Get", GET)))
+    waiting = [agent.call("KVS.Get", GET) for _ in range(3)]
+    agent.pool.futures[0].set_result(Reply("old"))
+    await settle()
+    again[0].cancel()
+    await settle()
+    [shared] = [future for future in agent.pool.futures if not future.done()]
+    shared.set_result(Reply("new"))
+    assert [(await one).value for one in waiting] == ["new"] * 3
+    assert len(agent.caller.shared) == 0

@@ -149,7 +149,7 @@ class RaftDriver(RaftPump):
         The future fails with ``NoLeaderError``, with the ``ConsulError`` that the FSM
         returned, or with a ``ConsulError`` that explains why the outcome is unknown.
         """
-        future = EagerFuture(loop=self._loop)
+        future = EagerFuture(self._loop)
         if (broken := self._failed or self._stalled) is not None:
             future.set_exception(broken)
         elif not self.is_leader:

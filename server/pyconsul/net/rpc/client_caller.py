@@ -11,6 +11,7 @@ import logging
 import math
 from asyncio import Future, Task, TimerHandle
 from collections.abc import Callable, Container
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -86,10 +87,9 @@ class ClientCaller:
         """
         self.on_server: list[Callable[[], None]] = []
         """Callbacks that run when a server is added, so that failed calls can retry."""
-        self.routed = ForwardedCalls(
-            _ServerTarget(self), random, hold_s, self.times, datacenter
-        )
-        self.shared = ReadCoalescer(self._start_read, random, hold_s, self.times)
+        self.routed = ForwardedCalls(self, random, hold_s, self.times, datacenter)
+        start_read = partial(self.routed.start, repeats=True)
+        self.shared = ReadCoalescer(start_read, random, hold_s, self.times)
         self.reconfigure(rate=rate, burst=burst)
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
@@ -187,24 +187,7 @@ class ClientCaller:
             return False
         return True
 
-    # -- calls
-
-    def _start_read(self, method: str, args: Any) -> Future[Reply]:
-        return self.routed.start(method, args, repeats=True)
-
-    def send(self, address: str, method: str, args: Any) -> Future[Reply]:
-        """Send an RPC to the server at ``address``, without retries."""
-        if self.older_servers.local:
-            check_call(self.older_servers, method, args)
-        timeout_s = self.times.timeout_s(args, self._hold_s)
-        return self._pool.call(address, method, args, timeout_s=timeout_s)
-
-
-class _ServerTarget:
-    """Routes forwarded calls to the first server in the client's server list."""
-
-    def __init__(self, caller: ClientCaller) -> None:
-        self._caller = caller
+    # -- the ``Target`` of forwarded calls
 
     def send(self, call: ForwardedCall) -> Future[Reply] | None:
         """Send a call to the preferred server and return the future of its reply.
@@ -212,18 +195,21 @@ class _ServerTarget:
         If no server is known, a first attempt raises ``NoServersError``. A retry
         returns ``None`` instead, which makes the call wait for a server.
         """
-        address = call.address = self._caller.servers.first
+        address = call.address = self.servers.first
         if not address:
             if not call.tries:
                 raise NoServersError
             return None
-        return self._caller.send(address, call.method, call.args)
+        if self.older_servers.local:
+            check_call(self.older_servers, call.method, call.args)
+        timeout_s = self.times.timeout_s(call.args, self._hold_s)
+        return self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
 
     def lost(self, call: ForwardedCall) -> bool:
         """Move the server of a failed call to the end of the server list.
 
         Return whether a server remains that the call has not tried.
         """
-        servers = self._caller.servers
+        servers = self.servers
         servers.fail(call.address)
         return call.tries < len(servers)

@@ -102,7 +102,7 @@ class _Call(EagerFuture):
         args: Any,
         deadline: float,
     ) -> None:
-        EagerFuture.__init__(self, loop=loop)
+        EagerFuture.__init__(self, loop)
         self.name = name
         self.method = method
         self.args = args
@@ -178,7 +178,9 @@ class RpcPool:
         The future fails with the server's error, or with
         ``RpcConnectionError``; cancelling it cancels the call at the server.
         """
-        loop = asyncio.get_running_loop()
+        link = self._by_address.get(address)
+        # Before Python 3.12, ``get_running_loop`` makes a system call.
+        loop = asyncio.get_running_loop() if link is None else link.loop
         codec = self._methods.get(method)
         if codec is None:
             return _failed(loop, ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}"))
@@ -195,7 +197,6 @@ class RpcPool:
         except ConsulError as error:
             call.set_exception(error)
             return call
-        link = self._by_address.get(address)
         if link is None:
             link = self._dial(loop, address)
         link.submit(call)
