@@ -22,6 +22,7 @@ from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import (
+    KV_WRITES,
     KeyListRequest,
     KeyRequest,
     KVSRequest,
@@ -32,9 +33,6 @@ from pyconsul.types.messages import (
 )
 
 _BATCH = 200  # items filtered per slice
-_OPERATIONS = frozenset(
-    ("set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree")
-)
 
 
 def may_read(authz: Authorizer, key: str) -> bool:
@@ -108,7 +106,7 @@ def apply(
 ) -> Reply | Future[Reply]:
     """``KVS.Apply``: perform one KV write and return whether it took effect."""
     entry = args.dir_ent
-    if args.op not in _OPERATIONS:
+    if args.op not in KV_WRITES:
         raise ConsulError(f"unknown KVS operation: {args.op}")
     if not entry.key and args.op != "delete-tree":
         raise ConsulError("Must provide key")

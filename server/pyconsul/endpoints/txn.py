@@ -26,6 +26,7 @@ from pyconsul.state import commands
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.errors import ConsulError, InternalKeyError
 from pyconsul.types.messages import (
+    KV_WRITES,
     Reply,
     TxnKVOp,
     TxnOp,
@@ -72,6 +73,9 @@ def apply(
             raise ConsulError(f"unexpected transaction result: {result!r}")
         if preserved and not result.errors:
             result = replace(result, results=result.results[: -len(preserved)])
+        # Write access to a key includes read access, so most results need no check.
+        if all(op.kv is not None and op.kv.verb in KV_WRITES for op in ops):
+            return Reply(result)
         return Reply(_readable(result, authz))
 
     proposal = server.pending.track(server.log.propose(command), writes.claims)

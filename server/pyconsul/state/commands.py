@@ -114,24 +114,6 @@ A server that does not know the command's type skips the command.
 _pack_kvs = reusable_packer()
 
 
-class _Entry(msgspec.Struct, rename="pascal", gc=False):
-    key: str
-    value: msgspec.Raw
-    flags: int
-    session: str
-    lock_index: int
-    create_index: int
-    modify_index: int
-
-
-class _Kvs(msgspec.Struct, rename="pascal", gc=False):
-    op: str
-    dir_ent: _Entry
-
-
-_decode_kvs = msgspec.msgpack.Decoder(_Kvs).decode
-
-
 def encode_register(request: RegisterRequest) -> bytes:
     """Encode a catalog registration as a Raft command."""
     return _command(REGISTER, encode(request))
@@ -158,54 +140,12 @@ def encode_kvs(request: KVSRequest) -> bytes:
 def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
     """Decode a KV command's body (without the type byte) into its verb and entry.
 
-    This is a fast path that avoids the generic decoder. Raises ``MsgpackError``.
+    Raises ``MsgpackError``.
     """
-    try:
-        found = _decode_kvs(body)
-    # Older msgspec versions (until 0.22) raise UnicodeDecodeError.
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return _decode_kvs_slow(body)
-    entry = found.dir_ent
-    value = _raw_value(bytes(entry.value))
-    if (
-        value is None
-        or entry.lock_index < 0
-        or entry.flags < 0
-        or entry.create_index < 0
-        or entry.modify_index < 0
-    ):
-        return _decode_kvs_slow(body)
-    return found.op, DirEntry(
-        lock_index=entry.lock_index,
-        key=entry.key,
-        flags=entry.flags,
-        value=value,
-        session=entry.session,
-        create_index=entry.create_index,
-        modify_index=entry.modify_index,
-    )
-
-
-def _raw_value(packed: bytes) -> bytes | None:
-    """Return the payload of an encoded msgpack raw (string) value.
-
-    Returns empty bytes for nil, and ``None`` for any other msgpack type.
-    """
-    first = packed[0]
-    if 0xA0 <= first <= 0xBF:
-        return packed[1:]
-    if first == 0xDA:
-        return packed[3:]
-    if first == 0xDB:
-        return packed[5:]
-    return b"" if first == 0xC0 else None
-
-
-def _decode_kvs_slow(body: bytes | memoryview) -> tuple[str, DirEntry]:
-    """Decode a KV command that the fast path in ``decode_kvs`` cannot handle.
-
-    Such a command has a non-UTF-8 key, missing fields or invalid values.
-    """
+    request = try_decode(body, KVSRequest)
+    if request is not None and request.dir_ent.key:
+        return request.op, request.dir_ent
+    # The command has an unusual key or an invalid value, possibly in an unused field.
     plain = unpack(body)
     if isinstance(plain, dict):
         fields = cast(Plain, plain)

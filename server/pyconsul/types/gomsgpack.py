@@ -225,11 +225,7 @@ def try_decode(data: bytes | memoryview, kind: type[T]) -> T | None:
 
 def to_plain(value: msgspec.Struct) -> Plain:
     """Convert a struct to the dict that Go would encode, with sorted wire names."""
-    kind = value.__class__
-    write = _writers.get(kind)
-    if write is None:
-        write = _writers[kind] = _make_writer(kind)
-    return write(value)
+    return _writers[value.__class__](value)
 
 
 def from_plain(plain: Any, kind: type[T]) -> T:
@@ -241,7 +237,13 @@ def from_plain(plain: Any, kind: type[T]) -> T:
     return (_reader(kind) if read is None else read)(plain)
 
 
-_writers: dict[type, Callable[[Any], Plain]] = {}
+class _Writers(dict[type, Callable[[Any], Plain]]):
+    def __missing__(self, kind: type) -> Callable[[Any], Plain]:
+        write = self[kind] = _make_writer(kind)
+        return write
+
+
+_writers = _Writers()
 _readers: dict[type, _Convert] = {}
 
 
@@ -252,7 +254,7 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
     because a dict literal is three times as fast as a loop over the fields.
     """
     hints = get_type_hints(kind)
-    scope: dict[str, Any] = {}
+    scope: dict[str, Any] = {"writers": _writers}
     values = {wire: repr(value) for wire, value in _EXTRA.get(kind, {}).items()}
     for field in msgspec.structs.fields(kind):
         wire, name = field.encode_name, field.name
@@ -267,6 +269,8 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
             value = f"{value} or None"  # Go encodes empty bytes as a nil slice.
         elif (convert := _writer_for(hints[name])) is not None:
             scope[f"write_{name}"] = convert
+            if convert is to_plain:
+                call = f"writers[{value}.__class__]({value})"
             never_none = field.default_factory is not msgspec.NODEFAULT
             is_set = value if never_none else f"{value} is not None"
             value = f"{call} if {is_set} else None"
@@ -315,7 +319,8 @@ def _writer_for(hint: Any) -> _Convert | None:
     item = get_args(hint)[0] if get_origin(hint) is list else None
     if isinstance(item, type) and issubclass(item, msgspec.Struct):
         return lambda items: [
-            to_plain(one) if one.__class__ is item else _plain(one) for one in items
+            _writers[item](one) if one.__class__ is item else _plain(one)
+            for one in items
         ]
     return _plain
 

@@ -195,6 +195,12 @@ class TombstoneRequest(WriteOptions, frozen=True, kw_only=True):
     reap_index: int = 0
 
 
+KV_WRITES = frozenset(
+    ("set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree")
+)
+"""The verbs of ``KVSRequest`` and ``TxnKVOp`` that change keys."""
+
+
 class TxnKVOp(Record, frozen=True, kw_only=True):
     """A KV operation of a transaction."""
 

@@ -31,10 +31,12 @@ from msgspec.structs import FieldInfo
 Convert = Callable[[Any], Any]
 
 _NIL = b"\xc0"
+_RAW_NIL = msgspec.Raw(_NIL)
 _SIGNED = Annotated[int, msgspec.Meta(le=(1 << 63) - 1)]
 _UNSIGNED = Annotated[int, msgspec.Meta(ge=0)]
 _STRING_COLLECTIONS = (list[str] | None, dict[str, str] | None)
-_STRING_HEADER_BYTES = dict.fromkeys(range(0xA0, 0xC0), 1) | {0xDA: 3, 0xDB: 5}
+_PAYLOAD_AT = dict.fromkeys(range(0xA0, 0xC1), 1) | {0xDA: 3, 0xDB: 5}
+"""The offset of the payload in an encoded string or nil, by its first byte."""
 _MAX_ZERO_ENCODINGS = 8  # Each Consul version has its own encoding of a zero struct.
 _MAX_ZERO_BYTES = 1024
 
@@ -68,7 +70,13 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         self._field_decoder = field_decoder
         self._unsigned = unsigned
         self._irregular = irregular
-        self._errors = (msgspec.MsgspecError, ValueError, RecursionError, invalid)
+        self._errors = (
+            msgspec.MsgspecError,
+            ValueError,
+            KeyError,
+            RecursionError,
+            invalid,
+        )
 
     def __missing__(self, kind: type) -> Callable[[Any], Any]:
         if kind in self._irregular:
@@ -88,27 +96,30 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
     def _wire_struct(self, kind: type) -> _WireStruct:
         hints = get_type_hints(kind)
         declared: list[tuple[str, Any, Any]] = []
-        scope: dict[str, Any] = {"kind": kind}
+        scope: dict[str, Any] = {"kind": kind, "nil": _RAW_NIL, "at": _PAYLOAD_AT}
         arguments: list[str] = []
         for field in msgspec.structs.fields(kind):
             hint, name = hints[field.name], field.name
+            given, converted = f"wire.{name}", f"convert_{name}(wire.{name})"
             if (checked := self._checked_type(hint, field)) is not None:
-                default = field.default
-                arguments.append(f"{name}=wire.{name}")
-            else:
-                if (nested := self._nested(hint)) is not None:
-                    checked, convert = nested.type | None, nested.to_record
-                else:
-                    checked, convert = (
-                        msgspec.Raw,
-                        self._raw_converter(kind, field, hint),
-                    )
-                default = None
-                scope[f"convert_{name}"] = convert
-                arguments.append(
-                    f"{name}={_default_of(field, scope)} if wire.{name} is None "
-                    f"or (value := convert_{name}(wire.{name})) is None else value"
+                default, value = field.default, given
+            elif hint is bytes and field.default == b"":
+                checked, default = msgspec.Raw, _RAW_NIL
+                value = f"(data := bytes({given}))[at[data[0]]:]"
+            elif (nested := self._nested(hint)) is not None:
+                checked, default = nested.type | None, None
+                scope[f"convert_{name}"] = nested.to_record
+                value = (
+                    f"{_default_of(field, scope)} if {given} is None else {converted}"
                 )
+            else:
+                checked, default = msgspec.Raw, _RAW_NIL
+                scope[f"convert_{name}"] = self._raw_converter(kind, field)
+                value = (
+                    f"{_default_of(field, scope)} if {given} == nil "
+                    f"or (value := {converted}) is None else value"
+                )
+            arguments.append(f"{name}={value}")
             wire_field = msgspec.field(name=field.encode_name, default=default)
             declared.append((name, checked, wire_field))
         # Compiled code is four times as fast as a loop over the fields.
@@ -145,16 +156,14 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
             return self._wire_struct(cast("type[Any]", hint))
         return None
 
-    def _raw_converter(self, kind: type, field: FieldInfo, hint: Any) -> Convert:
+    def _raw_converter(self, kind: type, field: FieldInfo) -> Convert:
         decode, default = self._field_decoder(kind, field), field.default
         # Most services and checks have large structs in which nothing is set.
-        zero_encodings = {_NIL}
+        zero_encodings: set[bytes] = set()
         is_record = isinstance(default, msgspec.Struct)
 
         def convert(raw: msgspec.Raw) -> Any:
             data = bytes(raw)
-            if hint is bytes and (start := _STRING_HEADER_BYTES.get(data[0])):
-                return data[start:]
             if data in zero_encodings:
                 return None
             value = decode(data)

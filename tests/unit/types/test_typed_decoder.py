@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.types.gomsgpack import (
     MsgpackError,
     from_plain,
@@ -17,7 +18,10 @@ from pyconsul.types.gomsgpack import (
 )
 from pyconsul.types.messages import (
     KeyRequest,
+    KVSRequest,
     RegisterRequest,
+    Reply,
+    Row,
     SessionRequest,
     TxnKVOp,
     TxnOp,
@@ -48,6 +52,7 @@ SAMPLES = [
     RegisterRequest(node="n", service=SERVICE, checks=[CHECK]),
     SessionRequest(session=Session(node_checks=["a"])),
     TxnRequest(ops=[SET]),
+    KVSRequest(op="set", dir_ent=SET.kv.dir_ent),
 ]
 ODD_VALUES = [None, -1, 1 << 63, True, 1.0, "", b"\xff", [], [None], {}, {"a": None}]
 
@@ -74,3 +79,20 @@ def test_both_decoders_agree_on_every_field(sample: Any) -> None:
         except MsgpackError:
             expected = "None"
         assert repr(try_decode(data, kind)) in (expected, "None"), plain
+
+
+@pytest.mark.parametrize("mode", [{}, {"allow_stale": 1}, {"require_consistent": 1}])
+def test_both_decoders_agree_on_the_reply_to_a_key_read(mode):
+    method, args = METHODS["KVS.Get"], KeyRequest(key="k", **mode)
+    sample = Reply(Row(SET.kv.dir_ent), 7, last_contact_ms=3, filtered=True)
+    whole = method.reply_to_plain(sample, args)
+
+    def fields(reply):
+        found = {name: getattr(reply, name) for name in Reply.__slots__}
+        return found | {"value": reply.value and reply.value.record}
+
+    assert method.try_decode_reply(pack(whole), args).value.record == SET.kv.dir_ent
+    for plain in (whole, *mutations(whole)):
+        data = pack(plain)
+        if (reply := method.try_decode_reply(data, args)) is not None:
+            assert fields(reply) == fields(method.reply_from_plain(unpack(data), args))

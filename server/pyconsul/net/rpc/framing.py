@@ -229,7 +229,7 @@ def encode_value(value: Any) -> bytes:
 
 def encode_pair(header: Mapping[str, Any], body: Any) -> bytes:
     """Encode a header and a body as msgpack; raises ``ConsulError``."""
-    return encode_value(header) + encode_value(body)
+    return encode_value((header, body))[1:]  # One call, minus the array's header.
 
 
 def array_header(count: int) -> bytes:

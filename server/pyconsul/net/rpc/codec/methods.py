@@ -19,7 +19,6 @@ from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.codec.reply_formats import QUERY_NOT_FOUND
 from pyconsul.net.rpc.codec.requests import argument_codec
 from pyconsul.net.rpc.codec.row_format import RowFormat
-from pyconsul.types.gomsgpack import try_decode
 from pyconsul.types.messages import Reply
 
 
@@ -45,13 +44,13 @@ class RpcMethod:
     absent: Callable[[], Any] | None = None
     many: str = ""
     rows: RowFormat | None = None
-    reply_kind: type[Any] | None = None
+    try_decode_reply: Callable[[Body, Any], Reply | None] | None = None
 
     def decode_reply(self, body: Body, args: Any) -> Reply:
         """Decode the msgpack of a whole reply; raises ``BadRequestError``."""
-        kind = self.reply_kind
-        if kind is not None and (value := try_decode(body, kind)) is not None:
-            return Reply(value)
+        decode = self.try_decode_reply
+        if decode is not None and (reply := decode(body, args)) is not None:
+            return reply
         return self.reply_from_plain(decode_value(body), args)
 
     def absent_reply(self, error: str) -> Reply | None:
@@ -77,7 +76,7 @@ def _codecs(method: Method) -> RpcMethod:
         absent=reply.absent,
         many=reply.many,
         rows=reply.rows,
-        reply_kind=reply.kind,
+        try_decode_reply=reply.try_decode,
     )
 
 

@@ -25,6 +25,7 @@ from pyconsul.net.rpc.codec.reply_formats import (
     indexed,
     meta,
     meta_record,
+    optional_row,
     record,
     record_list,
     record_rows,
@@ -35,7 +36,6 @@ from pyconsul.net.rpc.codec.reply_formats import (
 from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.net.rpc.codec.values import (
     as_bool,
-    as_list,
     as_map,
     as_text,
     as_uint,
@@ -108,15 +108,6 @@ def _applied_to_plain(reply: Reply, args: Any) -> bool:
 
 def _applied_from_plain(plain: Any, args: Any) -> Reply:
     return Reply(as_bool(plain, "reply") or args.op not in _CONDITIONAL_OPS)
-
-
-def _one_entry(value: Row | None) -> list[Plain] | None:
-    return None if value is None else [entry_to_plain(value.record)]
-
-
-def _read_one_entry(value: Any) -> Row | None:
-    found = as_list(value, "Entries")
-    return Row(entry_from_plain(found[0])) if found else None
 
 
 # -- health
@@ -490,7 +481,7 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     "Internal.NodeInfo": _infos,
     "Internal.ServiceDump": _dump,
     "KVS.Apply": ReplyFormat(_applied_to_plain, _applied_from_plain),
-    "KVS.Get": indexed("Entries", _one_entry, _read_one_entry),
+    "KVS.Get": optional_row("Entries", entry_to_plain, DirEntry),
     "KVS.List": row_list("Entries", entry_to_plain, entry_from_plain, DirEntry),
     "KVS.ListKeys": indexed(
         "Keys", lambda value: value or None, lambda value: texts(value, "Keys")
@@ -538,7 +529,7 @@ REPLY_FORMATS: dict[str, ReplyFormat] = {
     "Txn.Apply": ReplyFormat(
         lambda reply, args: _txn_to_plain(reply.value),
         record(TxnResponse).read,
-        kind=TxnResponse,
+        try_decode=record(TxnResponse).try_decode,
     ),
     "Txn.Read": ReplyFormat(_txn_read_to_plain, _txn_read_from_plain),
 }

@@ -10,9 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+import msgspec
+
+from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.net.rpc.codec.values import (
     as_bool,
+    as_list,
     as_map,
     as_text,
     as_uint,
@@ -23,8 +27,9 @@ from pyconsul.net.rpc.codec.values import (
     rows,
     texts,
 )
-from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
-from pyconsul.types.messages import Reply
+from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
+from pyconsul.types.messages import Reply, Row
+from pyconsul.types.records import Record
 
 ToPlain = Callable[[Reply, Any], Any]
 FromPlain = Callable[[Any, Any], Reply]
@@ -49,8 +54,8 @@ class ReplyFormat:
       with the error ``QUERY_NOT_FOUND``.
     - ``many`` is the name of the reply field that holds a list.
     - ``rows`` is the format of that list's items if they are ``Row`` objects.
-    - ``kind`` is the struct type of a reply that is a single record. It enables a
-      faster decoder.
+    - ``try_decode`` is a faster decoder that takes the reply's msgpack and the
+      request's arguments. It returns ``None`` if ``read`` must decode the reply.
     """
 
     write: ToPlain
@@ -58,7 +63,7 @@ class ReplyFormat:
     absent: Callable[[], Any] | None = None
     many: str = ""
     rows: RowFormat | None = None
-    kind: type[Any] | None = None
+    try_decode: Callable[[Body, Any], Reply | None] | None = None
 
 
 # -- replies to reads: one field plus QueryMeta
@@ -145,6 +150,44 @@ def indexed(
     return ReplyFormat(to_wire, from_wire, many=member)
 
 
+def optional_row(
+    member: str, write: Callable[[Any], Any], kind: type[Any]
+) -> ReplyFormat:
+    """Return the format of a reply whose field ``member`` lists at most one row.
+
+    The reply's value is that ``Row`` or ``None``. ``write`` encodes its record, which
+    has the type ``kind``.
+    """
+    fields = [("rows", list[kind] | None, msgspec.field(name=member, default=None))]
+    wire = msgspec.defstruct("Reply", fields, bases=(_QueryMeta,), frozen=True)
+
+    def read(value: Any) -> Row | None:
+        found = as_list(value, member)
+        return Row(from_plain(found[0], kind)) if found else None
+
+    def decode(body: Body, args: Any) -> Reply | None:
+        found: Any = try_decode(body, wire)
+        if found is None or found.last_contact < 0:
+            return None
+        reply = Reply(Row(found.rows[0]) if found.rows else None, found.index)
+        reply.known_leader = found.known_leader
+        reply.last_contact_ms = found.last_contact // _MS
+        reply.filtered = found.filtered
+        if args.allow_stale or args.require_consistent:
+            reply.consistency = "stale" if args.allow_stale else "consistent"
+        return reply
+
+    plain = indexed(member, lambda row: row and [write(row.record)], read)
+    return replace(plain, try_decode=decode)
+
+
+class _QueryMeta(Record, frozen=True):
+    index: int = 0
+    known_leader: bool = False
+    last_contact: int = 0
+    filtered: bool = msgspec.field(name=_FILTERED, default=False)
+
+
 def row_list(
     member: str,
     write: Callable[[Any], Any],
@@ -222,4 +265,10 @@ TEXTS = bare(lambda value: value or None, lambda plain: texts(plain, "reply"))
 
 def record(kind: type[Any]) -> ReplyFormat:
     """Return the format of a reply that is one record without ``QueryMeta``."""
-    return bare(to_plain, lambda plain: from_plain(as_map(plain, "reply"), kind))
+
+    def decode(body: Body, args: Any) -> Reply | None:
+        value = try_decode(body, kind)
+        return None if value is None else Reply(value)
+
+    plain = bare(to_plain, lambda plain: from_plain(as_map(plain, "reply"), kind))
+    return replace(plain, try_decode=decode)
