@@ -169,9 +169,7 @@ class HttpApp:
         known = self._targets.get(target)
         if known is not None:
             path, query, route, argument = known
-            request = Request(self, method, path, query, headers, remote)
-            request.route, request.argument = route, argument
-            return request
+            return Request(self, method, path, query, headers, remote, route, argument)
         raw_path, _, raw_query = target.partition(b"?")
         if raw_path[:1] != b"/":
             raw_path = _absolute(raw_path)
@@ -181,7 +179,8 @@ class HttpApp:
             malformed = Response(400, b"400 Bad Request", TEXT)
             return self._early(method, "", raw_query, headers, malformed)
         if (
-            self.options.unprintable_char_filter
+            not path.isprintable()
+            and self.options.unprintable_char_filter
             and not replace_invalid_utf8(path).isprintable()
         ):
             return self._early(method, path, raw_query, headers, Response(400))
@@ -203,13 +202,12 @@ class HttpApp:
         except MalformedQuery:
             refused = Response(500, headers=b"Vary: Accept-Encoding\r\n")
             return self._early(method, path, raw_query, headers, refused)
-        request = Request(self, method, path, query, headers, remote)
-        request.route, request.argument = found
+        route, argument = found
         if len(target) <= _MAX_TARGET:
             if len(self._targets) >= _MAX_TARGETS:
                 self._targets.clear()
-            self._targets[target] = (path, query, *found)
-        return request
+            self._targets[target] = (path, query, route, argument)
+        return Request(self, method, path, query, headers, remote, route, argument)
 
     def _early(
         self,

@@ -14,6 +14,8 @@ def accepts_gzip(request: Request) -> bool:
     A quality value of ``q=0`` for gzip means that it is not allowed.
     """
     value = request.headers.get(b"accept-encoding")
+    if value == b"gzip":  # This is what Go's HTTP client sends.
+        return True
     if not value or b"gzip" not in (value := value.lower()):
         return False
     for part in value.split(b","):

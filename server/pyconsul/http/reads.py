@@ -71,6 +71,23 @@ _SCOPES = (
     ("partition", "Admin partitions"),
     ("sameness-group", "Sameness groups"),
 )
+_READ_PARAMETERS = frozenset(
+    ("dc", "ns", "index", "wait", "filter", *(name for name, _ in _SCOPES))
+) | {"stale", "max_stale", "consistent", "leader", "cached"}
+_OPTION_HEADERS = frozenset(
+    (_PARTITION_HEADER, b"x-consul-namespace", b"cache-control")
+)
+
+
+def _has_options(request: Request) -> bool:
+    """Return whether a request has a parameter or a header that this module parses.
+
+    Most requests have none apart from the token, and skip the parsing.
+    """
+    return not (
+        _READ_PARAMETERS.isdisjoint(request.query)
+        and _OPTION_HEADERS.isdisjoint(request.headers)
+    )
 
 
 def check_edition(request: Request) -> None:
@@ -152,8 +169,9 @@ def checked_write_options(request: Request) -> dict[str, Any]:
     Unlike ``write_options``, also raise ``BadRequestError`` if a read parameter such as
     ``?index`` or ``?stale`` is invalid.
     """
-    if request.query or b"cache-control" in request.headers:
-        read_options(request)
+    if not _has_options(request):
+        return {"datacenter": "", "token": token_of(request)}
+    read_options(request)
     return write_options(request)
 
 
@@ -166,17 +184,14 @@ def read_options(
     for catalog and health endpoints. If ``filtered`` is true, the ``?filter`` parameter
     is accepted.
     """
-    check_edition(request)
     options: dict[str, Any] = {"token": token_of(request)}
+    max_stale = request.app.options.discovery_max_stale if discovery else 0
+    if not (max_stale or _has_options(request)):
+        return options
+    check_edition(request)
     query = request.query
     if b"cache-control" in request.headers:
         cache_control(request)
-    max_stale = request.app.options.discovery_max_stale if discovery else 0
-    if not query and _PARTITION_HEADER not in request.headers:
-        if max_stale:
-            options["allow_stale"] = True
-            options["max_stale_duration"] = max_stale
-        return options
     _check_scope(request)
     options["datacenter"] = query.get("dc")
     stale, consistent = "stale" in query, "consistent" in query
@@ -282,9 +297,9 @@ def cache_control(request: Request) -> int | None:
 
 def node_meta(request: Request) -> dict[str, str] | None:
     """Return the ``?node-meta`` filters, or ``None`` if there are none."""
-    pairs = request.query.all("node-meta")
-    if not pairs:
+    if "node-meta" not in request.query:
         return None
+    pairs = request.query.all("node-meta")
     return {name: value for name, _, value in (p.partition(":") for p in pairs)}
 
 
@@ -300,7 +315,7 @@ def source_of(request: Request) -> QuerySource:
 
     The value ``_agent`` means this agent's node.
     """
-    near = request.query.get("near") if request.query else ""
+    near = request.query.get("near") if "near" in request.query else ""
     if not near:
         return NO_SOURCE
     options = request.app.options

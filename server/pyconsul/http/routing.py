@@ -23,6 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, BinaryIO, Protocol, TypeAlias, TypeVar
 from urllib.parse import quote, quote_plus, unquote_to_bytes
 
+import msgspec
+
 from pyconsul.acl.permissions import Permission
 from pyconsul.acl.resolver import Resolver
 from pyconsul.calls.query_cache import QueryCache
@@ -133,40 +135,34 @@ def header_line(name: str, value: str) -> bytes:
     return f"{name}: {clean}\r\n".encode("utf-8", "replace")
 
 
-class Query:
-    """The parameters of a query string. As in Go, ``get`` returns the first value."""
+class Query(dict[str, list[str]]):
+    """The parameters of a query string. As in Go, ``get`` returns the first value.
 
-    __slots__ = ("_values",)
+    Requests share these objects, so a handler must not modify them. The class derives
+    from ``dict`` because handlers test for many parameters, which is then done in C.
+    """
 
-    def __init__(self, values: Mapping[str, list[str]]) -> None:
-        self._values = values
+    __slots__ = ()
 
-    def __bool__(self) -> bool:
-        return bool(self._values)
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._values
-
-    def get(self, name: str) -> str:
+    def get(self, name: str) -> str:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the first value of the parameter ``name``, or ``""`` if it is
         absent.
         """
-        values = self._values.get(name)
-        return values[0] if values else ""
+        return self[name][0] if name in self else ""
 
     def all(self, name: str) -> list[str]:
         """Return every value of a repeatable parameter."""
-        return self._values.get(name) or []
+        return super().get(name) or []
 
     def names(self) -> list[str]:
         """Return the names of all parameters."""
-        return list(self._values)
+        return list(self)
 
     def without(self, name: str) -> Query:
         """Return the query with the parameter ``name`` removed."""
-        if name not in self._values:
+        if name not in self:
             return self
-        return Query({key: self._values[key] for key in self._values if key != name})
+        return Query({key: self[key] for key in self if key != name})
 
     def encode(self, without: Sequence[str] = ()) -> str:
         """Encode the parameters as a query string, sorted by name as in Go.
@@ -175,13 +171,16 @@ class Query:
         """
         return "&".join(
             f"{quote_plus(name)}={quote_plus(value)}"
-            for name in sorted(self._values)
+            for name in sorted(self)
             if name not in without
-            for value in self._values[name]
+            for value in self[name]
         )
 
 
-NO_QUERY = Query({})
+NO_QUERY = Query()
+
+# Searching bytes for an integer is seven times as fast as for a one-byte string.
+_PERCENT, _PLUS = b"%+"
 
 
 class MalformedQuery(ValueError):
@@ -206,16 +205,16 @@ def parse_query(raw: bytes) -> Query:
     """Parse a query string; raises ``MalformedQuery``."""
     if not raw:
         return NO_QUERY
-    if b"%" in raw and not _valid_escapes(raw):
+    if _PERCENT in raw and not _valid_escapes(raw):
         raise MalformedQuery
-    values: dict[str, list[str]] = {}
+    values = Query()
     for part in raw.split(b"&"):
         if not part:
             continue
         name, _, value = part.partition(b"=")
         errors = "surrogateescape" if name in _BINARY_PARAMETERS else "replace"
         values.setdefault(_unquote_plus(name), []).append(_unquote_plus(value, errors))
-    return Query(values)
+    return values
 
 
 _BINARY_PARAMETERS = frozenset((b"separator", b"seperator"))
@@ -225,9 +224,9 @@ any bytes.
 
 
 def _unquote_plus(raw: bytes, errors: str = "replace") -> str:
-    if b"+" in raw:
+    if _PLUS in raw:
         raw = raw.replace(b"+", b" ")
-    if b"%" in raw:
+    if _PERCENT in raw:
         raw = unquote_to_bytes(raw)
     return raw.decode("utf-8", errors)
 
@@ -238,7 +237,7 @@ def decode_path(raw: bytes) -> str:
     The result must be valid UTF-8, except under ``/v1/kv/``, because keys can contain
     any bytes.
     """
-    if b"%" in raw:
+    if _PERCENT in raw:
         if not _valid_escapes(raw):
             raise MalformedPath
         raw = unquote_to_bytes(raw)
@@ -437,7 +436,7 @@ class AppContext(Protocol):
         ...
 
 
-class Request:
+class Request(msgspec.Struct, eq=False):
     """A parsed HTTP request, as passed to handlers.
 
     ``headers`` has lower-case names. ``body_length`` is the size of the body that the
@@ -446,71 +445,44 @@ class Request:
     had no declared length.
     """
 
-    __slots__ = (
-        "admission",
-        "app",
-        "argument",
-        "body",
-        "body_length",
-        "chunked",
-        "coalesce_s",
-        "early_response",
-        "headers",
-        "is_body_checked",
-        "method",
-        "path",
-        "query",
-        "remaining_wait_s",
-        "remote",
-        "route",
-        "upload",
-    )
+    app: AppContext
+    method: str
+    path: str
+    query: Query
+    headers: Mapping[bytes, bytes]
+    remote: str = ""
+    route: Route | None = None
+    argument: str = ""
+    body: bytes = b""
+    body_length: int = 0
+    chunked: bool = False
+    upload: BinaryIO | None = None
+    """The temporary file that holds the body, if the route is ``spooled``. A handler
+    that takes ownership of the file must close it.
+    """
+    is_body_checked: bool = False
+    """Whether ``admit_body`` has started the ACL check for a large body and has set
+    ``admission``.
+    """
+    admission: asyncio.Future[Response | None] | None = None
+    remaining_wait_s: float = 0.0
+    """The seconds that remain of this blocking query's ``wait`` timeout.
 
-    admission: asyncio.Future[Response | None] | None
+    It is set if the request has already spent time waiting for an identical request's
+    response. 0 means that the whole timeout remains.
+    """
+    coalesce_s: float = 0.0
+    """The seconds for which identical requests can share this blocking query's
+    response.
 
-    def __init__(
-        self,
-        app: AppContext,
-        method: str,
-        path: str,
-        query: Query,
-        headers: Mapping[bytes, bytes],
-        remote: str = "",
-    ) -> None:
-        self.app = app
-        self.method = method
-        self.path = path
-        self.query = query
-        self.headers = headers
-        self.remote = remote
-        self.argument = ""
-        self.body: bytes = b""
-        self.upload: BinaryIO | None = None
-        """The temporary file that holds the body, if the route is ``spooled``. A
-        handler that takes ownership of the file must close it.
-        """
-        self.body_length = 0
-        self.chunked = False
-        self.is_body_checked = False
-        """Whether ``admit_body`` has started the ACL check for a large body and has set
-        ``self.admission``.
-        """
-        self.route: Route | None = None
-        self.remaining_wait_s = 0.0
-        """The seconds that remain of this blocking query's ``wait`` timeout.
+    It is 0 if the request is not such a query, or if the query has already read the
+    state store.
+    """
+    early_response: Response | None = None
+    """The response if no handler needs to run, such as a 404 or a 301."""
 
-        It is set if the request has already spent time waiting for an identical
-        request's response. 0 means that the whole timeout remains.
-        """
-        self.coalesce_s = 0.0
-        """The seconds for which identical requests can share this blocking query's
-        response.
-
-        It is 0 if the request is not such a query, or if the query has already read the
-        state store.
-        """
-        self.early_response: Response | None = None
-        """The response if no handler needs to run, such as a 404 or a 301."""
+    def __repr__(self) -> str:
+        return f"<Request {self.method}>"  # The other fields can contain secrets.
 
     def header(self, name: bytes) -> str:
         """Return a header by its lower-case name, or ``""``."""
@@ -524,15 +496,11 @@ def token_of(request: Request) -> str:
     The precedence is ``?token``, ``X-Consul-Token``, a bearer token, and then the
     agent's default token.
     """
-    query, headers = request.query, request.headers
-    if query:
-        token = query.get("token")
-        if token:
-            return token
-    if b"x-consul-token" in headers:
-        token = request.header(b"x-consul-token")
-        if token:
-            return token
+    if "token" in request.query and (token := request.query.get("token")):
+        return token
+    headers = request.headers
+    if given := headers.get(b"x-consul-token"):
+        return given.decode("latin-1")
     if b"authorization" in headers:
         words = request.header(b"authorization").split()
         if len(words) > 1 and words[0].lower() == "bearer":

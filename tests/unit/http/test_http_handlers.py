@@ -1,11 +1,15 @@
 from __future__ import annotations
 
+import inspect
 import json
+import re
+from functools import partial
 from typing import Any
 
 import pytest
 from http_fakes import FakeCaller, ask, make_face
 
+from pyconsul.http import reads
 from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
@@ -17,7 +21,7 @@ from pyconsul.types.errors import (
     NoLeaderError,
     PermissionDeniedError,
 )
-from pyconsul.types.messages import Reply, Row, TxnResponse
+from pyconsul.types.messages import QueryOptions, Reply, Row, TxnResponse
 from pyconsul.types.records import (
     DirEntry,
     HealthCheck,
@@ -525,3 +529,37 @@ def test_a_node_with_its_services() -> None:
         caller.answers[method] = Reply(None)
         none = json.loads(ask(app, f"GET /v1/catalog/{path}/x").body)
         assert none == (None if path == "node" else {"Node": None, "Services": None})
+
+
+@pytest.mark.parametrize("parse", [reads.read_options, reads.checked_write_options])
+def test_no_option_is_lost_by_skipping_the_parser(caller, parse, monkeypatch):
+    """Every word in the module is tried as a parameter and as a header."""
+    app = make_face(caller)
+    words = set(re.findall(r'"([a-z_-]+)"', inspect.getsource(reads)))
+    assert {"max_stale", "peer", "x-consul-namespace"} <= words
+    requests = [
+        app.open("GET", target, headers)
+        for word in sorted(words)
+        for value in (b"1", b"1s", b"max-age=x")
+        for target, headers in (
+            (b"/v1/catalog/nodes?%b=%b" % (word.encode(), value), {}),
+            (b"/v1/catalog/nodes", {word.encode(): value}),
+        )
+    ]
+    parse = partial(parse, filtered=True) if parse is reads.read_options else parse
+
+    def outcome(request):
+        try:
+            return QueryOptions(**parse(request))
+        except ConsulError as error:
+            return str(error)
+
+    skipping = list(map(outcome, requests))
+    monkeypatch.setattr(reads, "_has_options", lambda request: True)
+    assert skipping == list(map(outcome, requests))
+
+
+def test_the_repr_of_a_request_has_no_token(caller):
+    headers = {b"x-consul-token": b"secret"}
+    request = make_face(caller).open("GET", b"/v1/kv/a?token=secret", headers)
+    assert "secret" not in repr(request)

@@ -11,7 +11,6 @@ array from rows.
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
@@ -42,6 +41,9 @@ V = TypeVar("V")
 
 TRUE = b"true"
 FALSE = b"false"
+
+# Searching bytes for an integer is seven times as fast as for a one-byte string.
+_LESS, _GREATER, _AMPERSAND, _SEPARATOR_START = b"<>&\xe2"
 
 _PROXY_ORDER = tuple(field.name for field in fields_of(Proxy, Trait.NO_BODY))
 _UPSTREAM_ORDER = tuple(field.name for field in fields_of(Upstream, Trait.NO_BODY))
@@ -86,13 +88,13 @@ def escape(data: bytes) -> bytes:
     Plain byte replacement is safe, because these characters can only occur inside JSON
     strings.
     """
-    if b"<" in data:
+    if _LESS in data:
         data = data.replace(b"<", b"\\u003c")
-    if b">" in data:
+    if _GREATER in data:
         data = data.replace(b">", b"\\u003e")
-    if b"&" in data:
+    if _AMPERSAND in data:
         data = data.replace(b"&", b"\\u0026")
-    if b"\xe2\x80" in data:
+    if _SEPARATOR_START in data:
         data = data.replace(b"\xe2\x80\xa8", b"\\u2028")
         data = data.replace(b"\xe2\x80\xa9", b"\\u2029")
     return data
@@ -137,28 +139,35 @@ def join_rows(rows: Iterable[Row], encoder: Callable[[Any], bytes]) -> bytes:
     return b"[" + b",".join([row.json(encoder) for row in rows]) + b"]"
 
 
+class _EntryView(msgspec.Struct, rename="pascal", gc=False):
+    lock_index: int
+    key: str
+    flags: int
+    value: bytes | None
+    session: str | msgspec.UnsetType
+    create_index: int
+    modify_index: int
+
+
+def _entry_view(entry: DirEntry) -> _EntryView:
+    return _EntryView(
+        entry.lock_index,
+        entry.key,
+        entry.flags,
+        entry.value or None,
+        entry.session or msgspec.UNSET,
+        entry.create_index,
+        entry.modify_index,
+    )
+
+
 def entry_json(entry: DirEntry) -> bytes:
     """Encode a KV entry as JSON.
 
     An empty ``Value`` is encoded as null. ``Session`` is present only if the key is
     locked.
     """
-    value = b'"' + b64encode(entry.value) + b'"' if entry.value else b"null"
-    session = b""
-    if entry.session:
-        session = b'"Session":' + encode(entry.session) + b","
-    return (
-        b'{"LockIndex":%d,"Key":%b,"Flags":%d,"Value":%b,%b'
-        b'"CreateIndex":%d,"ModifyIndex":%d}'
-    ) % (
-        entry.lock_index,
-        encode(entry.key),
-        entry.flags,
-        value,
-        session,
-        entry.create_index,
-        entry.modify_index,
-    )
+    return encode(_entry_view(entry))
 
 
 def newer_view(record: msgspec.Struct, prefix: str = "") -> dict[str, Any]:
@@ -427,14 +436,14 @@ def session_view(session: Session) -> dict[str, Any]:
     }
 
 
-def result_json(result: TxnResult) -> bytes:
-    """Encode the result of one transaction operation as JSON."""
+def result_view(result: TxnResult) -> dict[str, Any]:
+    """Return the API representation of one transaction operation's result."""
     if result.kv is not None:
-        return b'{"KV":' + entry_json(result.kv) + b"}"
+        return {"KV": _entry_view(result.kv)}
     if result.node is not None:
-        return encode({"Node": node_view(result.node)})
+        return {"Node": node_view(result.node)}
     if result.service is not None:
-        return encode({"Service": stored_service_view(result.service)})
+        return {"Service": stored_service_view(result.service)}
     if result.check is not None:
-        return encode({"Check": stored_check_view(result.check)})
-    return b"{}"
+        return {"Check": stored_check_view(result.check)}
+    return {}

@@ -10,7 +10,7 @@ from pyconsul.acl.permissions import (
     requires,
 )
 from pyconsul.http.bodies.decoding import build, decode_list
-from pyconsul.http.bodies.encoding import body_response, encode, result_json
+from pyconsul.http.bodies.encoding import body_response, encode, result_view
 from pyconsul.http.bodies.schemas import TXN_OP
 from pyconsul.http.reads import FILTERED_HEADER, read_options, write_options
 from pyconsul.http.routes.catalog import validate_ports
@@ -18,6 +18,7 @@ from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import TooLargeError
 from pyconsul.types.messages import (
+    KV_WRITES,
     Reply,
     TxnKVOp,
     TxnOp,
@@ -32,9 +33,6 @@ MAX_OPERATIONS = Limit(128, "txn_operations")
 """Operations in one transaction; more get status 413."""
 
 _PREFIX = "Failed to parse body: "
-_KV_WRITES = frozenset(
-    ("set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree")
-)
 
 
 _MAX = (1 << 64) - 1
@@ -96,7 +94,7 @@ def apply(request: Request) -> HandlerResult:
     """
     operations = _operations(request)
     caller = request.app.caller
-    if any(_writes(operation) for operation in operations):
+    if any(map(_writes, operations)):
         args = TxnRequest(ops=operations, **write_options(request))
         return then(
             caller.call("Txn.Apply", args),
@@ -115,7 +113,7 @@ def _operations(request: Request) -> list[TxnOp]:
         kv_ops = [one.kv for one in _FAST_DECODER.decode(request.body)]
     except ValueError:
         kv_ops = None
-    if kv_ops is not None and all(max(kv.flags, kv.index) <= _MAX for kv in kv_ops):
+    if kv_ops is not None and all(kv.flags | kv.index <= _MAX for kv in kv_ops):
         _check_count(len(kv_ops))
         return [
             _key_value(kv.verb, kv.key, kv.value, kv.flags, kv.session, kv.index, limit)
@@ -171,7 +169,7 @@ def _operation(fields: dict[str, Any], limit: int, datacenter: str) -> TxnOp:
 
 def _writes(operation: TxnOp) -> bool:
     if operation.kv is not None:
-        return operation.kv.verb in _KV_WRITES
+        return operation.kv.verb in KV_WRITES
     for part in (operation.node, operation.service, operation.check):
         if part is not None:
             # unknown verbs are rejected when Raft applies them
@@ -203,6 +201,6 @@ def _txn_response(
         status = 409
         errors = encode(outcome.errors)
     else:
-        results = b"[" + b",".join(map(result_json, outcome.results)) + b"]"
+        results = encode(list(map(result_view, outcome.results)))
     body = b'{"Results":' + results + b',"Errors":' + errors + tail + b"}"
     return body_response(request, body, headers, status)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 
+import msgspec
+
 from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead, Subscriber
 
@@ -19,10 +21,10 @@ behind it run separately.
 """
 
 _PATHS = ("/v1/kv/", "/v1/catalog/", "/v1/health/")
-_NOT_SHARED = ("index", "near", "cached")
+_NOT_SHARED = frozenset(("index", "near", "cached"))
 
 
-class CoalescedRead:
+class CoalescedRead(msgspec.Struct, eq=False):
     """A running non-blocking read, and the identical requests that wait to share a
     response.
 
@@ -32,17 +34,15 @@ class CoalescedRead:
     following execution.
     """
 
-    __slots__ = ("_flights", "began", "key", "next", "now", "request")
+    _flights: RequestCoalescer
+    key: bytes
+    request: Request
+    began: float
+    now: list[Subscriber] = []
+    next: list[Subscriber] = []
 
-    def __init__(
-        self, flights: RequestCoalescer, key: bytes, request: Request, began: float
-    ) -> None:
-        self._flights = flights
-        self.key = key
-        self.request = request
-        self.began = began
-        self.now: list[Subscriber] = []
-        self.next: list[Subscriber] = []
+    def __repr__(self) -> str:
+        return "<CoalescedRead>"  # The key contains the request's token.
 
     def enroll(self, subscriber: Subscriber) -> bool:
         """Queue a request to share the response of the read's next execution."""
@@ -184,8 +184,7 @@ class RequestCoalescer:
         """
         if key in self._by_key or not request.path.startswith(_PATHS):
             return None
-        query = request.query
-        if query and any(map(query.__contains__, _NOT_SHARED)):
+        if not _NOT_SHARED.isdisjoint(request.query):
             return None
         flight = self._by_key[key] = self._non_blocking[key] = CoalescedRead(
             self, key, request, now

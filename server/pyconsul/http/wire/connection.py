@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import httptools
@@ -773,8 +774,11 @@ class Connection(asyncio.Protocol):
         while backlog and self._pending_response is None and self._stream is None:
             if self._paused or self._close_after or self._delayed:
                 break
-            is_admitted |= len(backlog) == 1 and _is_probe(backlog[0][0])
-            if not (is_admitted or self._requests.has_time()):
+            if not (
+                is_admitted
+                or self._requests.has_time()
+                or (len(backlog) == 1 and _is_probe(backlog[0][0]))
+            ):
                 self._delay()
                 break
             is_admitted = False
@@ -836,30 +840,27 @@ class Connection(asyncio.Protocol):
         elif answer.done():
             self._send(request, outcome(answer), keep_alive, is_http10, None)
         else:
-            self._hold(request, answer, keep_alive, is_http10)
+            self._pending_response = answer
+            when_done(answer, partial(self._on_done, request, keep_alive, is_http10))
             if key is not None:
                 self._flight = self._server.begin_coalescing(key, request)
 
-    def _hold(
+    def _on_done(
         self,
         request: Request,
-        answer: asyncio.Future[Response],
         keep_alive: bool,
         is_http10: bool,
+        done: asyncio.Future[Response],
     ) -> None:
-        self._pending_response = answer
-
-        def settled(done: asyncio.Future[Response]) -> None:
-            if self._pending_response is not done:
-                if not done.cancelled():
-                    done.exception()
-                return
-            self._pending_response = None
-            flight, self._flight = self._flight, None
-            self._send(request, outcome(done), keep_alive, is_http10, None, flight)
+        if self._pending_response is not done:
+            if not done.cancelled():
+                done.exception()
+            return
+        self._pending_response = None
+        flight, self._flight = self._flight, None
+        self._send(request, outcome(done), keep_alive, is_http10, None, flight)
+        if self._backlog or self._expects_continue or not self._reading:
             self._pump()
-
-        when_done(answer, settled)
 
     def _send(
         self,

@@ -76,6 +76,7 @@ class Http2Connection(asyncio.Protocol):
         self._is_reading = True
         self._has_input = False  # frames are left for the next time slice
         self._will_flush = False
+        self._lead = self._lead_block = b""  # the last status and date, and their HPACK
         self._stalled_since = 0.0
         self._body_bytes = 0
         self._admissions = 0  # large bodies that wait for a token check
@@ -351,7 +352,10 @@ class Http2Connection(asyncio.Protocol):
             if not cached.hpack:
                 block = encode(cached.head.partition(b"\r\n\r\n")[0])
                 self._app.response_cache.store_hpack(cached, block)
-            block = encode(self._server.status_prefix(cached.status)) + cached.hpack
+            lead = self._server.status_prefix(cached.status)
+            if lead is not self._lead:
+                self._lead, self._lead_block = lead, encode(lead)
+            block = self._lead_block + cached.hpack
         else:
             block = encode(head)
         self._send_block(stream_id, block, cached.body or body)

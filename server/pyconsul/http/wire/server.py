@@ -257,7 +257,9 @@ class HttpServer:
             self._role_until = now + ROLE_SECONDS
             self._has_lease = self.app.has_lease()
             self._contact_ms = self.app.contact_ms()
-        lead = self.status_prefix(answer.status)
+        lead = self._status_prefixes.get(answer.status)
+        if lead is None or now >= self._date_until:
+            lead = self.status_prefix(answer.status)
         if answer.tail is None:
             if self._has_lease or answer.max_contact_ms == FROM_AGENT_CACHE:
                 return lead + answer.head
