@@ -263,7 +263,12 @@ class Connection:
             return
         stream.is_sending = not is_last
         size = len(data)
-        fits = size <= min(PAYLOAD_BYTES, stream.window, self._window, self._room)
+        fits = (
+            size <= PAYLOAD_BYTES
+            and size <= stream.window
+            and size <= self._window
+            and size <= self._room
+        )
         if (fits or not size) and not stream.queue:
             self._write_data(stream_id, stream, data, is_last)
         elif size:

@@ -131,7 +131,7 @@ def _encode_integer(number: int, mask: int) -> bytes:
 class Decoder:
     """Decodes the header blocks of one connection, in the order of their arrival."""
 
-    __slots__ = ("_capacity", "_max_bytes", "_size", "_table")
+    __slots__ = ("_capacity", "_max_bytes", "_size", "_sizes", "_table")
 
     def __init__(self, max_bytes: int = HEADER_BYTES_MAX) -> None:
         self._max_bytes = max_bytes
@@ -139,6 +139,7 @@ class Decoder:
         self._size = 0
         # Index 1 is the first static entry. The dynamic entries follow, newest first.
         self._table: list[Field] = [(b"", b""), *_STATIC]
+        self._sizes = list(_STATIC_SIZES)
 
     def decode(self, block: bytes) -> list[Field]:
         """Return the fields of a header block. Raises ``RemoteProtocolError``."""
@@ -148,19 +149,24 @@ class Decoder:
             raise _invalid("truncated header block or unknown index") from None
 
     def _decode(self, block: bytes) -> list[Field]:
-        table = self._table
+        table, sizes = self._table, self._sizes
         fields: list[Field] = []
         room = self._max_bytes
         at, end = 0, len(block)
         while at < end:
             first = block[at]
             at += 1
+            if first > 0x80 and first != 0xFF:
+                # Most fields of a request are one-byte references to the table.
+                fields.append(table[first - 0x80])
+                room -= sizes[first - 0x80]
+                if room < 0:
+                    raise headers_too_large(self._max_bytes)
+                continue
             if first & 0x80:
-                index = first & 0x7F
-                if index == 0x7F:
-                    index, at = _decode_integer(block, at, index)
-                elif not index:
+                if first == 0x80:
                     raise _invalid("header index 0")
+                index, at = _decode_integer(block, at, 0x7F)
                 field = table[index]
             elif not first and block[at] < 0x7F > block[at + 1 + block[at]]:
                 # The agent's usual field: a short plain name and value.
@@ -187,7 +193,8 @@ class Decoder:
                 field = (name, value)
                 if first & 0x40:
                     table.insert(len(_STATIC) + 1, field)
-                    self._size += len(name) + len(value) + _FIELD_OVERHEAD
+                    sizes.insert(len(_STATIC) + 1, size := _size_of(field))
+                    self._size += size
                     self._evict()
             room -= len(field[0]) + len(field[1]) + _FIELD_OVERHEAD
             if room < 0:
@@ -208,8 +215,15 @@ class Decoder:
 
     def _evict(self) -> None:
         while self._size > self._capacity:
-            name, value = self._table.pop()
-            self._size -= len(name) + len(value) + _FIELD_OVERHEAD
+            self._table.pop()
+            self._size -= self._sizes.pop()
+
+
+def _size_of(field: Field) -> int:
+    return len(field[0]) + len(field[1]) + _FIELD_OVERHEAD
+
+
+_STATIC_SIZES = (0, *map(_size_of, _STATIC))
 
 
 def headers_too_large(max_bytes: int) -> RemoteProtocolError:
