@@ -70,7 +70,7 @@ class Raft(Node):
             # A transfer target can win an election while this leader is alive.
             return False
         return (
-            lead.is_only_voter() or now - lead.lease_start < self.settings.lease_timeout
+            lead.is_only_voter or now - lead.lease_start < self.settings.lease_timeout
         )
 
     def can_read_without_quorum(self) -> bool:
@@ -80,7 +80,7 @@ class Raft(Node):
         acknowledged write, and no other server can write.
         """
         lead = self.leadership
-        return lead is not None and lead.is_only_voter() and self.caught_up()
+        return lead is not None and lead.is_only_voter and self.caught_up()
 
     def state_index(self) -> int:
         """Return the FSM's applied index, or 0 while a snapshot is being installed.
@@ -118,7 +118,7 @@ class Raft(Node):
         """Return when ``tick`` is next due, or ``None`` if no timer is running."""
         lead = self.leadership
         if lead is not None:
-            if lead.is_only_voter() and not lead.followers:
+            if lead.is_only_voter and not lead.followers:
                 return None
             due = lead.heartbeat_due
             if lead.transfer_target:
@@ -228,7 +228,7 @@ class Raft(Node):
         is the only voter remains the leader, because it can still serve reads.
         """
         self.stalled = True
-        if self.leadership is None or not self.leadership.is_only_voter():
+        if self.leadership is None or not self.leadership.is_only_voter:
             self.step_down()
 
     def bootstrap(self, configuration: Configuration) -> None:
@@ -385,7 +385,7 @@ class Raft(Node):
             self.held = True
         log = self.log
         ready.entries = log.take_unsubmitted()
-        if log.delivered == log.applied and not self.held:
+        if log.committed > log.delivered == log.applied and not self.held:
             ready.committed = log.entries(
                 log.delivered + 1,
                 min(log.committed, log.stable),

@@ -53,6 +53,8 @@ class Leadership:
         removal.
         """
         self.voters: frozenset[str] = frozenset()
+        self.is_only_voter = False
+        """Whether this leader is the only voter."""
         self.round = 0
         self.lease_start = now
         self._stalled_at = -math.inf
@@ -73,11 +75,12 @@ class Leadership:
         The leader starts replicating to added servers and stops regular replication to
         removed servers.
         """
-        if self.is_only_voter():
+        if self.is_only_voter:
             # A sole voter sends no rounds, so give new voters a full lease period.
             self.lease_start = now
             self.heartbeat_due = now
         self.voters = configuration.voters()
+        self.is_only_voter = len(self.voters) == 1 and self.id in self.voters
         members = {s.id for s in configuration.servers if s.id != self.id}
         for gone in self.followers.keys() - members:
             self._departing[gone] = self.followers.pop(gone), self.log.last_index
@@ -89,7 +92,7 @@ class Leadership:
 
     def quorum_index(self) -> int:
         """Return the highest index that a majority of voters has stored durably."""
-        if len(self.voters) == 1 and self.id in self.voters:
+        if self.is_only_voter:
             return self.log.stable
         return int(quorum_value(self._match(v) for v in self.voters))
 
@@ -130,7 +133,7 @@ class Leadership:
         heartbeats. The extra wait is safe, because reads require a valid lease.
         """
         settings, silent_s = self.settings, now - self.lease_start
-        if self.is_only_voter() or silent_s <= settings.lease_timeout:
+        if self.is_only_voter or silent_s <= settings.lease_timeout:
             return False
         if silent_s > 2 * settings.election_timeout:
             return True  # The followers have started an election.
@@ -174,10 +177,6 @@ class Leadership:
             _, context, index = self._reads.popleft()
             found.append(ReadState(context, index))
         return found
-
-    def is_only_voter(self) -> bool:
-        """Return whether this leader is the only voter."""
-        return len(self.voters) == 1 and self.id in self.voters
 
     # --- appends ---------------------------------------------------------
 

@@ -243,8 +243,7 @@ class RaftPump:
     def _run_slice(self, core: Raft) -> None:
         deadline = time.perf_counter() + SLICE_SECONDS
         while self._failed is None:
-            has_capacity = len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held
-            if self.waiting.batch and has_capacity:
+            if self.waiting.batch and self._can_submit(core):
                 self._flush_batch(core)
             ready = core.ready()
             if ready is not None:
@@ -259,6 +258,9 @@ class RaftPump:
                 self.schedule()
                 break
         self._arm_timer(core)
+
+    def _can_submit(self, core: Raft) -> bool:
+        return len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held
 
     def _handle(self, ready: Ready) -> None:
         """Persist, send and apply one batch of Raft output (a ``Ready``).
@@ -317,7 +319,8 @@ class RaftPump:
         except Exception as raised:
             self._crashed(raised)
             return
-        self._send(ready.after_persist)
+        if ready.after_persist:
+            self._send(ready.after_persist)
         if self.store.durable:
             self._pump()
 
@@ -390,11 +393,12 @@ class RaftPump:
         self.meters.apply_s += time.perf_counter() - began
         self._snapshots.applied_bytes += size
         self._apply_at = at
-        core.applied_to(entries[at - 1].index)
-        self.waiting.applied(entries[at - 1].index)
+        last = entries[at - 1].index
+        core.applied_to(last)
+        self.waiting.applied(last)
         if at == stop:
             self._applying, self._apply_at = [], 0
-        self._release_reads()
+        self.waiting.release_reads(core.log.applied)
         self._snapshots.maybe_take(core)
         _resolve_all(results)
 
@@ -614,5 +618,5 @@ def _resolve_all(results: list[tuple[asyncio.Future[object], object]]) -> None:
     for future, result in results:
         if isinstance(result, ConsulError):
             fail(future, result)
-        else:
-            succeed(future, result)
+        elif not future.done():
+            future.set_result(result)
