@@ -10,10 +10,12 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.types.acl import ACLToken
 from pyconsul.types.messages import Cell
 
+ANONYMOUS_SECRETS = frozenset(("", "anonymous"))
+
 
 def is_anonymous(token: str) -> bool:
     """Return whether a request with this secret ID uses the anonymous token."""
-    return token in ("", "anonymous")
+    return token in ANONYMOUS_SECRETS
 
 
 class Resolver(Protocol):

@@ -253,9 +253,8 @@ class Recorder:
         subject = self._by_secret.get(token)
         if subject is None and (not needs or (subject := self._find(token)) is None):
             return
-        tables = subject.tables
         for kind, name in needs:
-            table = tables.get(kind)
+            table = subject.tables.get(kind)
             if table is not None and authz.last_denied is None:
                 use = table.names.get(name) or table.find_fold(name)
                 if use is not None and use.last_day == self.today:

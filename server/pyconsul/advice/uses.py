@@ -175,9 +175,9 @@ class Table(msgspec.Struct, array_like=True, gc=False):
 
         Return ``None`` if no recorded prefix matches.
         """
-        for prefix, fold in self.folds.items():
+        for prefix in self.folds:
             if name.startswith(prefix):
-                return fold
+                return self.folds[prefix]
         return None
 
     def add(self, name: str, use: Use) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from pyconsul.acl.resolver import is_anonymous
+from pyconsul.acl.resolver import ANONYMOUS_SECRETS
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import Subject, encode_subject
@@ -123,7 +123,7 @@ class _ObservedCaller:
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
         if (
-            not self._acl_enabled or is_anonymous(args.token)
+            not self._acl_enabled or args.token in ANONYMOUS_SECRETS
         ) and args.datacenter in self._local:
             self._recorder.cell(method, args).record(1)
         return self._inner.call(method, args)
