@@ -12,7 +12,7 @@ from typing import Any
 _VARINT, _BYTES = 0, 2
 _SIZE_OF_FIXED = {1: 8, 5: 4}
 _BITS_64 = (1 << 64) - 1
-_ONE_BYTE = [bytes([value]) for value in range(0x80)]
+_ONE_BYTE = [bytes([value]) for value in range(0x100)]
 
 
 class DecodeError(ValueError):
@@ -23,6 +23,8 @@ def varint(value: int) -> bytes:
     """Encode an integer as a varint; negative values use 64-bit two's complement."""
     if 0 <= value < 0x80:
         return _ONE_BYTE[value]
+    if 0 < value < 0x4000:
+        return _ONE_BYTE[value & 0x7F | 0x80] + _ONE_BYTE[value >> 7]
     value &= _BITS_64
     found = bytearray()
     while value > 0x7F:
@@ -34,7 +36,10 @@ def varint(value: int) -> bytes:
 
 def number(field: int, value: int) -> bytes:
     """Encode an integer, boolean or enum field; 0 is omitted."""
-    return varint(field << 3 | _VARINT) + varint(value) if value else b""
+    if not value:
+        return b""
+    key = field << 3 | _VARINT
+    return (_ONE_BYTE[key] if key < 0x80 else varint(key)) + varint(value)
 
 
 def message(field: int, body: bytes) -> bytes:
@@ -46,7 +51,11 @@ def message(field: int, body: bytes) -> bytes:
 
 def text(field: int, value: str) -> bytes:
     """Encode a string field; an empty string is omitted."""
-    return message(field, value.encode("utf-8", "surrogateescape")) if value else b""
+    if not value:
+        return b""
+    if field < 16 and len(value) < 0x80 and value.isascii():  # This saves a call.
+        return _ONE_BYTE[field << 3 | _BYTES] + _ONE_BYTE[len(value)] + value.encode()
+    return message(field, value.encode("utf-8", "surrogateescape"))
 
 
 def texts(field: int, values: Iterable[str] | None) -> bytes:

@@ -133,7 +133,7 @@ def _service(service: NodeService) -> bytes:
             else b""
         )
         + number(9, service.enable_tag_override)
-        + message(11, _proxy(service.proxy or {}))
+        + message(11, _proxy(service.proxy) if service.proxy else _NO_PROXY)
         + message(12, number(1, bool((service.connect or {}).get("Native"))))
         + number(13, service.locally_registered_as_sidecar)
         + _indexes(14, service)
@@ -222,3 +222,4 @@ def _indexes(field: int, record: Node | NodeService | HealthCheck) -> bytes:
 # Agents register their checks without a definition.
 _EMPTY = HealthCheckDefinition()
 _EMPTY_ENCODED = _definition(_EMPTY)
+_NO_PROXY = _proxy({})
