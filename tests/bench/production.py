@@ -170,7 +170,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rows", metavar="REGEX", help="run only the matching rows")
     parser.add_argument("--all", action="store_true", help="add the optional rows")
-    parser.add_argument("--rounds", type=int, default=3, help="default: 3")
+    parser.add_argument("--rounds", type=int, default=9, help="default: 9")
     parser.add_argument("--seconds", type=int, default=1, help="per round; default: 1")
     arguments = parse_with_programs(parser, "wrk", "h2load", "dnsperf")
     return arguments
