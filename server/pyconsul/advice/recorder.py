@@ -8,10 +8,13 @@ entry and read its hit counter.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level
@@ -45,7 +48,7 @@ _ATTRIBUTED: Final = frozenset(
 )
 
 
-class HitCell:
+class HitCell(msgspec.Struct, eq=False):
     """Holds the ACL permissions of a cached reply, so that cache hits can be recorded.
 
     The object is attached to the reply as if it were a change notification (``Cell``),
@@ -54,15 +57,13 @@ class HitCell:
     permissions.
     """
 
-    __slots__ = ("authz", "needs", "recorder", "token")
+    recorder: Recorder
+    token: str
+    needs: Sequence[Need]
+    authz: Authorizer
 
-    def __init__(
-        self, recorder: Recorder, token: str, needs: Sequence[Need], authz: Authorizer
-    ) -> None:
-        self.recorder = recorder
-        self.token = token
-        self.needs = needs
-        self.authz = authz
+    def __repr__(self) -> str:
+        return "<HitCell>"  # The token is a secret.
 
     def subscribe(self, waiter: Any) -> None:
         """Start counting the hits of the cache entry ``waiter`` as uses of ACL
@@ -125,6 +126,7 @@ class Recorder:
         self._needs = needs_table(key_list_policy=key_list_policy)
         self._clock = clock
         self._by_secret: dict[str, Subject | None] = {}
+        self._batch: list[tuple[Subject, Sequence[Need], Authorizer]] = []
 
     def call(
         self,
@@ -144,12 +146,43 @@ class Recorder:
         try:
             result = handler(server, args, authz)
         finally:
+            subject = self._by_secret.get(token)
             if method in _ATTRIBUTED:
                 token, needs, authz = self._attribute(method, args, token, needs, authz)
-            self.record(token, needs, authz)
+                self.record(token, needs, authz)
+            elif subject is None or authz.last_denied is not None:
+                self.record(token, needs, authz)
+            else:
+                if not self._batch:
+                    asyncio.get_running_loop().call_soon(self._record_batch)
+                self._batch.append((subject, needs, authz))
         if type(result) is Read and result.cells and needs:
-            result.cells += (cast("Any", HitCell(self, token, needs, authz)),)
+            cell: Any = HitCell(self, token, needs, authz)
+            result.cells += (cell,)
         return result
+
+    def _record_batch(self) -> None:
+        """Record the allowed requests of the last event loop iteration.
+
+        One loop over many requests is several times as fast as recording each request
+        between other work, because the code and the tables stay in the CPU's caches.
+        """
+        batch, self._batch = self._batch, []
+        for subject, needs, authz in batch:
+            for kind, name in needs:
+                if not self._count(subject, kind, name, 1):
+                    self.add(subject, authz, kind, name, Use(1, self.today))
+
+    def _count(self, subject: Subject, kind: str, name: str, count: int) -> bool:
+        """Add requests to a use that was already recorded today, if there is one."""
+        table = subject.tables.get(kind)
+        if table is None:
+            return False
+        use = table.names.get(name) or table.find_fold(name)
+        if use is None or use.last_day != self.today:
+            return False
+        use.count += count
+        return True
 
     def _attribute(
         self,
@@ -172,6 +205,7 @@ class Recorder:
             acting = acting_token(args, self._state)
             return (acting, needs, ALLOW_ALL) if acting else (token, needs, authz)
         # Agents remove any service of their node with node:write.
+        self._record_batch()
         subject = self._find(token)
         nodes = subject and subject.tables.get("node:write")
         if (nodes and args.node in nodes.names) or not all(
@@ -198,7 +232,8 @@ class Recorder:
             ]
             self.record(token, needs, authz)
         if type(result) is Read and result.cells and needs:
-            result.cells += (cast("Any", HitCell(self, token, needs, authz)),)
+            cell: Any = HitCell(self, token, needs, authz)
+            result.cells += (cell,)
         return result
 
     def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
@@ -254,13 +289,9 @@ class Recorder:
         if subject is None and (not needs or (subject := self._find(token)) is None):
             return
         for kind, name in needs:
-            table = subject.tables.get(kind)
-            if table is not None and authz.last_denied is None:
-                use = table.names.get(name) or table.find_fold(name)
-                if use is not None and use.last_day == self.today:
-                    use.count += count
-                    continue
-            self.add(subject, authz, kind, name, Use(count, self.today))
+            is_denied = authz.last_denied is not None
+            if is_denied or not self._count(subject, kind, name, count):
+                self.add(subject, authz, kind, name, Use(count, self.today))
 
     def record_connection(self, token: str, source: str, destination: str) -> None:
         """Record that intentions allowed a mesh connection."""
@@ -304,6 +335,7 @@ class Recorder:
 
     def remove(self, key: str) -> Subject:
         """Remove one token's usage record from the store and return it."""
+        self._record_batch()
         self._by_secret.clear()
         return self.store.remove(key)
 
@@ -314,6 +346,7 @@ class Recorder:
         self._by_secret.clear()  # A secret can belong to a new token by now.
         encoded: list[bytes] = []
         for key, subject in list(self.store.subjects.items()):
+            self._record_batch()
             self.store.prune(subject, self.today)
             if subject.size():
                 encoded.append(encode_subject(subject))
@@ -327,6 +360,7 @@ class Recorder:
 
         On a new day, each open streaming subscription is recorded again.
         """
+        self._record_batch()
         counted_hits = self.counted_hits
         for at, key in enumerate(list(counted_hits)):
             cell, entry = key
