@@ -32,10 +32,10 @@ SEEDS = (8001, 8002, 8003)
 PAIRS, ROUNDS = 8, 3
 KEYS = 10_000
 UNCACHED = """
-local n = 0
+local n = os.time() * 100000  -- No run may repeat a URL of an earlier run.
 request = function()
   n = n + 1
-  return wrk.format("GET", "/v1/kv/put/k" .. n %% %d .. "?n=" .. n)
+  return wrk.format("GET", string.format("/v1/kv/put/k%%d?n=%%.0f", n %% %d, n))
 end
 """
 REQUESTS = (

@@ -42,6 +42,7 @@ from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.messages import Reply
 
 T = TypeVar("T")
+_Request = tuple[Subject, Sequence[Need], Authorizer]
 _SECRETS_MAX: Final = 20_000
 _ATTRIBUTED: Final = frozenset(
     ("Catalog.Deregister", "PreparedQuery.Execute", "PreparedQuery.ExecuteRemote")
@@ -126,7 +127,7 @@ class Recorder:
         self._needs = needs_table(key_list_policy=key_list_policy)
         self._clock = clock
         self._by_secret: dict[str, Subject | None] = {}
-        self._batch: list[tuple[Subject, Sequence[Need], Authorizer]] = []
+        self._batch: list[_Request] = []
 
     def call(
         self,
@@ -168,21 +169,19 @@ class Recorder:
         between other work, because the code and the tables stay in the CPU's caches.
         """
         batch, self._batch = self._batch, []
-        for subject, needs, authz in batch:
-            for kind, name in needs:
-                if not self._count(subject, kind, name, 1):
-                    self.add(subject, authz, kind, name, Use(1, self.today))
+        self._record_allowed(batch, 1)
 
-    def _count(self, subject: Subject, kind: str, name: str, count: int) -> bool:
-        """Add requests to a use that was already recorded today, if there is one."""
-        table = subject.tables.get(kind)
-        if table is None:
-            return False
-        use = table.names.get(name) or table.find_fold(name)
-        if use is None or use.last_day != self.today:
-            return False
-        use.count += count
-        return True
+    def _record_allowed(self, requests: Sequence[_Request], count: int) -> None:
+        today = self.today
+        for subject, needs, authz in requests:
+            for kind, name in needs:
+                table = subject.tables.get(kind)
+                if table is not None:
+                    use = table.names.get(name) or table.find_fold(name)
+                    if use is not None and use.last_day == today:
+                        use.count += count
+                        continue
+                self.add(subject, authz, kind, name, Use(count, today))
 
     def _attribute(
         self,
@@ -288,10 +287,11 @@ class Recorder:
         subject = self._by_secret.get(token)
         if subject is None and (not needs or (subject := self._find(token)) is None):
             return
+        if authz.last_denied is None:
+            self._record_allowed(((subject, needs, authz),), count)
+            return
         for kind, name in needs:
-            is_denied = authz.last_denied is not None
-            if is_denied or not self._count(subject, kind, name, count):
-                self.add(subject, authz, kind, name, Use(count, self.today))
+            self.add(subject, authz, kind, name, Use(count, self.today))
 
     def record_connection(self, token: str, source: str, destination: str) -> None:
         """Record that intentions allowed a mesh connection."""
