@@ -14,6 +14,7 @@ import importlib
 import logging
 import os
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from pathlib import Path
 
 import anyio
@@ -58,8 +59,12 @@ class WatchedFiles:
     def __init__(self, files_of: Callable[[Path], Iterable[Path]] = files_in) -> None:
         self._files_of = files_of
         self._known: dict[Path, dict[Path, Stamp]] = {}
-        self._added = anyio.Event()
-        self._wakeup = anyio.Event()
+        # Events are created on first use, because creating one imports anyio's backend.
+        self._added: anyio.Event | None = None
+
+    @cached_property
+    def _wakeup(self) -> anyio.Event:
+        return anyio.Event()
 
     def add(self, paths: Iterable[Path]) -> None:
         """Start watching these paths; their current contents do not count as
@@ -68,7 +73,8 @@ class WatchedFiles:
         for path in paths:
             if path not in self._known:
                 self._known[path] = self._stamps(path)
-                self._added.set()
+                if self._added is not None:
+                    self._added.set()
 
     def set_paths(self, paths: Iterable[Path]) -> None:
         """Replace the set of watched paths with ``paths``."""
@@ -96,7 +102,9 @@ class WatchedFiles:
 
         Changes less than ``quiet_s`` seconds apart are reported together.
         """
-        await self._added.wait()
+        if not self._known:
+            self._added = anyio.Event()
+            await self._added.wait()
         # Import in a thread, because the import would block the event loop too long.
         await anyio.to_thread.run_sync(importlib.import_module, "watchfiles")
         while True:
@@ -109,7 +117,7 @@ class WatchedFiles:
                         await self._report_changes(changed, quiet_s)
                         with anyio.move_on_after(POLL_INTERVAL_S):
                             await self._wakeup.wait()
-                        self._wakeup = anyio.Event()
+                        del self._wakeup
                 finally:
                     stop.set()
 

@@ -29,7 +29,7 @@ from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.reload import Reloader
 from pyconsul.agent.tls_files import AgentTls, warn_of_tls
-from pyconsul.agent.watches.runner import ConfiguredWatches
+from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
@@ -241,10 +241,7 @@ class Components:
                 lambda _: self.reload_and_log(), QUIET_S
             )
             work.append(asyncio.ensure_future(watching))
-        certificates = self._tls_files
-        self._tls.on_change.append(lambda: certificates.set_paths(self._tls.paths()))
-        watching = certificates.watch(self._read_certificates, QUIET_S)
-        work.append(asyncio.ensure_future(watching))
+        work.append(asyncio.ensure_future(self._watch_certificates()))
         if not config.disable_coordinates:
             sender = CoordinateSender(
                 caller, self._pools, config, lambda: self._agent.tokens.agent
@@ -347,6 +344,17 @@ class Components:
             await self._delegate.drain()
         self._end.status = 0
         asyncio.get_running_loop().call_later(LEAVE_RESPONSE_S, self._end.event.set)
+
+    async def _watch_certificates(self) -> None:
+        """Reload the TLS files when they change, until cancelled."""
+        files, changed = self._tls_files, asyncio.Event()
+        self._tls.on_change += [lambda: files.set_paths(self._tls.paths()), changed.set]
+        # An agent without TLS files starts faster without the watcher's imports.
+        while not list(self._tls.paths()):
+            await changed.wait()
+            changed.clear()
+        files.set_paths(self._tls.paths())
+        await files.watch(self._read_certificates, QUIET_S)
 
     def _read_certificates(self, changed: set[Path]) -> None:
         """Reload changed certificate files; keep the old certificates if that fails."""

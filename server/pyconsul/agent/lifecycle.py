@@ -23,6 +23,7 @@ from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.garbage import collection_paused
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_client.system.atomic_files import replace_file
@@ -154,13 +155,14 @@ class Lifecycle:
 
             auto_config = await fetch_auto_config(config)
             config = replace(self._load_config(auto_config), node_id=config.node_id)
-        parts = Components(
-            config,
-            self._output,
-            lambda: self._load_config(auto_config),
-            self._systemd,
-            self._shutdown,
-        )
+        with collection_paused():
+            parts = Components(
+                config,
+                self._output,
+                lambda: self._load_config(auto_config),
+                self._systemd,
+                self._shutdown,
+            )
         await parts.start(watches, closing)
         if config.pid_file:
             _write_pid(config.pid_file)

@@ -70,10 +70,11 @@ of 5 ms, reading a snapshot stalls the loop for 50 ms.
 
 
 def tune_interpreter() -> None:
-    """Tune the garbage collector and the thread switch interval for an agent."""
+    """Enable and tune the garbage collector, and set the thread switch interval."""
     # Waiters and connections are long-lived and mostly free of cycles: with the
     # default thresholds passes over them dominate a profile of 10,000 blocked queries.
     gc.set_threshold(*GC_THRESHOLDS)
+    gc.enable()
     sys.setswitchinterval(SWITCH_S)
 
 

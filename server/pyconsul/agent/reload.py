@@ -12,8 +12,8 @@ from pyconsul.agent.listeners import Listeners
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.tls_files import AgentTls
+from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.watches.plans import read_watches
-from pyconsul.agent.watches.runner import ConfiguredWatches
 from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.types.errors import StartError
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.watches.plans import read_watches
-from pyconsul.agent.watches.runner import ConfiguredWatches
 from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Request, Response, Routes

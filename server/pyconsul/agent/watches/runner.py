@@ -6,11 +6,10 @@ HTTP API in process and report to the agent's log.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-import anyio
+from anyio.abc import TaskGroup
 
 from pyconsul.agent.watches.local_transport import LocalTransport
 from pyconsul.http.app import HttpApp
@@ -58,47 +57,22 @@ class WatchLogger:
         log.error("watch: type=%s %s", self._type, text)
 
 
-class ConfiguredWatches:
-    """Runs the watches in the agent configuration; call ``configure`` on each
-    reload.
-    """
+def new_watches(
+    group: TaskGroup, app: HttpApp, default_token: Callable[[], str]
+) -> Watches:
+    """Return an empty set of watches that run in ``group`` and query ``app``."""
 
-    def __init__(self, app: HttpApp, default_token: Callable[[], str]) -> None:
-        self._app = app
-        self._default_token = default_token
-        self._plans: Sequence[WatchPlan] = ()
-        self._wanted = asyncio.Event()
-        self._watches: Watches | None = None
-
-    def configure(self, plans: Sequence[WatchPlan]) -> None:
-        """Start new watches and stop removed watches; unchanged watches keep
-        running.
-        """
-        self._plans = plans
-        if plans:
-            self._wanted.set()
-        if self._watches is not None:
-            self._watches.configure(plans)
-
-    async def run(self) -> None:
-        """Run the watches until cancelled, which also stops their handlers."""
-        # Most agents have no watches, and the first task group blocks the loop for 40
-        # ms.
-        await self._wanted.wait()
-        async with anyio.create_task_group() as group:
-            self._watches = Watches(group, _watcher, self._watch)
-            self._watches.configure(self._plans)
-            await anyio.sleep_forever()
-
-    async def _watch(self, plan: WatchPlan, watcher: Watcher) -> None:
-        http = LocalTransport(self._app, lambda: plan.token or self._default_token())
+    async def watch(plan: WatchPlan, watcher: Watcher) -> None:
+        http = LocalTransport(app, lambda: plan.token or default_token())
         options = Options()
         # The transport sends the token; the watcher only checks that there is one.
-        options.token = plan.token or self._default_token()
+        options.token = plan.token or default_token()
         try:
             await watcher.watch(Client(options=options, transport=http))
         except Exception:  # One failing watch must not stop the others.
             log.exception("watch failed: type=%s", plan.type)
+
+    return Watches(group, _watcher, watch)
 
 
 def _watcher(plan: WatchPlan) -> Watcher:

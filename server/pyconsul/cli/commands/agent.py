@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul.cli.base import Command
 from pyconsul.config.flags import AGENT_FLAGS, VALIDATE_FLAGS, settings
+from pyconsul.lib.garbage import collection_paused
 from pyconsul_client.commandline import FILE
 
 if TYPE_CHECKING:
@@ -13,9 +14,10 @@ if TYPE_CHECKING:
 
 
 def _agent(flags: Flags) -> int:
-    from pyconsul.agent.main import agent_main
+    with collection_paused():  # The agent enables collection before it starts to serve.
+        from pyconsul.agent.main import agent_main
 
-    return agent_main(settings(flags, AGENT_FLAGS.values()))
+        return agent_main(settings(flags, AGENT_FLAGS.values()))
 
 
 def _validate(flags: Flags) -> int:

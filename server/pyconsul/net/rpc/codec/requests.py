@@ -84,16 +84,21 @@ def _set_fields(kind: type[msgspec.Struct]) -> Write:
     """
     scope: dict[str, Any] = {"convert": _plain}
     lines = ["def write(args):", "plain = {}"]
-    for field in msgspec.structs.fields(kind):
-        if field.name in _NOT_FIELDS:
+    # ``msgspec.structs.fields`` evaluates type hints, which would slow down startup.
+    for name, wire, default in zip(
+        kind.__struct_fields__,
+        kind.__struct_encode_fields__,
+        kind.__struct_defaults__,
+        strict=True,
+    ):
+        if name in _NOT_FIELDS:
             continue
-        is_set = value = f"args.{field.name}"
-        if field.default not in ("", 0):
-            zero = f"zero_{field.name}"
-            scope[zero] = field.default
-            is_set = f"{value} is not {zero} and {value} != {zero}"
+        is_set = value = f"args.{name}"
+        if default not in ("", 0):
+            scope[f"zero_{name}"] = default
+            is_set = f"{value} is not zero_{name} and {value} != zero_{name}"
             value = f"convert({value})"
-        lines.append(f"if {is_set}: plain[{field.encode_name!r}] = {value}")
+        lines.append(f"if {is_set}: plain[{wire!r}] = {value}")
     source = "\n    ".join([*lines, "return plain"])
     exec(compile(source, f"<writer of {kind.__name__}>", "exec"), scope)
     return scope["write"]
