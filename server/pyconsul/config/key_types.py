@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class KeySupport:
     """Whether a configuration key has an effect and, if it has none, the reason."""
 
@@ -42,7 +42,7 @@ def no_effect(reason: str) -> KeySupport:
     return KeySupport("no effect", reason)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class _Row:
     about: str = ""
     """The key's description in the configuration reference."""
@@ -63,7 +63,7 @@ class _Row:
         return replace(self, about=about, support=support, default=default)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Scalar(_Row):
     """The schema type of a string, number or boolean setting.
 
@@ -74,7 +74,7 @@ class Scalar(_Row):
     unit: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class ListOf(_Row):
     """The schema type of a list whose elements have the type ``item``.
 
@@ -84,14 +84,14 @@ class ListOf(_Row):
     item: Spec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class MapOf(_Row):
     """The schema type of a map with arbitrary keys and values of the type ``item``."""
 
     item: Spec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Obj(_Row):
     """The schema type of an object with a fixed set of keys.
 
@@ -102,7 +102,7 @@ class Obj(_Row):
     aliases: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Opaque(_Row):
     """The schema type of a free-form object, whose keys are not validated.
 

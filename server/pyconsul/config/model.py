@@ -19,7 +19,7 @@ from pyconsul.types.records import Locality
 from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Ports:
     """Listening ports."""
 
@@ -39,7 +39,7 @@ class Ports:
     proxy_max_port: int = 20255
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Limits:
     """Connection, rate and size limits."""
 
@@ -57,7 +57,7 @@ class Limits:
     request_limits_write_rate: float = -1.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class DnsConfig:
     """The ``dns_config`` section.
 
@@ -84,7 +84,7 @@ class DnsConfig:
     use_cache: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class CacheConfig:
     """The ``cache`` section: the rate limit for refreshing one agent cache entry."""
 
@@ -92,7 +92,7 @@ class CacheConfig:
     entry_fetch_max_burst: int = 2
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class HttpConfig:
     """The ``http_config`` section of the configuration."""
 
@@ -103,7 +103,7 @@ class HttpConfig:
     max_header_bytes: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Performance:
     """The ``performance`` section; ``raft_multiplier`` scales all Raft timers."""
 
@@ -116,7 +116,7 @@ class Performance:
     rpc_hold_timeout: int = 7 * SECOND
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class AclAdvice:
     """The ``acl.advice`` settings that take effect only when the agent restarts."""
 
@@ -124,7 +124,7 @@ class AclAdvice:
     max_names: int = 100_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Gossip:
     """The ``gossip_lan`` or ``gossip_wan`` section.
 
@@ -139,7 +139,7 @@ class Gossip:
     retransmit_mult: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Segment:
     """A server's configuration of one network segment."""
 
@@ -151,7 +151,7 @@ class Segment:
     rpc_listener: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class AgentConfig:
     """The complete configuration of an agent."""
 

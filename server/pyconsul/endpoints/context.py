@@ -112,7 +112,7 @@ class Log(Protocol):
         ...
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True, frozen=True, eq=False, repr=False)
 class InitialToken:
     """An ACL token that is created when the ACL system is bootstrapped.
 
@@ -124,7 +124,7 @@ class InitialToken:
     rules: str
 
 
-@dataclass(slots=True, frozen=True, kw_only=True)
+@dataclass(slots=True, frozen=True, kw_only=True, eq=False, repr=False)
 class AclOptions:
     """The server's ACL settings."""
 
@@ -157,7 +157,7 @@ class AclOptions:
         return self.default_intention or DefaultPolicy(allows, self.enabled)
 
 
-@dataclass(slots=True, frozen=True, kw_only=True)
+@dataclass(slots=True, frozen=True, kw_only=True, eq=False, repr=False)
 class ConnectOptions:
     """The server's service mesh (Connect) settings."""
 
@@ -185,7 +185,7 @@ class ConnectOptions:
     """The domain in the servers' certificate names."""
 
 
-@dataclass(slots=True, frozen=True, kw_only=True)
+@dataclass(slots=True, frozen=True, kw_only=True, eq=False, repr=False)
 class AutoConfigOptions:
     """The settings that authorize and configure new agents (auto-config)."""
 
@@ -206,7 +206,7 @@ class AutoConfigOptions:
     """
 
 
-@dataclass(slots=True, frozen=True, kw_only=True)
+@dataclass(slots=True, frozen=True, kw_only=True, eq=False, repr=False)
 class ServerOptions:
     """The settings of a server's endpoints; times are in seconds."""
 

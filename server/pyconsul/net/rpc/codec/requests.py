@@ -75,22 +75,21 @@ def _always(args: Any) -> bool:
 _NOT_FIELDS = frozenset(("passing_only",))
 
 
-@cache
 def _set_fields(kind: type[msgspec.Struct]) -> Write:
-    """Return an encoder for the request struct ``kind`` that omits default values.
+    """Return an encoder for the request struct ``kind`` that omits default values."""
+    return lambda args: _compile_encoder(kind)(args)
 
-    The encoder is compiled from the struct's definition, because that is four times as
-    fast as a loop over the fields.
+
+@cache
+def _compile_encoder(kind: type[msgspec.Struct]) -> Write:
+    """Compile an encoder, which is four times as fast as a loop over the fields.
+
+    An agent sends few request types, so each encoder is compiled on first use.
     """
     scope: dict[str, Any] = {"convert": _plain}
     lines = ["def write(args):", "plain = {}"]
-    # ``msgspec.structs.fields`` evaluates type hints, which would slow down startup.
-    for name, wire, default in zip(
-        kind.__struct_fields__,
-        kind.__struct_encode_fields__,
-        kind.__struct_defaults__,
-        strict=True,
-    ):
+    for field in msgspec.structs.fields(kind):
+        name, wire, default = field.name, field.encode_name, field.default
         if name in _NOT_FIELDS:
             continue
         is_set = value = f"args.{name}"
