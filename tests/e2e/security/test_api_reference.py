@@ -169,8 +169,9 @@ def parameters_read(monkeypatch):
 
     for method in ("get", "all", "__contains__"):
         monkeypatch.setattr(Query, method, record(getattr(Query, method)))
-    # Handlers skip their parameters if the query string is empty.
-    monkeypatch.setattr(Query, "__bool__", lambda query: True)
+    # Handlers skip their parameters if the request has none of them.
+    monkeypatch.setattr(Query, "__bool__", lambda query: True, raising=False)
+    monkeypatch.setattr("pyconsul.http.reads._has_options", lambda request: True)
     return names
 
 
