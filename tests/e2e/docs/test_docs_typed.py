@@ -87,7 +87,8 @@ def test_a_secure_cluster_can_be_extended(tmp_path: Path) -> None:
         pyconsul agent -config-dir=dc1/client -data-dir=data/c -node=web-1 \
           -bind=127.0.0.5 -client=127.0.0.5 > c.log &
         until_ok sh -c '[ $(pyconsul catalog nodes | grep -c 127.0.0) = 5 ]'
-        grep -L 'Synced node info' 4.log c.log
+        until_ok grep -q 'Synced node info' 4.log
+        until_ok grep -q 'Synced node info' c.log
         """
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
