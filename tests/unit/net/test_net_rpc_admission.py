@@ -13,7 +13,7 @@ from pyconsul.lib.request_queue import request_queue
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc import dispatch
-from pyconsul.net.rpc.admission import HandshakeQueue
+from pyconsul.net.rpc.admission import HandshakeQueue, Listener
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.server import RpcServerLimits
 from pyconsul.net.tls import OutgoingTls
@@ -233,3 +233,26 @@ def test_calls_are_rejected_when_the_request_queue_is_full(monkeypatch):
             assert "rate limit exceeded" in errors[0]
 
     run(scenario)
+
+
+def test_a_connection_that_is_accepted_during_shutdown_is_closed():
+    async def main():
+        tasks, spawned = [], asyncio.Event()
+
+        def spawn(work):
+            spawned.set()
+            # A server that stops cancels the task before its first step.
+            tasks.append(asyncio.get_running_loop().create_task(work))
+            tasks[-1].cancel()
+            sockets.append(work.cr_frame.f_locals["accepted"])
+            return tasks[-1]
+
+        listener = Listener("127.0.0.1", 0, asyncio.Protocol, spawn)
+        with socket.create_connection(listener.address):
+            await spawned.wait()
+            listener.close()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    sockets = []
+    asyncio.run(main())
+    assert [one.fileno() for one in sockets] == [-1]

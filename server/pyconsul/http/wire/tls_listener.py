@@ -13,6 +13,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
@@ -85,7 +86,12 @@ class TlsListener:
             self._handshakes[remote] += 1
             task = loop.create_task(self._handshake(sock, remote))
             self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(partial(self._on_done, sock))
+
+    def _on_done(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if task.cancelled():  # The task might not have started.
+            sock.close()
 
     async def _handshake(self, sock: socket.socket, remote: str) -> None:
         try:
@@ -111,9 +117,6 @@ class TlsListener:
         except OSError as error:
             reason = describe_handshake_error(error)
             log.warning('TLS handshake error: from=%s error="%s"', remote, reason)
-        except asyncio.CancelledError:
-            sock.close()
-            raise
         finally:
             self._handshakes[remote] -= 1
             if not self._handshakes[remote]:

@@ -63,10 +63,14 @@ class Listener:
         self._socket.setblocking(False)
         self.address: tuple[str, int] = self._socket.getsockname()[:2]
         self._is_failing = False
+        self._unattached: set[socket.socket] = set()
         self._listen()
 
     def close(self) -> None:
-        """Stop listening. Accepted connections stay open."""
+        """Stop listening. Connections that already have a transport stay open."""
+        # A socket would leak if its task were cancelled before its first step.
+        while self._unattached:
+            self._unattached.pop().close()
         if self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket.fileno())
             self._socket.close()
@@ -89,15 +93,17 @@ class Listener:
                 self._loop.call_later(_ACCEPT_RETRY_S, self._listen)
                 return
             self._is_failing = False
+            self._unattached.add(accepted)
             self._spawn(self._attach(accepted))
 
     async def _attach(self, accepted: socket.socket) -> None:
+        self._unattached.discard(accepted)
         try:
             # asyncio sets this only on sockets that were created with IPPROTO_TCP.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await self._loop.connect_accepted_socket(self._make, accepted)
         except OSError:
-            accepted.close()  # The peer has already reset the connection.
+            accepted.close()  # The peer has reset it, or this listener was closed.
 
 
 Listen = Callable[[str, int, Callable[[], asyncio.BaseProtocol], Spawn], Listener]
