@@ -162,7 +162,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
         Returns ``False`` if a check-and-set index does not match.
         """
-        request = decode_record(body)
+        request = decode_record(body, restrict=False)
         entry = request.entry
         key = self.schema.key(entry)
         old = super().find(key)
@@ -409,11 +409,12 @@ def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:
 # -- wire format
 
 
-def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
+def entry_from_wire(kind: str, plain: Plain, *, restrict: bool = True) -> ConfigEntry:
     """Build a ``ConfigEntry`` from its decoded msgpack map.
 
     Missing and malformed fields are set to their Go zero values, except that a
-    malformed restriction gets its strictest value.
+    malformed restriction gets its strictest value. Code that applies a Raft command
+    must pass ``restrict=False``, because a logged command's effect must not change.
     """
     try:
         fields = cast(Plain, validate_free_form(plain, "Entry"))
@@ -424,7 +425,8 @@ def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
     if not isinstance(name, str) or not (type(created) is type(modified) is int):
         raise MsgpackError("msgpack decode error: config entry is malformed")
     if kind in KINDS:
-        restrict_malformed(kind, name, fields)
+        if restrict:
+            restrict_malformed(kind, name, fields)
         fields = fill_zero_values(KINDS[kind], fields)
     if kind == _INTENTIONS:
         for source in fields["Sources"] or ():
@@ -508,7 +510,7 @@ def unpack_record(
     return values[0], plain | {"Entry": _map(entry)}
 
 
-def decode_record(body: Any) -> ConfigEntryRequest:
+def decode_record(body: Any, *, restrict: bool = True) -> ConfigEntryRequest:
     """Decode the body of a config entry command or snapshot record into a request.
 
     Raises ``MsgpackError`` if the body is malformed.
@@ -518,7 +520,7 @@ def decode_record(body: Any) -> ConfigEntryRequest:
         op=str(plain.get("Op") or ""),
         datacenter=str(plain.get("Datacenter") or ""),
         token=str(plain.get("Token") or ""),
-        entry=entry_from_wire(kind, plain["Entry"]),
+        entry=entry_from_wire(kind, plain["Entry"], restrict=restrict),
     )
 
 

@@ -79,7 +79,7 @@ def _change_source(
         return
     check_unique_sources(sources)
     sources.sort(key=lambda source: -int(source["Precedence"] or 0))
-    entry = entry_from_wire(KIND, fields | {"Sources": sources})
+    entry = entry_from_wire(KIND, fields | {"Sources": sources}, restrict=False)
     config.put(index, entry)
     config.rules.check_chains(config, entry, old, datacenter)
 
