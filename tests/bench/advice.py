@@ -38,10 +38,13 @@ request = function()
   return wrk.format("GET", string.format("/v1/kv/put/k%%d?n=%%.0f", n %% %d, n))
 end
 """
+# Every run sends the same URLs, so the later runs add their responses to the cache.
+REPEATED = UNCACHED.replace("os.time() * 100000", "0")
 REQUESTS = (
     ("KV GET, cache hit", "/v1/kv/a", ""),
     ("health, cache hit", "/v1/health/service/web", ""),
     ("KV GET, 10,000 names, never cached", "/", UNCACHED % KEYS),
+    ("KV GET, 10,000 names, filling the cache", "/", REPEATED % KEYS),
     ("durable PUT, 64 connections", "/", PUT),
 )
 
