@@ -15,7 +15,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from harness import Agent, agent, wrk
+from harness import Agent, agent, wait_for, wrk
 from run import PUT, ROUNDS, register, say
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
@@ -33,7 +33,7 @@ wrk.headers["X-Consul-Token"] = "%s"
 """
 
 
-def limited_token(run: Agent) -> str:
+def limited_token(run: Agent, more_rules: str = "") -> str:
     """Make 20 policies of 50 rules, and a token with all of them."""
     names = [f"p{number}" for number in range(20)]
     for name in names:
@@ -42,6 +42,7 @@ def limited_token(run: Agent) -> str:
         rules += ['service_prefix "" { policy = "read" }']
         if name == "p0":
             rules += ['node_prefix "" { policy = "read" } key "a" { policy = "read" }']
+            rules.append(more_rules)
         run.http("PUT", "/v1/acl/policy", {"Name": name, "Rules": "\n".join(rules)})
     links = [{"Name": name} for name in names]
     made = json.loads(run.http("PUT", "/v1/acl/token", {"Policies": links}))
@@ -50,6 +51,8 @@ def limited_token(run: Agent) -> str:
 
 def seed(run: Agent) -> None:
     """Write what is asked for."""
+    # The default token is refused until the leader has created it.
+    wait_for(run.http_port, "/v1/catalog/nodes")
     run.http("PUT", "/v1/kv/a", "v" * 32)
     for number in range(100):
         register(run, f"n{number}", "10.0.0.1", "web", number)

@@ -13,12 +13,11 @@ import statistics
 import sys
 import tempfile
 import tracemalloc
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from acl import ROOT, SETTINGS, TOKEN, limited_token, seed
-from harness import agent, wrk
-from run import PUT, put_keys, say
+from harness import Agent, agent, wrk_together
+from run import PUT, put_keys, register, say
 
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
@@ -40,12 +39,35 @@ end
 """
 # Every run sends the same URLs, so the later runs add their responses to the cache.
 REPEATED = UNCACHED.replace("os.time() * 100000", "0")
+UNIQUE = """
+local n = os.time() * 100000
+request = function()
+  n = n + 1
+  return wrk.format("GET", string.format("%s?n=%%.0f", n))
+end
+"""
+SETS = [{"KV": {"Verb": "set", "Key": f"put/{n}", "Value": "dg=="}} for n in range(8)]
+TRANSACTION = f"wrk.method = 'PUT'\nwrk.body = '{json.dumps(SETS)}'"
+RENEW = """
+request = function() return wrk.format("PUT", "/v1/session/renew/" .. session) end
+"""
+RULES = 'service "one" { policy = "write" } session_prefix "" { policy = "write" }'
 REQUESTS = (
     ("KV GET, cache hit", "/v1/kv/a", ""),
     ("health, cache hit", "/v1/health/service/web", ""),
     ("KV GET, 10,000 names, never cached", "/", UNCACHED % KEYS),
     ("KV GET, 10,000 names, filling the cache", "/", REPEATED % KEYS),
     ("durable PUT, 64 connections", "/", PUT),
+    ("transaction, 8 keys", "/v1/txn", TRANSACTION),
+    ("session renewal", "/", RENEW),
+    ("TTL check update", "/v1/agent/check/pass/service:one", 'wrk.method = "PUT"'),
+    ("health, 1 instance, never cached", "/", UNIQUE % "/v1/health/service/one"),
+    ("list of 1,000 services, never cached", "/", UNIQUE % "/v1/catalog/services"),
+    ("the agent's services", "/v1/agent/services", ""),
+)
+WITHOUT_ACLS = (
+    ("KV GET, never cached, ACLs off", "/", UNCACHED % KEYS),
+    ("durable PUT, ACLs off", "/", PUT),
 )
 
 
@@ -89,15 +111,26 @@ def memory() -> None:
 def cost() -> None:
     """Print the request rate with advice on, relative to advice off."""
     # Two identical processes can differ by 3 %, so several pairs are measured.
-    pairs = [measure_pair(number) for number in range(PAIRS)]
+    pairs = [measure_pair(n, True) | measure_pair(n, False) for n in range(PAIRS)]
     say("\n| request | goal | relative rate | range of the pairs |\n|---|---|---|---|")
-    for name, *_ in REQUESTS:
+    for name in pairs[0]:
         shares = sorted(pair[name] for pair in pairs)
         spread = f"{shares[0]:.2f} to {shares[-1]:.2f}"
-        say(f"| {name} | >= 0.95 | {statistics.median(shares):.2f} | {spread} |")
+        say(f"| {name} | >= 0.95 | {statistics.median(shares):.3f} | {spread} |")
 
 
-def measure_pair(number: int) -> dict[str, float]:
+def prepare(run: Agent, has_acls: bool) -> str:
+    """Create what the requests need, and return wrk code for the token and session."""
+    for number in range(1000):
+        register(run, f"n{number % 100}", "10.0.0.1", f"service-{number}", number)
+    service = {"Name": "one", "Check": {"TTL": "1h", "Status": "passing"}}
+    run.http("PUT", "/v1/agent/service/register", service)
+    session = json.loads(run.http("PUT", "/v1/session/create", {"TTL": "1h"}))["ID"]
+    token = TOKEN % limited_token(run, RULES) if has_acls else ""
+    return f'{token}\nsession = "{session}"\n'
+
+
+def measure_pair(number: int, has_acls: bool) -> dict[str, float]:
     """Start a server with advice and one without, and return their relative rates.
 
     The servers share one core and are loaded at the same time, so changes of the
@@ -105,32 +138,28 @@ def measure_pair(number: int) -> dict[str, float]:
     """
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        pool = stack.enter_context(ThreadPoolExecutor(2))
         agents = {}
         for is_on in (False, True) if number % 2 else (True, False):
             path = folder / f"{is_on}.json"
-            acl = SETTINGS["acl"] | {"advice": {"enabled": is_on}}
+            acl = (SETTINGS["acl"] if has_acls else {}) | {"advice": {"enabled": is_on}}
             path.write_text(json.dumps({"acl": acl}))
             started = agent(f"-config-file={path}", data_dir=str(folder / str(is_on)))
             run = stack.enter_context(started)
             seed(run)
             put_keys(run.http, [f"put/k{number}" for number in range(KEYS)])
-            agents[is_on] = run, TOKEN % limited_token(run)
+            agents[is_on] = run, prepare(run, has_acls)
 
         def share(path: str, script: str) -> float:
-            rates = {
-                is_on: pool.submit(
-                    wrk,
-                    f"http://127.0.0.1:{run.http_port}{path}",
-                    script=script + token,
-                )
-                for is_on, (run, token) in agents.items()
-            }
-            return rates[True].result() / rates[False].result()
+            loads = [
+                (f"http://127.0.0.1:{run.http_port}{path}", f"{script}\n{setup}")
+                for run, setup in agents.values()
+            ]
+            rates = dict(zip(agents, wrk_together(*loads), strict=True))
+            return rates[True] / rates[False]
 
         shares = {
             name: statistics.median(share(path, script) for _ in range(ROUNDS))
-            for name, path, script in REQUESTS
+            for name, path, script in (REQUESTS if has_acls else WITHOUT_ACLS)
         }
         rows = json.loads(agents[True][0].http("GET", f"/v1/acl/advice?token={ROOT}"))
         assert max(row["Uses"] for row in rows) > KEYS, "the requests were not recorded"

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -123,7 +124,8 @@ def wait_for(port: int, path: str = "/v1/status/leader", limit_s: float = 30) ->
         with contextlib.suppress(OSError, http.client.HTTPException):
             connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
             connection.request("GET", path)
-            if len(connection.getresponse().read()) > 4:
+            response = connection.getresponse()
+            if len(response.read()) > 4 and response.status == 200:
                 return time.perf_counter() - started
         time.sleep(0.005)
     raise RuntimeError("the server did not answer")
@@ -199,10 +201,40 @@ def wrk(
         run = subprocess.run(
             pinned(LOAD_CORE, command), capture_output=True, text=True, check=True
         )
-    if "Non-2xx" in run.stdout or "Socket errors" in run.stdout:
-        raise RuntimeError(run.stdout)
-    found = re.search(r"Requests/sec:\s+([\d.]+)", run.stdout)
-    assert found is not None, run.stdout
+    return _wrk_rate(run.stdout)
+
+
+def wrk_together(*loads: tuple[str, str], seconds: int = 2) -> list[float]:
+    """Run one wrk for each ``(url, script)`` at the same time, and return the rates.
+
+    wrk checks every 100 ms whether to stop. With its own time limit, one load therefore
+    often runs alone for 100 ms. A signal between two checks stops all of them together.
+    """
+    with contextlib.ExitStack() as stack:
+        commands: list[list[str]] = []
+        for url, script in loads:
+            file = stack.enter_context(tempfile.NamedTemporaryFile("w", suffix=".lua"))
+            file.write(script)
+            file.flush()
+            options = ["-t1", "-c64", f"-d{seconds + 1}s", "-s", file.name]
+            commands.append(pinned(LOAD_CORE, ["wrk", *options, url]))
+        processes = [
+            stack.enter_context(
+                subprocess.Popen(one, stdout=subprocess.PIPE, text=True)
+            )
+            for one in commands
+        ]
+        time.sleep(seconds - 0.03)
+        for process in processes:
+            process.send_signal(signal.SIGINT)
+        return [_wrk_rate(process.communicate()[0]) for process in processes]
+
+
+def _wrk_rate(output: str) -> float:
+    if "Non-2xx" in output or "Socket errors" in output:
+        raise RuntimeError(output)
+    found = re.search(r"Requests/sec:\s+([\d.]+)", output)
+    assert found is not None, output
     return float(found[1])
 
 
