@@ -24,6 +24,10 @@ from pyconsul.acl.rules import (
 
 _READ, _LIST, _WRITE = Level.READ, Level.LIST, Level.WRITE
 _CASE_INSENSITIVE = frozenset(("node", "service", "session", "query", INTENTION))
+_PERMISSIONS = {
+    resource: {level: f"{resource}:{level.name.lower()}" for level in Level}
+    for resource in (*NAMED_RESOURCES, *UNNAMED_RESOURCES, INTENTION)
+}
 
 
 class Decision(NamedTuple):
@@ -180,10 +184,11 @@ class Authorizer:
 
         It keeps repeated denials from being logged too often.
         """
-        self.trace: list[tuple[str, Level, str]] | None = None
-        """While this is a list, each permission check is appended to it.
+        self.trace: set[tuple[str, str]] | None = None
+        """While this is a set, each checked permission is added to it with its name.
 
-        A resource type that ends in ``_prefix`` stands for a check of a whole prefix.
+        An example is ``("key:read", "app/url")``. A resource type that ends in
+        ``_prefix`` stands for a check of a whole prefix.
         """
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
@@ -267,7 +272,7 @@ class Authorizer:
 
     def _check(self, resource: str, level: Level, name: str) -> bool:
         if self.trace is not None:
-            self.trace.append((resource, level, name))
+            self.trace.add((_PERMISSIONS[resource][level], name))
         if self._names[resource].level(name) >= level:
             return True
         self.last_denied = MissingPermission(resource, level, name)
@@ -277,7 +282,7 @@ class Authorizer:
 
     def _check_unnamed(self, resource: str, level: Level) -> bool:
         if self.trace is not None:
-            self.trace.append((resource, level, ""))
+            self.trace.add((_PERMISSIONS[resource][level], ""))
         if self.decide(resource).level >= level:
             return True
         self.last_denied = MissingPermission(resource, level, "")
@@ -381,7 +386,7 @@ class Authorizer:
         """
         if service == "*":
             if self.trace is not None:
-                self.trace.append((f"{INTENTION}_prefix", _WRITE, ""))
+                self.trace.add((f"{INTENTION}_prefix:write", ""))
             if self.decide_prefix(INTENTION, "").level is _WRITE:
                 return True
             self.last_denied = MissingPermission(INTENTION, _WRITE, service)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Sequence
 from typing import Protocol
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
@@ -37,7 +36,7 @@ class Resolver(Protocol):
         """
         ...
 
-    def cells(self, token: str) -> Sequence[Cell]:
+    def cells(self, token: str) -> tuple[Cell, ...]:
         """Return the change notifications (``Cell`` objects) for an ACL token.
 
         They notify their subscribers when the token expires or is changed. Like
@@ -68,7 +67,7 @@ class AllowAllResolver:
         """Return ``ALLOW_ALL``; the token is accepted and ignored."""
         return ALLOW_ALL
 
-    def cells(self, token: str) -> Sequence[Cell]:
+    def cells(self, token: str) -> tuple[Cell, ...]:
         """Return no change notifications (``Cell`` objects) for the token.
 
         With ACLs disabled, permissions never change, so a blocking query has no token

@@ -39,6 +39,7 @@ from pyconsul.types.messages import (
 )
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
+from pyconsul.types.tagged_addresses import VIRTUAL, receives_mesh_traffic
 
 Need = tuple[str, str]
 """A permission that a request needs, such as ``("key:read", "app/url")``.
@@ -67,13 +68,12 @@ def _instances(args: ServiceSpecificRequest, state: State) -> Sequence[Need]:
     name = args.service_name
     if not name:
         return _SERVICES, _NODES
-    needs = [("service:read?", name), _NODES]
+    # Proxies and gateways have service names of their own.
     if args.connect:
-        needs.append((MESH_LOOKUP, name))
-    if args.connect or args.ingress:
-        # The results are proxies and gateways, which have names of their own.
-        needs.append(_SERVICES)
-    return needs
+        return ("service:read?", name), _NODES, (MESH_LOOKUP, name), _SERVICES
+    if args.ingress:
+        return ("service:read?", name), _NODES, _SERVICES
+    return ("service:read?", name), _NODES
 
 
 def _related(*more: Need) -> Derive:
@@ -116,6 +116,10 @@ def _set_service(node: str, service: NodeService, state: State) -> Iterator[Need
     if service.kind == "connect-proxy":
         destination = (service.proxy or {}).get("DestinationServiceName")
         yield "service:write", str(destination or "")
+    chosen = (service.tagged_addresses or {}).get(VIRTUAL)
+    holder = state and chosen and state.virtual_ips.holder(chosen.address)
+    if holder and receives_mesh_traffic(service):
+        yield "service:write", holder.name
 
 
 def _owner(node: str, service_id: str, state: State) -> Iterator[Need]:
@@ -139,10 +143,6 @@ def _deregister(args: DeregisterRequest, state: State) -> Sequence[Need]:
     return list(_owner(args.node, service_id, state))
 
 
-def _transaction(args: Any, state: State) -> Sequence[Need]:
-    return [need for op in args.ops for need in _operation(op, state)]
-
-
 _KEY_VERBS: Final = {
     "get": "key:read?",
     "get-or-empty": "key:read?",
@@ -153,10 +153,18 @@ _KEY_VERBS: Final = {
 }
 
 
-def _operation(op: TxnOp, state: State) -> Iterator[Need]:
-    if op.kv is not None:
-        yield _KEY_VERBS.get(op.kv.verb, "key:write"), op.kv.dir_ent.key
-    elif op.node is not None:
+def _transaction(args: Any, state: State) -> Sequence[Need]:
+    needs: list[Need] = []
+    for op in args.ops:
+        if (kv := op.kv) is not None:
+            needs.append((_KEY_VERBS.get(kv.verb, "key:write"), kv.dir_ent.key))
+        else:
+            needs += _catalog_operation(op, state)
+    return needs
+
+
+def _catalog_operation(op: TxnOp, state: State) -> Iterator[Need]:
+    if op.node is not None:
         yield "node:read?" if op.node.verb == "get" else "node:write", op.node.node.node
     elif op.service is not None and op.service.verb != "get":
         yield from _set_service(op.service.node, op.service.service, state)
@@ -184,10 +192,11 @@ def _check_operation(verb: str, check: HealthCheck, state: State) -> Iterator[Ne
 
 
 def _session(kind: str, session_id: str, state: State) -> Sequence[Need]:
-    with suppress(ConsulError):  # The handler reports a malformed ID.
-        if session := state and state.get_session(session_id):
-            return ((kind, session.node),)
-    return ()
+    try:
+        session = state and state.get_session(session_id)
+    except ConsulError:
+        return ()  # The handler reports a malformed ID.
+    return ((kind, session.node),) if session else ()
 
 
 def _session_write(args: SessionRequest, state: State) -> Sequence[Need]:

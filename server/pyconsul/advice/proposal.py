@@ -181,7 +181,8 @@ class Advisor:
             and f"Servers that sent no records: {silent}. They are unreachable, run "
             "Consul, or lack acl.advice.enabled.",
             subject.incomplete
-            and "Some names were not recorded. Raise acl.advice.max_names.",
+            and "Some names were not recorded, because acl.advice.max_names or a rate "
+            "limit was reached.",
             current is None
             and "The token's current permissions are unknown, so these rules can allow "
             "more than it has.",

@@ -3,27 +3,23 @@
 A cache hit runs no RPC handler, so it is counted afterwards. Each cacheable reply
 carries a ``HitCell``, which lists the permissions that the request needed. The cache
 entry for the reply subscribes to the ``HitCell``. The recorder can then find the cache
-entry and read its hit counter.
+entry and read its hit counter. The read of one KV key or service needs no
+``HitCell``, because its ``ReadCell`` can hold the same information.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from bisect import bisect_right
+from collections.abc import Callable, Collection
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level
-from pyconsul.advice.needs import (
-    Need,
-    State,
-    acting_token,
-    needs_table,
-)
+from pyconsul.advice.needs import Need, State, needs_table
+from pyconsul.advice.pending import Batch, PendingUses
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import (
     CONNECTION,
@@ -37,19 +33,17 @@ from pyconsul.advice.uses import (
 )
 from pyconsul.calls.cache import CacheEntry
 from pyconsul.lib.timeslice import SlicedWork
-from pyconsul.state.memdb.watch import Read
+from pyconsul.state.memdb.watch import ReadCell
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
-from pyconsul.types.messages import Reply
+from pyconsul.types.messages import KeyRequest, Reply
 
 T = TypeVar("T")
-_Request = tuple[Subject, Sequence[Need], Authorizer]
+R = TypeVar("R")
 _SECRETS_MAX: Final = 20_000
-_ATTRIBUTED: Final = frozenset(
-    ("Catalog.Deregister", "PreparedQuery.Execute", "PreparedQuery.ExecuteRemote")
-)
 
 
-class HitCell(msgspec.Struct, eq=False):
+# Without garbage collector support, an instance is cheaper to create.
+class HitCell(msgspec.Struct, eq=False, gc=False):
     """Holds the ACL permissions of a cached reply, so that cache hits can be recorded.
 
     The object is attached to the reply as if it were a change notification (``Cell``),
@@ -60,42 +54,28 @@ class HitCell(msgspec.Struct, eq=False):
 
     recorder: Recorder
     token: str
-    needs: Sequence[Need]
     authz: Authorizer
+    needs: Collection[Need]
 
     def __repr__(self) -> str:
         return "<HitCell>"  # The token is a secret.
 
     def subscribe(self, waiter: Any) -> None:
-        """Start counting the hits of the cache entry ``waiter`` as uses of ACL
-        permissions.
-
-        A subscriber that is not a cache entry is ignored.
-        """
-        if isinstance(waiter, CacheEntry):
-            self.recorder.counted_hits[self, waiter] = waiter.hits
+        """Start counting the hits of ``waiter``, if it is a cache entry."""
+        self.recorder.on_subscribe(self, waiter)
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Stop counting the cache hits of ``waiter``, and record any unrecorded
-        hits.
-        """
-        counted = self.recorder.counted_hits.pop((self, waiter), None)
-        if counted is not None and waiter.hits > counted:
-            self.record(waiter.hits - counted)
-
-    def record(self, count: int) -> None:
-        """Record that ``count`` more requests used the permissions that this reply
-        needs.
-        """
-        self.recorder.record(self.token, self.needs, self.authz, count)
+        """Stop counting the hits of ``waiter``."""
+        self.recorder.on_unsubscribe(self, waiter)
 
 
 class Recorder:
     """Records in ``store`` which ACL permissions each token's requests use.
 
     The function ``identify`` takes a token's secret ID. It returns the token's usage
-    record (a ``Subject``), or ``None`` if the token is not recorded. Call ``flush``
-    regularly to record cache hits and to update the current date.
+    record (a ``Subject``), or ``None`` if the token is not recorded. Call
+    ``record_pending`` several times a second. Call ``flush`` regularly to also record
+    cache hits and to update the current date.
     """
 
     def __init__(
@@ -109,7 +89,7 @@ class Recorder:
     ) -> None:
         self.store = store
         self.today = int(clock() // DAY_S)
-        self.counted_hits: dict[tuple[HitCell, CacheEntry], int] = {}
+        self.counted_hits: dict[tuple[HitCell | ReadCell, CacheEntry], int] = {}
         """The hits of each cache entry that have been recorded so far."""
         self.streams: set[HitCell] = set()
         """The open streaming subscriptions, each of which is recorded as one request a
@@ -122,128 +102,119 @@ class Recorder:
         It receives the token's usage record, the permission (such as ``key:read``) and
         the resource's name.
         """
+        self.needs = needs_table(key_list_policy=key_list_policy)
+        self.pending = PendingUses()
         self._identify = identify
         self._state = state
-        self._needs = needs_table(key_list_policy=key_list_policy)
         self._clock = clock
         self._by_secret: dict[str, Subject | None] = {}
-        self._batch: list[_Request] = []
 
-    def call(
+    def defer(self, token: str, needs: Collection[Need], authz: Authorizer) -> None:
+        """Buffer the permissions of one request until ``record_pending`` runs.
+
+        Call this method right after the request's ACL checks, because it reads their
+        outcome from ``authz``.
+        """
+        pending = self.pending
+        names = pending.allowed if authz.last_denied is None else pending.denied
+        try:
+            kinds = names[authz][token]
+        except KeyError:
+            if not needs:
+                return
+            self._find(token)  # The token can be deleted before it is recorded.
+            kinds = names.setdefault(authz, {})[token] = {}
+        for kind, name in needs:
+            try:
+                kinds[kind].append(name)
+            except KeyError:
+                kinds[kind] = [name]
+
+    def trace(
         self,
-        method: str,
-        handler: Callable[[Any, Any, Authorizer], T],
-        server: Any,
-        args: Any,
-        authz: Authorizer,
         token: str,
+        authz: Authorizer,
+        handler: Callable[[R, Authorizer], T],
+        request: R,
     ) -> T:
-        """Call an RPC handler and record the permissions that the request needs."""
-        derive = self._needs.get(method)
-        if derive is None:
-            return self.trace(token, authz, partial(handler, server, args, authz))
-        # A write can remove the record that says which permission it needed.
-        needs = derive(args, self._state)
+        """Return ``handler(request, authz)``, and record the permissions that it checks
+        as uses by ``token``.
+        """
+        needs: set[Need] = set()
+        outer, authz.trace = authz.trace, needs
         try:
-            result = handler(server, args, authz)
-        finally:
-            subject = self._by_secret.get(token)
-            if method in _ATTRIBUTED:
-                token, needs, authz = self._attribute(method, args, token, needs, authz)
-                self.record(token, needs, authz)
-            elif subject is None or authz.last_denied is not None:
-                self.record(token, needs, authz)
-            else:
-                if not self._batch:
-                    asyncio.get_running_loop().call_soon(self._record_batch)
-                self._batch.append((subject, needs, authz))
-        if type(result) is Read and result.cells and needs:
-            cell: Any = HitCell(self, token, needs, authz)
-            result.cells += (cell,)
-        return result
-
-    def _record_batch(self) -> None:
-        """Record the allowed requests of the last event loop iteration.
-
-        One loop over many requests is several times as fast as recording each request
-        between other work, because the code and the tables stay in the CPU's caches.
-        """
-        batch, self._batch = self._batch, []
-        self._record_allowed(batch, 1)
-
-    def _record_allowed(self, requests: Sequence[_Request], count: int) -> None:
-        today = self.today
-        for subject, needs, authz in requests:
-            for kind, name in needs:
-                table = subject.tables.get(kind)
-                if table is not None:
-                    use = table.names.get(name) or table.find_fold(name)
-                    if use is not None and use.last_day == today:
-                        use.count += count
-                        continue
-                self.add(subject, authz, kind, name, Use(count, today))
-
-    def _attribute(
-        self,
-        method: str,
-        args: Any,
-        token: str,
-        needs: Sequence[Need],
-        authz: Authorizer,
-    ) -> tuple[str, Sequence[Need], Authorizer]:
-        """Decide which token and permissions to record for a request.
-
-        Return ``(token, needs, authz)``, normally unchanged. There are two exceptions:
-
-        - A prepared query that stores its own token is recorded under the stored token.
-        - A deregistration can be recorded as ``node:write`` instead of ``needs``. This
-          happens if the token already uses ``node:write`` on the node, or lacks
-          ``needs``.
-        """
-        if method != "Catalog.Deregister":
-            acting = acting_token(args, self._state)
-            return (acting, needs, ALLOW_ALL) if acting else (token, needs, authz)
-        # Agents remove any service of their node with node:write.
-        self._record_batch()
-        subject = self._find(token)
-        nodes = subject and subject.tables.get("node:write")
-        if (nodes and args.node in nodes.names) or not all(
-            _allows(authz, kind, name, is_fold=False) for kind, name in needs
-        ):
-            needs = (("node:write", args.node),)
-        return token, needs, authz
-
-    def trace(self, token: str, authz: Authorizer, handle: Callable[[], T]) -> T:
-        """Call the function ``handle``, and record the ACL permissions that it checks.
-
-        The checks are observed on the authorizer ``authz`` and recorded as uses by
-        ``token``. Return the result of ``handle``.
-        """
-        checks: list[tuple[str, Level, str]] = []
-        outer, authz.trace = authz.trace, checks
-        try:
-            result = handle()
+            return handler(request, authz)
         finally:
             authz.trace = outer
-            needs = [
-                (f"{resource}:{level.name.lower()}", name)
-                for resource, level, name in dict.fromkeys(checks)
-            ]
-            self.record(token, needs, authz)
-        if type(result) is Read and result.cells and needs:
-            cell: Any = HitCell(self, token, needs, authz)
-            result.cells += (cell,)
-        return result
+            self.defer(token, needs, authz)
+
+    def record_pending(self) -> SlicedWork[None]:
+        """Add the buffered permissions to the tokens' usage records."""
+        for batch in self.pending.take(self._on_discard):
+            if (subject := self._find(batch.token)) is not None:
+                self._record_batch(subject, batch)
+            yield
+
+    def _record_batch(self, subject: Subject, batch: Batch, count: int = 1) -> None:
+        """Record ``count`` requests for each of the names in ``batch``."""
+        _, authz, kind, was_denied, names = batch
+        names.sort()
+        at, today = 0, self.today
+        while at < len(names):
+            name = names[at]
+            table = None if was_denied else subject.tables.get(kind)
+            use, end = table.match(names, at) if table else (None, at)
+            # A use that was allowed today needs no second ACL decision.
+            if use is not None and use.last_day == today:
+                use.count += (end - at) * count
+            else:
+                end = bisect_right(names, name, at)
+                self.add(subject, authz, kind, name, Use((end - at) * count, today))
+            at = end
+
+    def _on_discard(self, token: str, count: int) -> None:
+        self.store.discarded += count
+        self.mark_incomplete(token)
+
+    def mark_incomplete(self, token: str) -> None:
+        """Add a warning to a token's advice that some uses were not recorded."""
+        if (subject := self._find(token)) is not None:
+            subject.incomplete = True
+
+    def has_used(self, token: str, authz: Authorizer, kind: str, name: str) -> bool:
+        """Return whether a token has used the permission ``kind`` on ``name``."""
+        subject = self._find(token)
+        table = subject and subject.tables.get(kind)
+        is_recorded = table is not None and name in table.names
+        return is_recorded or self.pending.has(token, authz, kind, name)
+
+    def on_subscribe(self, cell: HitCell | ReadCell, waiter: Any) -> None:
+        """Start counting the hits of a cache entry as uses of ``cell``'s permissions.
+
+        A subscriber that is not a cache entry is ignored.
+        """
+        if isinstance(waiter, CacheEntry):
+            self.counted_hits[cell, waiter] = waiter.hits
+
+    def on_unsubscribe(self, cell: HitCell | ReadCell, waiter: Any) -> None:
+        """Stop counting the hits of a cache entry, and record its unrecorded hits."""
+        counted = self.counted_hits.pop((cell, waiter), None)
+        if counted is not None and waiter.hits > counted:
+            self._record_hits(cell, waiter.hits - counted)
+
+    def _record_hits(self, cell: HitCell | ReadCell, count: int) -> None:
+        if isinstance(cell, HitCell):
+            self.record(cell.token, cell.needs, cell.authz, count)
+        else:
+            args = cell.request
+            method = "KVS.Get" if type(args) is KeyRequest else "Health.ServiceNodes"
+            self.record(args.token, self.needs[method](args, None), count=count)
 
     def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
-        """Return a ``HitCell`` that holds the ACL permissions that an RPC read needs.
-
-        Call its ``record`` method to count reads that ran no RPC handler, such as cache
-        hits.
-        """
-        derive = self._needs.get(method)
+        """Return a ``HitCell`` with the ACL permissions that an RPC read needs."""
+        derive = self.needs.get(method)
         needs = derive(args, self._state) if derive else ()
-        return HitCell(self, args.token, needs, authz)
+        return HitCell(self, args.token, authz, needs)
 
     def open_stream(self, method: str, args: Any, authz: Authorizer) -> HitCell:
         """Record the ACL permissions that a streaming subscription uses.
@@ -252,30 +223,30 @@ class Recorder:
         from ``streams``.
         """
         cell = self.cell(method, args, authz)
-        cell.record(1)
+        self._record_hits(cell, 1)
         self.streams.add(cell)
         return cell
 
-    def on_reply(self, method: str, args: Any, reply: Reply, hits: int) -> None:
+    def on_reply(self, method: str, args: Any, reply: Reply, is_hit: bool) -> None:
         """Record the ACL permissions that a reply from the agent cache needs.
 
-        ``hits`` is the number of requests to count now. If ``reply`` is cacheable, a
+        If ``is_hit`` is true, the request is counted now. If ``reply`` is cacheable, a
         ``HitCell`` is attached to it, so that later hits on responses that are built
         from it are also counted.
         """
         cells = reply.cells
         cell = cells[-1] if cells else None
-        if type(cell) is not HitCell or cell.recorder is not self:
+        if not isinstance(cell, HitCell) or cell.recorder is not self:
             cell = self.cell(method, args)
             if cells:
                 reply.cells = (*cells, cell)
-        if hits:
-            cell.record(hits)
+        if is_hit:
+            self.defer(cell.token, cell.needs, cell.authz)
 
     def record(
         self,
         token: str,
-        needs: Sequence[Need],
+        needs: Collection[Need],
         authz: Authorizer = ALLOW_ALL,
         count: int = 1,
     ) -> None:
@@ -284,18 +255,15 @@ class Recorder:
 
         Permissions that ``authz`` does not grant are recorded as denied.
         """
-        subject = self._by_secret.get(token)
-        if subject is None and (not needs or (subject := self._find(token)) is None):
-            return
-        if authz.last_denied is None:
-            self._record_allowed(((subject, needs, authz),), count)
-            return
-        for kind, name in needs:
-            self.add(subject, authz, kind, name, Use(count, self.today))
+        if needs and (subject := self._find(token)) is not None:
+            was_denied = authz.last_denied is not None
+            for kind, name in needs:
+                batch = Batch(token, authz, kind, was_denied, [name])
+                self._record_batch(subject, batch, count)
 
     def record_connection(self, token: str, source: str, destination: str) -> None:
         """Record that intentions allowed a mesh connection."""
-        self.record(token, ((CONNECTION, f"{source}/{destination}"),))
+        self.defer(token, ((CONNECTION, f"{source}/{destination}"),), ALLOW_ALL)
 
     def add(
         self, subject: Subject, authz: Authorizer, kind: str, name: str, use: Use
@@ -321,7 +289,7 @@ class Recorder:
             return
         if name.startswith(HIDDEN_PREFIX) and parse_kind(kind).resource == "key":
             kind, name = f"operator:{'write' if 'write' in kind else 'read'}", ""
-        if not _allows(authz, kind, name, is_fold=isinstance(use, Fold)):
+        if not allows(authz, kind, name, is_fold=isinstance(use, Fold)):
             self.store.add(subject, "!" + kind.removeprefix("!"), name, use)
         elif self.store.add(subject, kind, name, use) and self.on_new_use:
             self.on_new_use(subject, kind, name)
@@ -335,7 +303,6 @@ class Recorder:
 
     def remove(self, key: str) -> Subject:
         """Remove one token's usage record from the store and return it."""
-        self._record_batch()
         self._by_secret.clear()
         return self.store.remove(key)
 
@@ -346,7 +313,6 @@ class Recorder:
         self._by_secret.clear()  # A secret can belong to a new token by now.
         encoded: list[bytes] = []
         for key, subject in list(self.store.subjects.items()):
-            self._record_batch()
             self.store.prune(subject, self.today)
             if subject.size():
                 encoded.append(encode_subject(subject))
@@ -360,25 +326,26 @@ class Recorder:
 
         On a new day, each open streaming subscription is recorded again.
         """
-        self._record_batch()
+        yield from self.record_pending()
         counted_hits = self.counted_hits
         for at, key in enumerate(list(counted_hits)):
             cell, entry = key
             counted = counted_hits.get(key, entry.hits)
             if entry.hits > counted:
                 counted_hits[key] = entry.hits
-                cell.record(entry.hits - counted)
+                self._record_hits(cell, entry.hits - counted)
             if at % 64 == 63:
                 yield
         today = int(self._clock() // DAY_S)
         if today != self.today:
             self.today = today
             for cell in list(self.streams):
-                cell.record(1)
+                self._record_hits(cell, 1)
                 yield
 
 
-def _allows(authz: Authorizer, text: str, name: str, *, is_fold: bool) -> bool:
+def allows(authz: Authorizer, text: str, name: str, *, is_fold: bool = False) -> bool:
+    """Return whether a token has the permission ``text`` on the resource ``name``."""
     kind = parse_kind(text)
     if is_fold or (kind.prefix and kind.filters):
         return True  # The advice is limited to the part that the token may use.

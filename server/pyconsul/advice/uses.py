@@ -8,11 +8,13 @@ of use, so that one write among many reads does not make a whole prefix writable
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import date, timedelta
 from functools import cache
 from itertools import islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -179,6 +181,20 @@ class Table(msgspec.Struct, array_like=True, gc=False):
             if name.startswith(prefix):
                 return self.folds[prefix]
         return None
+
+    def match(self, names: list[str], at: int) -> tuple[Use | None, int]:
+        """Find the entry for ``names[at]``, and the end of the names that it covers.
+
+        ``names`` must be sorted. The entry is ``None`` if the name is not recorded.
+        """
+        name = names[at]
+        if (use := self.names.get(name)) is not None:
+            return use, bisect_right(names, name, at)
+        for prefix, fold in self.folds.items():
+            if name.startswith(prefix):
+                start = itemgetter(slice(len(prefix)))
+                return fold, bisect_right(names, prefix, at, key=start)
+        return None, at
 
     def add(self, name: str, use: Use) -> None:
         """Add the request statistics ``use`` to those recorded for the resource

@@ -140,7 +140,7 @@ class Components:
         )
         agent.collect_reports, pools.on_query = diagnostics.collect, diagnostics.respond
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
-        caller = side.register_metrics(self._collectors)
+        caller, metered = side.register_metrics(self._collectors)
         self._advice: AdviceTasks | None = None
         if config.acl_advice.enabled:
             from pyconsul.agent.advice import tasks
@@ -148,14 +148,12 @@ class Components:
             self._advice = tasks.AdviceTasks(
                 config, side.caller, server, pools.alive, self._collectors
             )
-            caller = self._advice.reporter.observe(caller)
+            self._advice.reporter.observe(metered, side.views)
         faces = Listeners(
             config, caller, agent, side, self._collectors, agent.tokens, tls, resolver
         )
         if self._advice is not None:
             faces.record_uses(self._advice.reporter.recorder)
-            if side.views is not None:
-                side.views.on_reply = self._advice.reporter.recorder.on_reply
         self._listeners = faces
         self._xds = XdsServer(config, agent, caller, tls)
         agent.xds_info = xds_info(config)

@@ -16,7 +16,7 @@ import asyncio
 import math
 import time
 from asyncio import Future, Task, TimerHandle
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -260,7 +260,7 @@ class CachingAclResolver:
             raise AclNotFoundError
         return self._authorizer(entry.lookup)
 
-    def cells(self, token: str) -> Sequence[Cell]:
+    def cells(self, token: str) -> tuple[Cell, ...]:
         """Return the change notification (a ``Cell``) for an ACL token.
 
         It notifies its subscribers when the token expires, and at most one cache TTL

@@ -98,7 +98,7 @@ class CachedViews(Protocol):
     The agent cache answers some queries from a view instead of creating a cache entry.
     """
 
-    on_reply: Callable[[str, Any, Reply, int], None] | None
+    on_reply: Callable[[str, Any, Reply, bool], None] | None
     """A callback for each reply that a view serves to a query that bypasses this
     cache.
     """
@@ -209,11 +209,11 @@ class QueryCache(Cache[CachedQuery]):
         """A client agent's streamed copies of service health, used instead of cache
         entries.
         """
-        self.on_reply: Callable[[str, Any, Reply, int], None] | None = None
+        self.on_reply: Callable[[str, Any, Reply, bool], None] | None = None
         """A callback for each reply that this cache returns.
 
-        It receives the RPC method, its arguments, the reply, and 1 for a cache hit or 0
-        for a miss.
+        It receives the RPC method, its arguments, the reply, and whether the reply was
+        a cache hit.
         """
         self._caller = caller
         self._resolver = resolver or AllowAllResolver()

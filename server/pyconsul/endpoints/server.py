@@ -409,10 +409,9 @@ class Server:
         authz.last_denied, authz.read_denied = None, False
         try:
             if self.advice is None:
-                result = handler(self, args, authz)
+                result: T = handler(self, args, authz)
             else:
-                recorder = self.advice.recorder
-                result = recorder.call(method, handler, self, args, authz, token)
+                result = self.advice.calls[method](handler, self, args, authz, token)
         except PermissionDeniedError as error:
             accessor = self.resolver.accessor_id(token)
             denial_log.log_denial(authz, f"method={method}", accessor)
@@ -552,7 +551,7 @@ class Server:
         )
         reply.filtered = found.filtered and not is_anonymous(token)
         if self.options.acl.enabled and (found.cells or blocks):
-            reply.cells = (*found.cells, *self.resolver.cells(token))
+            reply.cells = found.cells + self.resolver.cells(token)
             if blocks:
                 reply.authorizer = self.resolver.resolve(token)
         return self._set_consistency(reply, args)

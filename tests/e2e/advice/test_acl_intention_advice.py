@@ -270,3 +270,41 @@ def test_without_acls_tokens_are_listed_by_hash_and_survive_a_restart(tmp_path):
         server.kill()
         server.start()
         assert tokens() == ["", server.name]
+
+
+def test_taking_over_a_virtual_ip_counts_as_a_write_to_its_service(cluster):
+    def register(name, token=None, **fields):
+        service = {"Service": name, "Port": 1, "Connect": {"Native": True}, **fields}
+        body = {"Node": "vip", "Address": "127.0.9.2", "Service": service}
+        leader.request("PUT", "/v1/catalog/register", body, token=token)
+
+    leader = cluster.leader
+    register("owner")
+    chain = leader.wait_for(
+        "/v1/discovery-chain/owner", lambda one: "AutoVirtualIPs" in one["Chain"]
+    )
+    tags = {"virtual": {"Address": chain["Chain"]["AutoVirtualIPs"][0]}}
+    token = new_token(leader)
+    register("taker", token["SecretID"], TaggedAddresses=tags)
+    assert uses(leader, token["AccessorID"]) == {
+        ("service", "owner"): 1,
+        ("service", "taker"): 1,
+    }
+
+
+def test_anonymous_queries_that_a_view_answers_are_listed_by_node(client):
+    path = "/v1/health/service/only-streamed?index=1&wait=1ms"
+    client.request("GET", path, token="")
+
+    def recorded():
+        rows = client.request("GET", "/v1/acl/advice")
+        return any(
+            "only-streamed" in json.dumps(client.request("GET", advice))
+            for advice in (
+                f"/v1/acl/advice/{row['AccessorID']}"
+                for row in rows
+                if row["Node"] == client.name
+            )
+        )
+
+    eventually(recorded)

@@ -10,18 +10,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from asyncio import Future
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from pyconsul.acl.resolver import ANONYMOUS_SECRETS
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import Subject, encode_subject
+from pyconsul.agent.advice.by_node import AnonymousCalls
+from pyconsul.agent.metrics.calls import MeteredCaller
+from pyconsul.calls.query_cache import CachedViews
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
-from pyconsul.lib.timeslice import await_sliced
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.advice import UseReport
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, Reply
@@ -48,6 +49,7 @@ class UseReporter:
         self._members = members
         self.recorder = self._new_recorder()
         self._by_node = self._new_recorder()
+        self._anonymous = AnonymousCalls(self._by_node, config)
         self._is_failing = False
 
     def _new_recorder(self) -> Recorder:
@@ -58,13 +60,24 @@ class UseReporter:
             key_list_policy=self._config.acl_key_lists,
         )
 
-    def observe(self, caller: Caller) -> Caller:
-        """Wrap an RPC caller so that anonymous requests are recorded under this node's
-        name.
+    def observe(self, calls: MeteredCaller, views: CachedViews | None) -> None:
+        """Record the replies of ``views``, and record anonymous calls by node name."""
+        calls.on_call = self._anonymous.on_call
+        calls.muted_tokens = self._anonymous.muted_tokens
+        if views is not None:
+            views.on_reply = self._on_view_reply
 
-        With ACLs disabled, all requests count as anonymous.
-        """
-        return _ObservedCaller(caller, self._by_node, self._config)
+    def _on_view_reply(
+        self, method: str, args: Any, reply: Reply, is_hit: bool
+    ) -> None:
+        self.recorder.on_reply(method, args, reply, is_hit)
+        self._anonymous.on_call(method, args)
+
+    def record_pending(self) -> SlicedWork[None]:
+        """Add the buffered uses to this agent's records."""
+        self._anonymous.reset()
+        yield from self.recorder.record_pending()
+        yield from self._by_node.record_pending()
 
     async def run(self) -> None:
         """Periodically report the used ACL permissions to a server, until cancelled."""
@@ -112,18 +125,3 @@ class UseReporter:
         if not self._is_failing:
             log.warning('cannot report uses for advice; retrying: error="%s"', error)
         self._is_failing = True
-
-
-class _ObservedCaller:
-    def __init__(self, inner: Caller, recorder: Recorder, config: AgentConfig) -> None:
-        self._inner = inner
-        self._recorder = recorder
-        self._acl_enabled = config.acl_enabled
-        self._local = ("", config.datacenter)
-
-    def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        if (
-            not self._acl_enabled or args.token in ANONYMOUS_SECRETS
-        ) and args.datacenter in self._local:
-            self._recorder.cell(method, args).record(1)
-        return self._inner.call(method, args)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from pyconsul.agent.advice.reporting import UseReporter
 from pyconsul.agent.advice.saving import UseFile
@@ -14,10 +15,15 @@ from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.telemetry import limit
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.advice.recording import Recording
+from pyconsul.lib.timeslice import await_sliced
 from pyconsul.types.messages import Caller
 
 if TYPE_CHECKING:
     from pyconsul.endpoints.server import Server
+
+log = logging.getLogger("acl")
+RECORD_INTERVAL_S: Final = 0.25
+"""The time for which uses are buffered. Larger batches are cheaper to record."""
 
 
 class AdviceTasks:
@@ -49,12 +55,15 @@ class AdviceTasks:
         collectors.collectors.append(self._measure)
 
     def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Start the tasks that report and save the tokens' used ACL permissions.
+        """Start the tasks that record, report and save the used ACL permissions.
 
         When the exit stack ``closing`` exits, the tasks stop and their data is reported
         and saved one last time.
         """
-        tasks = [asyncio.create_task(self.reporter.run())]
+        tasks = [
+            asyncio.create_task(self._record_pending()),
+            asyncio.create_task(self.reporter.run()),
+        ]
         if self._file is not None:
             tasks.append(asyncio.create_task(self._file.run()))
 
@@ -67,6 +76,16 @@ class AdviceTasks:
                 await self._file.save()
 
         closing.push_async_callback(stop)
+
+    async def _record_pending(self) -> None:
+        while True:
+            await asyncio.sleep(RECORD_INTERVAL_S)
+            try:
+                await await_sliced(self.reporter.record_pending())
+                if self._recording is not None:
+                    await await_sliced(self._recording.recorder.record_pending())
+            except Exception:  # Without this task, the buffers would keep growing.
+                log.exception("cannot record uses for advice")
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply the setting ``acl.advice.shadow`` from a reloaded configuration."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import AllowAllResolver
+from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.tls_files import AgentTls
@@ -155,11 +156,11 @@ class ClientDelegate:
         """Return the client's additions to the ``pyconsul info`` sections."""
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
-    def register_metrics(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> tuple[Caller, MeteredCaller]:
         """Register the metrics that only client agents report.
 
-        Return the agent's RPC caller in a wrapper that counts the calls. Queries that
-        are answered from a streamed copy of service health are not counted.
+        Return the agent's RPC caller, and the wrapper that counts its calls. Queries
+        that are answered from a streamed copy of service health are not counted.
         """
 
         def collect(metrics: Metrics) -> None:
@@ -171,9 +172,9 @@ class ClientDelegate:
         collectors.add_limit_counter("client.rpc.exceeded", RATE)
         metered = collectors.metered(self.caller, "client.rpc", all_failures=True)
         if self.views is None:
-            return metered
+            return metered, metered
         self.views.servers = metered
-        return self.views
+        return self.views, metered
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC rate limits and timeouts."""

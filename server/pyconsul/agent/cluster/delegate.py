@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.calls.query_cache import CachedViews
 from pyconsul.config.model import AgentConfig
@@ -121,10 +122,11 @@ class AgentDelegate(Protocol):
         """Return the ``pyconsul info`` values specific to a server or a client."""
         ...
 
-    def register_metrics(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> tuple[Caller, MeteredCaller]:
         """Register the server or client metrics.
 
-        Return the RPC caller for the HTTP and DNS servers, wrapped to count its calls.
+        Return the RPC caller for the HTTP and DNS servers, and the part of it that
+        counts the calls to a server.
         """
         ...
 

@@ -28,6 +28,7 @@ from pyconsul.agent.cluster.client import acl_cache_settings, rpc_timeouts
 from pyconsul.agent.cluster.dropped_records import report_dropped
 from pyconsul.agent.cluster.first_tokens import first_tokens
 from pyconsul.agent.cluster.log_rules import LogRules
+from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.raft_gauges import RaftGauges
 from pyconsul.agent.metrics.registry import Metrics
@@ -397,10 +398,11 @@ class ServerDelegate:
             "raft": self.driver.stats(),
         }
 
-    def register_metrics(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> tuple[Caller, MeteredCaller]:
         """Register the metrics that only servers report.
 
-        Return the RPC caller for this agent's own calls, in a wrapper that counts them.
+        Return the RPC caller for this agent's own calls, and the wrapper that counts
+        them. On a server, they are the same object.
         """
         driver, server = self.driver, self.server
         collectors.collectors.append(
@@ -436,7 +438,8 @@ class ServerDelegate:
                 self._collect_ca_expiry(metrics)
 
         collectors.collectors.append(collect)
-        return collectors.metered(server, "rpc.local")
+        metered = collectors.metered(server, "rpc.local")
+        return metered, metered
 
     def _collect_ca_expiry(self, metrics: Metrics) -> None:
         def seconds_left(pem: str) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
@@ -46,6 +46,13 @@ class MeteredCaller:
         *,
         all_failures: bool = False,
     ) -> None:
+        self.on_call: Callable[[str, Any], None] | None = None
+        """Receives the method and the arguments of each call.
+
+        A separate wrapper for this purpose would add 1 % to the cost of a KV read.
+        """
+        self.muted_tokens: Container[str] = ()
+        """The ACL tokens whose calls are not passed to ``on_call``."""
         self._inner = inner
         self._clock = clock
         self._all_failures = all_failures
@@ -58,6 +65,8 @@ class MeteredCaller:
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
         """Forward an RPC call to the wrapped caller and record its metrics."""
         self._all.add()
+        if self.on_call is not None and args.token not in self.muted_tokens:
+            self.on_call(method, args)
         series = self._timed.get(method)
         if series is None and not self._all_failures:
             return self._inner.call(method, args)

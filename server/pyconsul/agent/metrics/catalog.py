@@ -49,7 +49,7 @@ _REQUESTS = {
     "http.kept_answers": _gauge("Responses in the HTTP response cache."),
     "acl.advice.discarded": _gauge(
         "Permission uses that least-privilege advice did not record because "
-        "`acl.advice.max_names` was reached."
+        "`acl.advice.max_names` or the limit `advice_pending_names` was reached."
     ),
     "audit.dropped": _gauge(
         "Events that a sink of the [audit log](audit-log.md) has dropped since the "

@@ -44,7 +44,7 @@ class Collectors:
 
     def metered(
         self, caller: Caller, name: str, *, all_failures: bool = False
-    ) -> Caller:
+    ) -> MeteredCaller:
         """Return ``caller`` in a wrapper that counts its RPC calls in the metric
         ``name``.
         """

@@ -53,7 +53,7 @@ class ViewReads:
         times: RpcTimeouts,
     ) -> None:
         self.servers = servers
-        self.on_reply: Callable[[str, Any, Reply, int], None] | None = None
+        self.on_reply: Callable[[str, Any, Reply, bool], None] | None = None
         """Receives the method, arguments and reply of a call that a view answers."""
         self._registry = registry
         self._source = source
@@ -167,7 +167,7 @@ class ViewReads:
         self, args: Query, reply: Reply, age_ms: int, has_leader: bool
     ) -> Reply:
         if self.on_reply is not None:
-            self.on_reply(METHOD, args, reply, 1)
+            self.on_reply(METHOD, args, reply, True)
         return _with_contact(reply, age_ms, has_leader)
 
     def _age_ms(self, contact_at: float) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from asyncio import Future
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final, TypeVar
 
@@ -138,7 +138,7 @@ class TokenResolver:
         """Return a token's authorizer; raises ``AclNotFoundError`` if it is invalid."""
         return self._entry(token).authorizer
 
-    def cells(self, token: str) -> Sequence[Cell]:
+    def cells(self, token: str) -> tuple[Cell, ...]:
         """Return an object that signals when an ACL token or its permissions change.
 
         The object is a ``Cell`` in a one-item tuple. It fires when the token or one of

@@ -10,7 +10,7 @@ resolved by the primary.
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from pyconsul.acl.authorizer import Authorizer
@@ -79,7 +79,7 @@ class SecondaryAclResolver:
             return self._local.resolve(token)
         return self._primary.resolve(token)
 
-    def cells(self, token: str) -> Sequence[Cell]:
+    def cells(self, token: str) -> tuple[Cell, ...]:
         """Return the ``Cell`` objects that signal when an ACL token changes or expires.
 
         If this datacenter can resolve the token, they come from the local resolver.

@@ -11,6 +11,7 @@ from pyconsul.acl.resolver import is_anonymous
 from pyconsul.acl.rules import parse
 from pyconsul.advice.policy import quote
 from pyconsul.advice.recorder import Recorder
+from pyconsul.advice.rpc import recorded_calls
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import Subject, parse_kind
 from pyconsul.calls.cache import Cache, CacheEntry
@@ -50,6 +51,7 @@ class Recording:
             server.state,
             key_list_policy=server.options.acl.key_list_policy,
         )
+        self.calls = recorded_calls(self.recorder, server.state)
         self.recorder.on_new_use = self._test_shadow
         self.requests = 0
         """The number of advice requests that this server is working on."""

@@ -206,6 +206,46 @@ class Cell:
         return f"Cell({self.name!r})"
 
 
+class CellObserver(Protocol):
+    """An object that is told when the subscribers of a ``ReadCell`` change."""
+
+    def on_subscribe(self, cell: ReadCell, waiter: Waiter) -> None:
+        """Handle a new subscription."""
+        ...
+
+    def on_unsubscribe(self, cell: ReadCell, waiter: Waiter) -> None:
+        """Handle the end of a subscription."""
+        ...
+
+
+class ReadCell(Cell):
+    """A change notification that belongs to one read of a KV key or a service.
+
+    Least-privilege advice sets ``observer`` and ``request``, to find the caches that
+    store the result. That is cheaper than adding another cell to the read.
+    """
+
+    __slots__ = ("observer", "request")
+    request: Any
+
+    def __init__(self, space: CellIndex, name: str) -> None:
+        self.space = space
+        self.name = name
+        self.observer: CellObserver | None = None
+
+    def subscribe(self, waiter: Waiter) -> None:
+        """Subscribe ``waiter`` to the next change of the watched state."""
+        self.space.add(self.name, waiter)
+        if self.observer is not None:
+            self.observer.on_subscribe(self, waiter)
+
+    def unsubscribe(self, waiter: Waiter) -> None:
+        """Stop notifying ``waiter`` of changes to the watched state."""
+        self.space.remove(self.name, waiter)
+        if self.observer is not None:
+            self.observer.on_unsubscribe(self, waiter)
+
+
 class WatchSet:
     """All subscriptions to changes in one state store.
 

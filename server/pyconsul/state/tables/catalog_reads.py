@@ -10,7 +10,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from pyconsul.state.memdb.watch import Cell, InstanceKey, Read, ServiceCellIndex
+from pyconsul.state.memdb.watch import (
+    Cell,
+    InstanceKey,
+    Read,
+    ReadCell,
+    ServiceCellIndex,
+)
 from pyconsul.state.tables.catalog import (
     CONNECT,
     DOWNSTREAMS_CELL_PREFIX,
@@ -202,7 +208,7 @@ class CatalogReads:
             prefix, space = "service.", journal.watch.services
         own = journal.indexes.get(prefix + name, 0)
         index = own or journal.index(EXTINCTION)
-        return Read(rows, index, (Cell(space, name),), cacheable=bool(own))
+        return Read(rows, index, (ReadCell(space, name),), cacheable=bool(own))
 
     def node_services(self, node: str) -> Read:
         """Return a node together with its services.

@@ -10,7 +10,7 @@ from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import from_byte_key, from_byte_keys, to_byte_key
 from pyconsul.state.memdb.ordered import Chunk, OrderedTable, finish_truncated_list
-from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.state.memdb.watch import Cell, Read, ReadCell
 from pyconsul.state.rules.versions import Rules
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import Row
@@ -95,7 +95,7 @@ class KVTable:
         """
         name = to_byte_key(key)
         row = self.rows.get(name)
-        cells = (Cell(self._journal.watch.keys, name),)
+        cells = (ReadCell(self._journal.watch.keys, name),)
         if row is None:
             return Read(None, self._table_index(), cells, cacheable=False)
         return Read(row, row.record.modify_index, cells)

@@ -316,26 +316,25 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
     """Wrap a handler so that it receives the authorizer of the request's token."""
 
     def resolve_token(request: Request) -> HandlerResult:
-        authz = agent.get_authorizer(token_of(request))
+        token = token_of(request)
+        authz = agent.get_authorizer(token)
         if isinstance(authz, Authorizer):
-            return run_handler(request, authz)
-        return then(authz, lambda authz: run_handler(request, authz))
+            return run_handler(request, token, authz)
+        return then(authz, lambda authz: run_handler(request, token, authz))
 
-    def run_handler(request: Request, authz: Authorizer) -> HandlerResult:
+    def run_handler(request: Request, token: str, authz: Authorizer) -> HandlerResult:
         authz.last_denied, authz.read_denied = None, False
         try:
             if (recorder := request.app.recorder) is None:
                 result = handler(request, authz)
             else:
-                result = recorder.trace(
-                    token_of(request), authz, lambda: handler(request, authz)
-                )
+                result = recorder.trace(token, authz, handler, request)
         except PermissionDeniedError as error:
             denial_log.log_denial(authz, f"{request.method} {request.path}")
             resolver, requested = request.app.resolver, (request.argument,)
-            describe_denial(error, authz, resolver, token_of(request), requested)
+            describe_denial(error, authz, resolver, token, requested)
             raise
-        if authz.read_denied and not is_anonymous(token_of(request)):
+        if authz.read_denied and not is_anonymous(token):
             return then(result, _mark_filtered)
         return result
 
