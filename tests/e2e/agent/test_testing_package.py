@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import resource
@@ -236,6 +237,8 @@ def test_they_are_quick_to_start(monkeypatch, make, python_starts) -> None:
     for _ in range(4):
         loop = LoopWithoutLongTimers()
         monkeypatch.setattr(hosts, "loop_factory", lambda one=loop: lambda: one)
+        # Each start collects garbage, which must not scan what earlier tests created.
+        gc.freeze()
         baseline, before = python_start_cpu_s(), time.process_time()
         with contextlib.suppress(TimeoutError), make():
             ratios.append((time.process_time() - before) / baseline)

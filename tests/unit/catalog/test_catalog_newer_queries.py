@@ -105,9 +105,8 @@ def test_the_service_filter_cannot_probe_unreadable_nodes():
         ]
         authz = Authorizer(rules, default_allow=False)
         args = DCSpecificRequest(filter="ServiceName == web")
-        assert list_services(api.server, args, authz).value.make() == {
-            "web": ["all", "passing"]
-        }
+        found = list_services(api.server, args, authz).value
+        assert timeslice.run_to_end(found.work) == {"web": ["all", "passing"]}
 
 
 @pytest.mark.parametrize(

@@ -310,9 +310,9 @@ def test_the_ingress_gateways_that_expose_a_service():
         assert await gateways("web", filter="Service.ID == one") == ["one"]
         await write(cluster, "ingress-gateway", "one", Listeners=named, Meta={"a": "b"})
         assert [row.record.service.id for row in (await waiting).value] == ["all"]
-        status, found = fetch(cluster, "health/ingress/web?passing")
+        status, found = await fetch(cluster, "health/ingress/web?passing")
         assert (status, len(found)) == (200, 2)
-        assert fetch(cluster, "health/ingress/") == (400, "Missing service name")
+        assert await fetch(cluster, "health/ingress/") == (400, "Missing service name")
 
     run(main)
 
@@ -607,12 +607,13 @@ def test_federation_states_come_by_archives():
 # -- over HTTP
 
 
-def fetch(cluster: Cluster, path: str, method: str = "GET") -> tuple[int, Any]:
+async def fetch(cluster: Cluster, path: str, method: str = "GET") -> tuple[int, Any]:
     options = HttpOptions(node_name="n1", datacenter="dc1")
     app = HttpApp(cluster.server, build_routes(options), options)
     request = app.open(method, f"/v1/{path}".encode(), {}, "127.0.0.1")
-    response = app.handle(request)
-    assert isinstance(response, Response)
+    answer = app.handle(request)
+    # A handler that uses up its time slice returns a future.
+    response = answer if isinstance(answer, Response) else await answer
     try:
         return response.status, json.loads(response.body)
     except ValueError:
@@ -672,7 +673,7 @@ ANSWERS: dict[str, tuple[int, Any]] = {
 def test_what_http_says_of_the_mesh(path: str):
     async def main() -> None:
         cluster = with_entries(*ENTRIES, connect="/check" in path)
-        assert fetch(cluster, path) == ANSWERS[path]
+        assert await fetch(cluster, path) == ANSWERS[path]
 
     run(main)
 
@@ -699,7 +700,7 @@ def test_gateways_in_the_data_of_the_ui():
         await add(cluster, "n1", "db", port=2)
         await add(cluster, "n2", "db", port=2)
         await add(cluster, "n2", "web", port=3)
-        status, found = fetch(cluster, "internal/ui/gateway-services-nodes/gw")
+        status, found = await fetch(cluster, "internal/ui/gateway-services-nodes/gw")
         assert status == 200
         assert [
             (one["Name"], one["InstanceCount"], one["GatewayConfig"]) for one in found
@@ -711,9 +712,9 @@ def test_gateways_in_the_data_of_the_ui():
         assert found[0].keys() == found[1].keys()
         assert found[0]["Nodes"] == ["n1", "n2"]
         assert "ConnectedWithGateway" not in found[0]
-        _, found = fetch(cluster, "internal/ui/gateway-services-nodes/out")
+        _, found = await fetch(cluster, "internal/ui/gateway-services-nodes/out")
         assert [(one["Name"], one["GatewayConfig"]) for one in found] == [("db", {})]
-        _, found = fetch(cluster, "internal/ui/services")
+        _, found = await fetch(cluster, "internal/ui/services")
         assert {
             one["Name"]: (one["ConnectedWithGateway"], one["GatewayConfig"])
             for one in found
@@ -739,7 +740,7 @@ def test_checks_of_a_sidecar_count_for_its_service():
             "Catalog.Register",
             RegisterRequest(node="n1", address="10.0.0.1", checks=[dead]),
         )
-        _, found = fetch(cluster, "internal/ui/services")
+        _, found = await fetch(cluster, "internal/ui/services")
         assert {one["Name"]: one["ChecksCritical"] for one in found} == {
             "side": 1,
             "web": 1,
@@ -763,7 +764,7 @@ def test_federation_states_over_http():
 
     async def main() -> None:
         cluster = with_entries(states=(state,))
-        status, found = fetch(cluster, "internal/federation-states")
+        status, found = await fetch(cluster, "internal/federation-states")
         assert status == 200
         gateways = found[0].pop("MeshGateways")
         assert [one["Node"]["Node"] for one in gateways] == ["g"]
@@ -776,9 +777,9 @@ def test_federation_states_over_http():
                 "ModifyIndex": 9,
             }
         ]
-        _, found = fetch(cluster, "internal/federation-states/mesh-gateways")
+        _, found = await fetch(cluster, "internal/federation-states/mesh-gateways")
         assert found == {"dc2": gateways}
-        _, found = fetch(cluster, "internal/federation-state/dc2")
+        _, found = await fetch(cluster, "internal/federation-state/dc2")
         assert found["State"]["MeshGateways"] == gateways
         assert (found["Index"], found["KnownLeader"]) == (13, True)
 
@@ -788,20 +789,20 @@ def test_federation_states_over_http():
 def test_lists_of_intentions_over_http():
     async def main() -> None:
         cluster = with_entries(*ENTRIES)
-        status, found = fetch(cluster, "connect/intentions")
+        status, found = await fetch(cluster, "connect/intentions")
         assert status == 200
         assert found[1] == WEB_TO_DB
         assert found[0]["Permissions"] == [L7]
         assert "Action" not in found[0]
         path = "connect/intentions/match?by=destination&name=db&name=none"
-        status, found = fetch(cluster, path)
+        status, found = await fetch(cluster, path)
         assert [(name, len(ones)) for name, ones in found.items()] == [
             ("db", 3),
             ("none", 1),
         ]
         empty = Cluster()
-        assert fetch(empty, "connect/intentions") == (200, [])
-        assert fetch(empty, path) == (200, {"db": None, "none": None})
-        assert fetch(empty, "discovery-chain/web") == OFF
+        assert await fetch(empty, "connect/intentions") == (200, [])
+        assert await fetch(empty, path) == (200, {"db": None, "none": None})
+        assert await fetch(empty, "discovery-chain/web") == OFF
 
     run(main)
