@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, Final, cast
 
+from pyconsul.lib.shared_strings import shared
 from pyconsul.serf.settings import META_BYTES_MAX
 from pyconsul.types import gomsgpack
 from pyconsul.types.errors import TooLargeError
@@ -28,8 +28,8 @@ def decode_tags(meta: bytes) -> Mapping[str, str]:
     """Decode memberlist node metadata into a map of Serf tags.
 
     Metadata that does not start with the byte 255 is returned whole as the ``role``
-    tag. Malformed metadata yields no tags. To save memory, equal keys and values reuse
-    one string object across members.
+    tag. Malformed metadata yields no tags. Equal keys and values reuse one string
+    object across members, which saves 1 kB per member.
     """
     if not meta or meta[0] != MAGIC:
         return {"role": meta.decode("utf-8", "surrogateescape")}
@@ -40,17 +40,7 @@ def decode_tags(meta: bytes) -> Mapping[str, str]:
     if not isinstance(plain, dict):
         return {}
     return {
-        _shared(key): _shared(value)
+        shared(key): shared(value)
         for key, value in cast(dict[Any, Any], plain).items()
         if isinstance(key, str) and isinstance(value, str)
     }
-
-
-@lru_cache(maxsize=256)
-def _shared(text: str) -> str:
-    """Return a cached string that equals ``text``, so that members share tag strings.
-
-    This saves 1 kB per member. ``sys.intern`` is not used, because Python 3.12 never
-    frees interned strings.
-    """
-    return text

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from pyconsul.lib.shared_strings import shared
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
     CheckServiceNode,
@@ -242,7 +243,8 @@ def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
     for instance in instances:
         tags = found.setdefault(instance.svc.service, {})
         tags.update(dict.fromkeys(instance.svc.tags or ()))
-    return {name: list(tags) for name, tags in found.items()}
+    # A service list encodes every tag, and scattered copies cause CPU cache misses.
+    return {name: list(map(shared, tags)) for name, tags in found.items()}
 
 
 def connect_names(service: NodeService) -> list[str]:

@@ -1,0 +1,14 @@
+"""Share one object between equal strings that occur often, such as tags."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+
+@lru_cache(maxsize=256)
+def shared(text: str) -> str:
+    """Return a cached string that equals ``text``.
+
+    ``sys.intern`` is not used, because Python 3.12 never frees interned strings.
+    """
+    return text
