@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "support"))
 from advice_workloads import WORKLOADS, Score, score
 
 SEEDS = (8001, 8002, 8003)
-PAIRS, ROUNDS = 8, 3
+PAIRS, ROUNDS = 16, 2
 KEYS = 10_000
 UNCACHED = """
 local n = os.time() * 100000  -- No run may repeat a URL of an earlier run.
@@ -37,8 +37,16 @@ request = function()
   return wrk.format("GET", string.format("/v1/kv/put/k%%d?n=%%.0f", n %% %d, n))
 end
 """
-# Every run sends the same URLs, so the later runs add their responses to the cache.
-REPEATED = UNCACHED.replace("os.time() * 100000", "0")
+# The second request for a URL adds its response to the cache. Each URL is sent exactly
+# twice, so the mix of requests does not depend on how fast an earlier run was.
+REPEATED = """
+local sent = os.time() * 100000
+request = function()
+  sent = sent + 1
+  local n = math.floor(sent / 2)
+  return wrk.format("GET", string.format("/v1/kv/put/k%%d?twice=%%.0f", n %% %d, n))
+end
+"""
 UNIQUE = """
 local n = os.time() * 100000
 request = function()
@@ -46,6 +54,7 @@ request = function()
   return wrk.format("GET", string.format("%s?n=%%.0f", n))
 end
 """
+UNIQUE_LIST = (UNIQUE % "/v1/kv/put/k9999").replace("?n=", "?recurse&n=")
 SETS = [{"KV": {"Verb": "set", "Key": f"put/{n}", "Value": "dg=="}} for n in range(8)]
 TRANSACTION = f"wrk.method = 'PUT'\nwrk.body = '{json.dumps(SETS)}'"
 RENEW = """
@@ -62,7 +71,10 @@ REQUESTS = (
     ("session renewal", "/", RENEW),
     ("TTL check update", "/v1/agent/check/pass/service:one", 'wrk.method = "PUT"'),
     ("health, 1 instance, never cached", "/", UNIQUE % "/v1/health/service/one"),
+    ("catalog, 1 instance, never cached", "/", UNIQUE % "/v1/catalog/service/one"),
+    ("KV list, 1 key, never cached", "/", UNIQUE_LIST),
     ("list of 1,000 services, never cached", "/", UNIQUE % "/v1/catalog/services"),
+    ("config entry, never cached", "/", UNIQUE % "/v1/config/service-defaults/one"),
     ("the agent's services", "/v1/agent/services", ""),
 )
 WITHOUT_ACLS = (
@@ -125,6 +137,7 @@ def prepare(run: Agent, has_acls: bool) -> str:
         register(run, f"n{number % 100}", "10.0.0.1", f"service-{number}", number)
     service = {"Name": "one", "Check": {"TTL": "1h", "Status": "passing"}}
     run.http("PUT", "/v1/agent/service/register", service)
+    run.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "one"})
     session = json.loads(run.http("PUT", "/v1/session/create", {"TTL": "1h"}))["ID"]
     token = TOKEN % limited_token(run, RULES) if has_acls else ""
     return f'{token}\nsession = "{session}"\n'
@@ -158,7 +171,7 @@ def measure_pair(number: int, has_acls: bool) -> dict[str, float]:
             return rates[True] / rates[False]
 
         shares = {
-            name: statistics.median(share(path, script) for _ in range(ROUNDS))
+            name: statistics.fmean(share(path, script) for _ in range(ROUNDS))
             for name, path, script in (REQUESTS if has_acls else WITHOUT_ACLS)
         }
         rows = json.loads(agents[True][0].http("GET", f"/v1/acl/advice?token={ROOT}"))
