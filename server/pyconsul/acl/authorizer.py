@@ -29,6 +29,13 @@ _PERMISSIONS = {
     for resource in (*NAMED_RESOURCES, *UNNAMED_RESOURCES, INTENTION)
 }
 
+Trace = dict[str, list[str]]
+"""The checked names by permission, such as ``{"key:read": ["app/url"]}``.
+
+A denied permission starts with ``!``. A resource type that ends in ``_prefix`` stands
+for a check of a whole prefix.
+"""
+
 
 class Decision(NamedTuple):
     """The access level that a token has for a resource, and the ACL rule that set it.
@@ -184,12 +191,8 @@ class Authorizer:
 
         It keeps repeated denials from being logged too often.
         """
-        self.trace: set[tuple[str, str]] | None = None
-        """While this is a set, each checked permission is added to it with its name.
-
-        An example is ``("key:read", "app/url")``. A resource type that ends in
-        ``_prefix`` stands for a check of a whole prefix.
-        """
+        self.trace: Trace | None = None
+        """If this is set, each permission check is added to it."""
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
         named: dict[str, list[Rule]] = {
@@ -271,22 +274,25 @@ class Authorizer:
     # -- permissions
 
     def _check(self, resource: str, level: Level, name: str) -> bool:
-        if self.trace is not None:
-            self.trace.add((_PERMISSIONS[resource][level], name))
         if self._names[resource].level(name) >= level:
+            if self.trace is not None:
+                self.trace.setdefault(_PERMISSIONS[resource][level], []).append(name)
             return True
+        if self.trace is not None:
+            self.trace.setdefault("!" + _PERMISSIONS[resource][level], []).append(name)
         self.last_denied = MissingPermission(resource, level, name)
         if level is _READ:
             self.read_denied = True
         return False
 
     def _check_unnamed(self, resource: str, level: Level) -> bool:
+        is_allowed = self.decide(resource).level >= level
         if self.trace is not None:
-            self.trace.add((_PERMISSIONS[resource][level], ""))
-        if self.decide(resource).level >= level:
-            return True
-        self.last_denied = MissingPermission(resource, level, "")
-        return False
+            kind = _PERMISSIONS[resource][level]
+            self.trace.setdefault(kind if is_allowed else f"!{kind}", []).append("")
+        if not is_allowed:
+            self.last_denied = MissingPermission(resource, level, "")
+        return is_allowed
 
     def key_read(self, key: str) -> bool:
         """Return whether the token may read this key."""
@@ -363,6 +369,8 @@ class Authorizer:
         For ``*``, read access to the intentions of any one service is enough.
         """
         if service == "*":
+            if self.trace is not None:
+                self.trace.setdefault(f"{INTENTION}_prefix:read?", []).append("")
             names = self._names[INTENTION]
             if names.find_prefix("") is None and self._default.level >= _READ:
                 return True
@@ -385,12 +393,13 @@ class Authorizer:
         For ``*``, write access to the intentions of all services is required.
         """
         if service == "*":
+            is_allowed = self.decide_prefix(INTENTION, "").level is _WRITE
             if self.trace is not None:
-                self.trace.add((f"{INTENTION}_prefix:write", ""))
-            if self.decide_prefix(INTENTION, "").level is _WRITE:
-                return True
-            self.last_denied = MissingPermission(INTENTION, _WRITE, service)
-            return False
+                kind = f"{INTENTION}_prefix:write"
+                self.trace.setdefault(kind if is_allowed else f"!{kind}", []).append("")
+            if not is_allowed:
+                self.last_denied = MissingPermission(INTENTION, _WRITE, service)
+            return is_allowed
         return self._check(INTENTION, _WRITE, service)
 
     def acl_read(self) -> bool:

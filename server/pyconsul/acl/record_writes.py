@@ -29,6 +29,11 @@ INTENTIONS_KIND: Final = "service-intentions"
 SERVICE_ENTRY_KINDS: Final = frozenset(
     ("service-defaults", "service-resolver", "service-router", "service-splitter")
 )
+READ_BY_SERVICE: Final = SERVICE_ENTRY_KINDS | {
+    "ingress-gateway",
+    "terminating-gateway",
+}
+"""The kinds of config entry that a token reads with ``service:read`` on their name."""
 _NODE_CHECK_IDS: Final = frozenset(("serfhealth", "_node_maintenance"))
 """Check IDs that affect the whole node, even if the check belongs to a service."""
 _SERVICE_MAINTENANCE: Final = "_service_maintenance:"

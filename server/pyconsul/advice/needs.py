@@ -6,7 +6,7 @@ checks that its handler makes. This table is used instead for these handlers:
 - Handlers that filter a list, because they check every row.
 - Handlers that skip their checks for a management token.
 - Handlers that try several alternative permissions.
-- Frequently called handlers, for which recording each check would be too slow.
+- Reads whose replies can be cached, because a cache hit runs no handler.
 
 The functions take the state store as ``state``. On a client agent, ``state`` is
 ``None``, and only the resources that the request names are recorded.
@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 from pyconsul.acl.record_writes import (
     INTENTIONS_KIND,
-    SERVICE_ENTRY_KINDS,
+    READ_BY_SERVICE,
     query_owners,
 )
 from pyconsul.advice.uses import MESH_LOOKUP
@@ -45,6 +46,8 @@ Need = tuple[str, str]
 """A permission that a request needs, such as ``("key:read", "app/url")``.
 
 ``uses.Kind`` describes the format of the first item. The second is the resource's name.
+The first item can continue with further permissions, separated by spaces, that are
+needed on the empty name.
 """
 State = StateStore | None
 Derive = Callable[[Any, State], Sequence[Need]]
@@ -55,8 +58,25 @@ _INTENTIONS: Final = ("intention_prefix:read?", "")
 _CSR_BYTES_MAX: Final = 8192
 
 
-def _fixed(*needs: Need) -> Derive:
-    return lambda args, state: needs
+@dataclass(frozen=True, slots=True)
+class Named:
+    """A ``Derive`` function for a request whose permissions depend on at most one name.
+
+    Such a request can be recorded by buffering only that name.
+    """
+
+    kinds: str
+    """The permissions, in the format of a ``Need``'s first item."""
+    field: str = ""
+    """The request's field with the name for the first permission, if there is one."""
+
+    def __call__(self, args: Any, state: State) -> Sequence[Need]:
+        """Return the permissions that the request ``args`` needs."""
+        return ((self.kinds, getattr(args, self.field) if self.field else ""),)
+
+
+def _nothing(args: Any, state: State) -> Sequence[Need]:
+    return ()
 
 
 def _key_write(args: KVSRequest, state: State) -> Sequence[Need]:
@@ -74,14 +94,6 @@ def _instances(args: ServiceSpecificRequest, state: State) -> Sequence[Need]:
     if args.ingress:
         return ("service:read?", name), _NODES, _SERVICES
     return ("service:read?", name), _NODES
-
-
-def _related(*more: Need) -> Derive:
-    return lambda args, state: (("service:read", args.service_name), _SERVICES, *more)
-
-
-def _of_node(args: Any, state: State) -> Sequence[Need]:
-    return ("node:read?", args.node), _SERVICES
 
 
 # -- catalog writes
@@ -247,14 +259,27 @@ def _entries(args: Any, state: State) -> Sequence[Need]:
     needs: list[Need] = []
     if any(kind in ("", INTENTIONS_KIND) for kind in kinds):
         needs.append(_INTENTIONS)
-    gateways = ("", "ingress-gateway", "terminating-gateway")
-    if any(kind in SERVICE_ENTRY_KINDS or kind in gateways for kind in kinds):
+    if any(not kind or kind in READ_BY_SERVICE for kind in kinds):
         needs.append(_SERVICES)
     return needs
 
 
 def _intention_read(name: str) -> Need:
     return _INTENTIONS if name == WILDCARD else ("intention:read", name)
+
+
+def _entry(args: Any, state: State) -> Sequence[Need]:
+    if args.kind == INTENTIONS_KIND:
+        return [_intention_read(name) for name in _entry_names(args, state)]
+    if args.kind in READ_BY_SERVICE:
+        return [("service:read", name) for name in _entry_names(args, state)]
+    return ()
+
+
+def _entry_names(args: Any, state: State) -> set[str]:
+    """Return the requested name and the stored name, which can differ in case."""
+    row = state.config_entry(args.kind, args.name).value if state else None
+    return {args.name, row.record.name if row else args.name}
 
 
 def _intention_get(args: Any, state: State) -> Sequence[Need]:
@@ -282,8 +307,17 @@ def _sign(args: Any, state: State) -> Sequence[Need]:
     return (("node:write", name.node),)
 
 
-_ACL_READ = _fixed(("acl:read", ""))
-_CATALOG = _fixed(_NODES, _SERVICES)
+_ACL_READ = Named("acl:read")
+_OPERATOR_READ = Named("operator:read")
+_ALL_NODES = Named("node_prefix:read?")
+_ALL_SERVICES = Named("service_prefix:read?")
+_ALL_INTENTIONS = Named("intention_prefix:read?")
+_CATALOG = Named("node_prefix:read? service_prefix:read?")
+_OF_NODE = Named("node:read? service_prefix:read?", "node")
+_RELATED = Named("service:read service_prefix:read?", "service_name")
+_RELATED_NODES = Named(f"{_RELATED.kinds} node_prefix:read?", "service_name")
+INSTANCES: Final = Named("service:read? node_prefix:read?", "service_name")
+"""The permissions for a query of one service's own instances."""
 
 NEEDS: Final[dict[str, Derive]] = {
     # These methods also ask for acl:write, but only to decide whether to show secrets.
@@ -292,71 +326,93 @@ NEEDS: Final[dict[str, Derive]] = {
     "ACL.TokenRead": lambda args, _: (
         () if args.token_id_type == "secret" else (("acl:read", ""),)
     ),
-    "ACL.AdviceReport": _fixed(),
-    "ACL.AdviceUses": _fixed(),
-    "ACL.Authorize": _fixed(),
-    "ACL.Explain": _fixed(),
+    "ACL.AdviceReport": _nothing,
+    "ACL.AdviceUses": _nothing,
+    "ACL.Authorize": _nothing,
+    "ACL.Explain": _nothing,
+    "ACL.AuthMethodList": _ACL_READ,
+    "ACL.AuthMethodRead": _ACL_READ,
+    "ACL.BindingRuleList": _ACL_READ,
+    "ACL.BindingRuleRead": _ACL_READ,
+    "ACL.List": Named("acl:write"),
+    "ACL.PolicyBatchRead": _ACL_READ,
+    "ACL.PolicyList": _ACL_READ,
+    "ACL.PolicyRead": _ACL_READ,
+    "ACL.RoleBatchRead": _ACL_READ,
+    "ACL.RoleList": _ACL_READ,
+    "ACL.RoleRead": _ACL_READ,
     "AutoEncrypt.Sign": _sign,
     "Catalog.Deregister": _deregister,
-    "Catalog.GatewayServices": _related(),
-    "Catalog.ListNodes": _fixed(_NODES),
-    "Catalog.ListServices": _fixed(_SERVICES),
-    "Catalog.NodeServiceList": _of_node,
-    "Catalog.NodeServices": _of_node,
+    "Catalog.GatewayServices": _RELATED,
+    "Catalog.ListNodes": _ALL_NODES,
+    "Catalog.ListServices": _ALL_SERVICES,
+    "Catalog.NodeServiceList": _OF_NODE,
+    "Catalog.NodeServices": _OF_NODE,
     "Catalog.Register": _register,
-    "Catalog.ServiceList": _fixed(_SERVICES),
+    "Catalog.ServiceList": _ALL_SERVICES,
     "Catalog.ServiceNodes": _instances,
-    "Catalog.VirtualIPForService": lambda args, _: (
-        ("service:read", args.service_name),
-    ),
+    "Catalog.VirtualIPForService": Named("service:read", "service_name"),
+    "ConfigEntry.Get": _entry,
     "ConfigEntry.List": _entries,
     "ConfigEntry.ListAll": _entries,
-    "ConfigEntry.ResolveServiceConfig": lambda args, _: (("service:read", args.name),),
+    "ConfigEntry.ResolveServiceConfig": Named("service:read", "name"),
+    "ConnectCA.ConfigurationGet": Named("operator:write"),
     "ConnectCA.Sign": _sign,
-    "Coordinate.ListNodes": _fixed(_NODES),
-    "DiscoveryChain.Get": lambda args, _: (("service:read", args.name),),
+    "Coordinate.ListNodes": _ALL_NODES,
+    "Coordinate.Node": Named("node:read", "node"),
+    "DiscoveryChain.Get": Named("service:read", "name"),
+    "FederationState.Get": _OPERATOR_READ,
+    "FederationState.List": _OPERATOR_READ,
     "FederationState.ListMeshGateways": _CATALOG,
     "Health.ChecksInState": _CATALOG,
-    "Health.NodeChecks": _of_node,
-    "Health.ServiceChecks": _instances,
+    "Health.NodeChecks": _OF_NODE,
+    "Health.ServiceChecks": INSTANCES,
     "Health.ServiceNodes": _instances,
-    "Intention.Advice": _fixed(_INTENTIONS),
-    "Intention.AdviceUses": _fixed(),
+    "Intention.Advice": _ALL_INTENTIONS,
+    "Intention.AdviceUses": _nothing,
+    "Intention.Check": lambda args, _: (
+        (("service:read", args.check.destination_name),) if args.check else ()
+    ),
     "Intention.Get": _intention_get,
-    "Intention.List": _fixed(_INTENTIONS),
+    "Intention.List": _ALL_INTENTIONS,
     "Intention.Match": lambda args, _: list(map(_intention_read, _matched_names(args))),
-    "Internal.Changes": _fixed(_NODES, _SERVICES, ("key_prefix:read?", "")),
+    "Internal.Changes": Named(f"{_CATALOG.kinds} key_prefix:read?"),
     "Internal.GatewayIntentions": lambda args, _: (
         *(("service:read", name) for name in _matched_names(args)),
         _INTENTIONS,
     ),
-    "Internal.GatewayServiceDump": _related(_NODES),
-    "Internal.IntentionUpstreams": _related(),
+    "Internal.GatewayServiceDump": _RELATED_NODES,
+    "Internal.IntentionUpstreams": _RELATED,
     "Internal.NodeDump": _CATALOG,
-    "Internal.NodeInfo": _of_node,
+    "Internal.NodeInfo": _OF_NODE,
     "Internal.ServiceDump": _CATALOG,
-    "Internal.ServiceTopology": _related(_NODES),
+    "Internal.ServiceTopology": _RELATED_NODES,
     "KVS.Apply": _key_write,
-    "KVS.Get": lambda args, _: (("key:read", args.key),),
-    "KVS.List": lambda args, _: (("key_prefix:read?", args.key),),
-    "KVS.ListKeys": lambda args, _: (("key_prefix:read?", args.prefix),),
+    "KVS.Get": Named("key:read", "key"),
+    "KVS.List": Named("key_prefix:read?", "key"),
+    "KVS.ListKeys": Named("key_prefix:read?", "prefix"),
+    "Operator.AutopilotGetConfiguration": _OPERATOR_READ,
+    "Operator.AutopilotState": _OPERATOR_READ,
+    "Operator.RaftGetConfiguration": _OPERATOR_READ,
+    "Operator.ReplicationStatus": _OPERATOR_READ,
+    "Operator.ServerHealth": _OPERATOR_READ,
     "PreparedQuery.Execute": _query_results,
     "PreparedQuery.ExecuteRemote": _query_results,
     "PreparedQuery.Explain": _query_read,
     "PreparedQuery.Get": _query_read,
-    "PreparedQuery.List": _fixed(("query_prefix:read?", "")),
+    "PreparedQuery.List": Named("query_prefix:read?"),
     "Session.Apply": _session_write,
     "Session.Get": lambda args, s: _session("session:read?", args.session_id, s),
-    "Session.List": _fixed(("session_prefix:read?", "")),
-    "Session.NodeSessions": lambda args, _: (("session:read?", args.node),),
+    "Session.List": Named("session_prefix:read?"),
+    "Session.NodeSessions": Named("session:read?", "node"),
     "Session.Renew": lambda args, s: _session("session:write", args.session_id, s),
     "Txn.Apply": _transaction,
     "Txn.Read": _transaction,
 }
 
 _WITH_KEY_LIST_POLICY: Final[dict[str, Derive]] = {
-    "KVS.List": lambda args, _: (("key_prefix:list", args.key),),
-    "KVS.ListKeys": lambda args, _: (("key_prefix:list", args.prefix),),
+    "KVS.List": Named("key_prefix:list", "key"),
+    "KVS.ListKeys": Named("key_prefix:list", "prefix"),
 }
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.authorizer import Authorizer, Trace
 from pyconsul_client.limits import Limit
 
 PENDING_NAMES_MAX = Limit(200_000, "advice_pending_names")
@@ -20,7 +20,7 @@ discarded, and the token's advice gets a warning.
 _BATCH: Final = 256
 """The number of names that are recorded without returning to the event loop."""
 
-Names = dict[Authorizer, dict[str, dict[str, list[str]]]]
+Names = dict[Authorizer, dict[str, Trace]]
 """Resource names by authorizer, token secret and permission.
 
 Three nested lookups are faster than building and hashing a tuple.
@@ -30,6 +30,7 @@ Three nested lookups are faster than building and hashing a tuple.
 class Batch(NamedTuple):
     """The names on which a token needed the permission ``kind``, one per request.
 
+    ``kind`` can be followed by further permissions, as in a ``Need``.
     ``was_denied`` means that at least one ACL check failed in each of the requests.
     """
 
@@ -50,6 +51,16 @@ class PendingUses:
         self.allowed: Names = {}
         self.denied: Names = {}
         self._taken: deque[Batch] = deque()
+
+    def trace(self, token: str, authz: Authorizer) -> Trace:
+        """Return a value for ``authz.trace`` that buffers checks as uses by ``token``.
+
+        It is valid only until control returns to the event loop.
+        """
+        try:
+            return self.allowed[authz][token]
+        except KeyError:
+            return self.allowed.setdefault(authz, {}).setdefault(token, {})
 
     def has(self, token: str, authz: Authorizer, kind: str, name: str) -> bool:
         """Return whether an allowed request with this use waits to be recorded."""

@@ -1,24 +1,16 @@
-"""Record the ACL permissions that requests use, including cached requests.
-
-A cache hit runs no RPC handler, so it is counted afterwards. Each cacheable reply
-carries a ``HitCell``, which lists the permissions that the request needed. The cache
-entry for the reply subscribes to the ``HitCell``. The recorder can then find the cache
-entry and read its hit counter. The read of one KV key or service needs no
-``HitCell``, because its ``ReadCell`` can hold the same information.
-"""
+"""Record the ACL permissions that requests use, including cached requests."""
 
 from __future__ import annotations
 
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Collection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-import msgspec
-
-from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer, Trace
 from pyconsul.acl.rules import Level
-from pyconsul.advice.needs import Need, State, needs_table
+from pyconsul.advice.hits import CacheHits, HitCell, HitObserver
+from pyconsul.advice.needs import Derive, Need, State, needs_table
 from pyconsul.advice.pending import Batch, PendingUses
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import (
@@ -31,42 +23,14 @@ from pyconsul.advice.uses import (
     encode_subject,
     parse_kind,
 )
-from pyconsul.calls.cache import CacheEntry
 from pyconsul.lib.timeslice import SlicedWork
-from pyconsul.state.memdb.watch import ReadCell
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
-from pyconsul.types.messages import KeyRequest, Reply
+from pyconsul.types.messages import Reply
 
-T = TypeVar("T")
-R = TypeVar("R")
 _SECRETS_MAX: Final = 20_000
 
-
-# Without garbage collector support, an instance is cheaper to create.
-class HitCell(msgspec.Struct, eq=False, gc=False):
-    """Holds the ACL permissions of a cached reply, so that cache hits can be recorded.
-
-    The object is attached to the reply as if it were a change notification (``Cell``),
-    although it never reports a change. Each cache entry that stores the reply therefore
-    subscribes to it. The recorder then counts that entry's hits as uses of the
-    permissions.
-    """
-
-    recorder: Recorder
-    token: str
-    authz: Authorizer
-    needs: Collection[Need]
-
-    def __repr__(self) -> str:
-        return "<HitCell>"  # The token is a secret.
-
-    def subscribe(self, waiter: Any) -> None:
-        """Start counting the hits of ``waiter``, if it is a cache entry."""
-        self.recorder.on_subscribe(self, waiter)
-
-    def unsubscribe(self, waiter: Any) -> None:
-        """Stop counting the hits of ``waiter``."""
-        self.recorder.on_unsubscribe(self, waiter)
+RequestUses = tuple[str, Collection[Need], Authorizer]
+"""A request's token, the permissions that it needed, and its authorizer."""
 
 
 class Recorder:
@@ -89,8 +53,9 @@ class Recorder:
     ) -> None:
         self.store = store
         self.today = int(clock() // DAY_S)
-        self.counted_hits: dict[tuple[HitCell | ReadCell, CacheEntry], int] = {}
-        """The hits of each cache entry that have been recorded so far."""
+        self.hits = CacheHits()
+        self.observer = HitObserver(self.hits, self._record_uses)
+        """The observer for a ``HitCell`` whose ``request`` is a ``RequestUses``."""
         self.streams: set[HitCell] = set()
         """The open streaming subscriptions, each of which is recorded as one request a
         day.
@@ -130,23 +95,10 @@ class Recorder:
             except KeyError:
                 kinds[kind] = [name]
 
-    def trace(
-        self,
-        token: str,
-        authz: Authorizer,
-        handler: Callable[[R, Authorizer], T],
-        request: R,
-    ) -> T:
-        """Return ``handler(request, authz)``, and record the permissions that it checks
-        as uses by ``token``.
-        """
-        needs: set[Need] = set()
-        outer, authz.trace = authz.trace, needs
-        try:
-            return handler(request, authz)
-        finally:
-            authz.trace = outer
-            self.defer(token, needs, authz)
+    def start_trace(self, token: str, authz: Authorizer) -> Trace:
+        """Return ``pending.trace``, and identify the token before it can be deleted."""
+        self._find(token)
+        return self.pending.trace(token, authz)
 
     def record_pending(self) -> SlicedWork[None]:
         """Add the buffered permissions to the tokens' usage records."""
@@ -158,6 +110,11 @@ class Recorder:
     def _record_batch(self, subject: Subject, batch: Batch, count: int = 1) -> None:
         """Record ``count`` requests for each of the names in ``batch``."""
         _, authz, kind, was_denied, names = batch
+        if " " in kind:
+            kind, *others = kind.split()
+            for other in others:
+                same = batch._replace(kind=other, names=[""])
+                self._record_batch(subject, same, count * len(names))
         names.sort()
         at, today = 0, self.today
         while at < len(names):
@@ -188,33 +145,25 @@ class Recorder:
         is_recorded = table is not None and name in table.names
         return is_recorded or self.pending.has(token, authz, kind, name)
 
-    def on_subscribe(self, cell: HitCell | ReadCell, waiter: Any) -> None:
-        """Start counting the hits of a cache entry as uses of ``cell``'s permissions.
+    def _record_uses(self, uses: RequestUses, count: int) -> None:
+        self.record(*uses, count)
 
-        A subscriber that is not a cache entry is ignored.
+    def request_observer(self, derive: Derive) -> HitObserver:
+        """Return an observer for cells that hold the arguments of an allowed request.
+
+        ``derive`` then runs only for the requests whose replies get cache hits.
         """
-        if isinstance(waiter, CacheEntry):
-            self.counted_hits[cell, waiter] = waiter.hits
 
-    def on_unsubscribe(self, cell: HitCell | ReadCell, waiter: Any) -> None:
-        """Stop counting the hits of a cache entry, and record its unrecorded hits."""
-        counted = self.counted_hits.pop((cell, waiter), None)
-        if counted is not None and waiter.hits > counted:
-            self._record_hits(cell, waiter.hits - counted)
+        def record(args: Any, count: int) -> None:
+            self.record(args.token, derive(args, self._state), count=count)
 
-    def _record_hits(self, cell: HitCell | ReadCell, count: int) -> None:
-        if isinstance(cell, HitCell):
-            self.record(cell.token, cell.needs, cell.authz, count)
-        else:
-            args = cell.request
-            method = "KVS.Get" if type(args) is KeyRequest else "Health.ServiceNodes"
-            self.record(args.token, self.needs[method](args, None), count=count)
+        return HitObserver(self.hits, record)
 
     def cell(self, method: str, args: Any, authz: Authorizer = ALLOW_ALL) -> HitCell:
         """Return a ``HitCell`` with the ACL permissions that an RPC read needs."""
         derive = self.needs.get(method)
         needs = derive(args, self._state) if derive else ()
-        return HitCell(self, args.token, authz, needs)
+        return HitCell(self.observer, (args.token, needs, authz))
 
     def open_stream(self, method: str, args: Any, authz: Authorizer) -> HitCell:
         """Record the ACL permissions that a streaming subscription uses.
@@ -223,7 +172,7 @@ class Recorder:
         from ``streams``.
         """
         cell = self.cell(method, args, authz)
-        self._record_hits(cell, 1)
+        self._record_uses(cell.request, 1)
         self.streams.add(cell)
         return cell
 
@@ -236,12 +185,12 @@ class Recorder:
         """
         cells = reply.cells
         cell = cells[-1] if cells else None
-        if not isinstance(cell, HitCell) or cell.recorder is not self:
+        if not isinstance(cell, HitCell) or cell.observer is not self.observer:
             cell = self.cell(method, args)
             if cells:
                 reply.cells = (*cells, cell)
         if is_hit:
-            self.defer(cell.token, cell.needs, cell.authz)
+            self.defer(*cell.request)
 
     def record(
         self,
@@ -327,20 +276,12 @@ class Recorder:
         On a new day, each open streaming subscription is recorded again.
         """
         yield from self.record_pending()
-        counted_hits = self.counted_hits
-        for at, key in enumerate(list(counted_hits)):
-            cell, entry = key
-            counted = counted_hits.get(key, entry.hits)
-            if entry.hits > counted:
-                counted_hits[key] = entry.hits
-                self._record_hits(cell, entry.hits - counted)
-            if at % 64 == 63:
-                yield
+        yield from self.hits.flush()
         today = int(self._clock() // DAY_S)
         if today != self.today:
             self.today = today
             for cell in list(self.streams):
-                self._record_hits(cell, 1)
+                self._record_uses(cell.request, 1)
                 yield
 
 

@@ -10,10 +10,12 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
-from pyconsul.advice.needs import Derive, Need, acting_token
-from pyconsul.advice.recorder import HitCell, Recorder, allows
+from pyconsul.advice.hits import HitCell
+from pyconsul.advice.needs import INSTANCES, Derive, Named, acting_token
+from pyconsul.advice.recorder import Recorder, RequestUses, allows
+from pyconsul.advice.uses import parse_kind
 from pyconsul.calls.methods import METHODS
-from pyconsul.state.memdb.watch import Read
+from pyconsul.state.memdb.watch import Read, ReadCell
 from pyconsul.state.store import StateStore
 from pyconsul.types.messages import DeregisterRequest, KeyRequest, KVSRequest
 
@@ -29,13 +31,20 @@ def recorded_calls(recorder: Recorder, state: StateStore) -> dict[str, RecordedC
         name: _public if method.permission.is_public else traced
         for name, method in METHODS.items()
     }
-    calls |= {name: _listed(recorder, state, one) for name, one in needs.items()}
+    for name, derive in needs.items():
+        if isinstance(derive, Named):
+            calls[name] = _named(recorder, derive)
+        else:
+            calls[name] = _listed(recorder, state, derive)
     for name in ("PreparedQuery.Execute", "PreparedQuery.ExecuteRemote"):
         calls[name] = _query(recorder, state, needs[name])
     calls["Catalog.Deregister"] = _deregister(recorder, state)
     calls["KVS.Get"] = _key_read(recorder)
     calls["KVS.Apply"] = _key_write(recorder)
-    calls["Health.ServiceNodes"] = _service_read(recorder, calls["Health.ServiceNodes"])
+    for name in ("Catalog.ServiceNodes", "Health.ServiceNodes"):
+        calls[name] = _service_read(recorder, calls[name])
+    for name in ("ConfigEntry.Get", "Intention.Check"):
+        calls[name] = _traced(recorder, needs[name])
     calls["Session.Renew"] = _renewal(recorder, state)
     return calls
 
@@ -44,22 +53,28 @@ def _public(handler: Handler, server: Any, args: Any, authz: Authorizer, _: str)
     return handler(server, args, authz)
 
 
-def _traced(recorder: Recorder) -> RecordedCall:
-    """Record the permissions that the handler checks."""
+def _traced(recorder: Recorder, derive: Derive | None = None) -> RecordedCall:
+    """Record the permissions that the handler checks.
+
+    A read needs ``derive``, which returns the same permissions for its cache hits.
+    """
+    allowed = recorder.pending.allowed
+    observer = recorder.request_observer(derive) if derive else None
 
     def call(
         handler: Handler, server: Any, args: Any, authz: Authorizer, token: str
     ) -> Any:
-        needs: set[Need] = set()
-        outer, authz.trace = authz.trace, needs
+        outer = authz.trace
+        try:
+            authz.trace = allowed[authz][token]
+        except KeyError:
+            authz.trace = recorder.start_trace(token, authz)
         try:
             result = handler(server, args, authz)
         finally:
             authz.trace = outer
-            recorder.defer(token, needs, authz)
-        if needs and type(result) is Read and result.cells:
-            cell: Any = HitCell(recorder, token, authz, needs)
-            result.cells += (cell,)
+        if observer is not None and result.cells:
+            result.cells += (HitCell(observer, args),)
         return result
 
     return call
@@ -78,16 +93,60 @@ def _listed(recorder: Recorder, state: StateStore, derive: Derive) -> RecordedCa
         finally:
             recorder.defer(token, needs, authz)
         if type(result) is Read and result.cells and needs:
-            cell: Any = HitCell(recorder, token, authz, needs)
+            cell: Any = HitCell(recorder.observer, (token, needs, authz))
             result.cells += (cell,)
         return result
 
     return call
 
 
+def _named(recorder: Recorder, derive: Named) -> RecordedCall:
+    """Record a request like ``_listed``, but by buffering only one name."""
+    allowed, observer = recorder.pending.allowed, recorder.request_observer(derive)
+    kinds, field = derive.kinds, derive.field
+    first = parse_kind(kinds.split()[0])
+    may_be_filtered = first.filters and not first.prefix
+
+    def call(
+        handler: Handler, server: Any, args: Any, authz: Authorizer, token: str
+    ) -> Any:
+        try:
+            result = handler(server, args, authz)
+        except Exception:
+            recorder.defer(token, derive(args, None), authz)
+            raise
+        if may_be_filtered and (authz.last_denied is not None or not result.value):
+            return _defer_filtered(recorder, (token, derive(args, None), authz), result)
+        name = getattr(args, field) if field else ""
+        try:
+            allowed[authz][token][kinds].append(name)
+        except KeyError:
+            recorder.start_trace(token, authz).setdefault(kinds, []).append(name)
+        if type(result) is Read and result.cells:
+            cell: Any = result.cells[0]
+            if type(cell) is ReadCell:
+                cell.observer, cell.request = observer, args
+            else:
+                cell = HitCell(observer, args)
+                result.cells += (cell,)
+        return result
+
+    return call
+
+
+def _defer_filtered(recorder: Recorder, uses: RequestUses, result: Read) -> Read:
+    """Record a read whose result does not prove that the token has its permissions."""
+    recorder.defer(*uses)
+    if result.cells:
+        cell: Any = HitCell(recorder.observer, uses)
+        result.cells += (cell,)
+    return result
+
+
 def _key_read(recorder: Recorder) -> RecordedCall:
     """Record the read of one key like ``_listed``, but without creating any objects."""
     allowed = recorder.pending.allowed
+    observer = recorder.request_observer(recorder.needs["KVS.Get"])
 
     def call(
         handler: Handler, server: Any, args: KeyRequest, authz: Authorizer, token: str
@@ -97,12 +156,17 @@ def _key_read(recorder: Recorder) -> RecordedCall:
         except Exception:
             recorder.defer(token, (("key:read", args.key),), authz)
             raise
+        # Buffering the request's own string would keep its memory from being reused,
+        # which costs 1 % in CPU cache misses.
+        row = result.value
         try:
-            allowed[authz][token]["key:read"].append(args.key)
+            allowed[authz][token]["key:read"].append(
+                args.key if row is None else row.record.key
+            )
         except KeyError:
             recorder.defer(token, (("key:read", args.key),), authz)
         cell = result.cells[0]
-        cell.observer, cell.request = recorder, args
+        cell.observer, cell.request = observer, args
         return result
 
     return call
@@ -134,34 +198,34 @@ def _service_read(recorder: Recorder, listed: RecordedCall) -> RecordedCall:
 
     Other queries are passed to ``listed``.
     """
-    allowed, derive = recorder.pending.allowed, recorder.needs["Health.ServiceNodes"]
+    allowed, kinds = recorder.pending.allowed, INSTANCES.kinds
+    observer = recorder.request_observer(INSTANCES)
 
     def call(
         handler: Handler, server: Any, args: Any, authz: Authorizer, token: str
     ) -> Any:
-        if args.connect or args.ingress or args.peer_name or not args.service_name:
+        name = args.service_name
+        if (
+            not name
+            or args.connect
+            or args.ingress
+            or args.peer_name
+            or args.service_address
+        ):
             return listed(handler, server, args, authz, token)
         try:
             result = handler(server, args, authz)
         except Exception:
-            recorder.defer(token, derive(args, None), authz)
+            recorder.defer(token, INSTANCES(args, None), authz)
             raise
-        # Without a readable instance, the token might lack the permission.
         if authz.last_denied is not None or not result.value:
-            cell = HitCell(recorder, token, authz, derive(args, None))
-            result.cells += (cell,)
-            recorder.defer(token, cell.needs, authz)
-            return result
+            return _defer_filtered(recorder, (token, ((kinds, name),), authz), result)
         try:
-            kinds = allowed[authz][token]
-            services, nodes = kinds["service:read?"], kinds["node_prefix:read?"]
+            allowed[authz][token][kinds].append(name)
         except KeyError:
-            recorder.defer(token, derive(args, None), authz)
-        else:
-            services.append(args.service_name)
-            nodes.append("")
-        first = result.cells[0]
-        first.observer, first.request = recorder, args
+            recorder.defer(token, ((kinds, name),), authz)
+        cell = result.cells[0]
+        cell.observer, cell.request = observer, args
         return result
 
     return call

@@ -9,20 +9,28 @@ from endpoints_fakes import Cluster, run
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import parse
 from pyconsul.advice import pending
+from pyconsul.advice.needs import NEEDS
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.rpc import recorded_calls
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import DAY_S, Fold, Subject, Use
 from pyconsul.agent.advice.by_node import NODE_CALLS_MAX, AnonymousCalls
 from pyconsul.calls.cache import Cache, CacheEntry
+from pyconsul.calls.methods import METHODS
 from pyconsul.config.model import AgentConfig
-from pyconsul.endpoints import health, kvs, session
+from pyconsul.endpoints import kvs, session
+from pyconsul.endpoints.server import READS
+from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.types.config_entries import ConfigEntryQuery, ConfigEntryRequest
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import (
+    DCSpecificRequest,
     DeregisterRequest,
+    KeyListRequest,
     KeyRequest,
     KVSRequest,
+    NodeSpecificRequest,
     RegisterRequest,
     ServiceSpecificRequest,
     SessionRequest,
@@ -31,13 +39,14 @@ from pyconsul.types.messages import (
 from pyconsul.types.records import DirEntry, NodeService, Session
 
 
-def new_recorder(clock=lambda: 20_000 * DAY_S, deleted=()):
+def new_recorder(clock=lambda: 20_000 * DAY_S, deleted=(), state=None):
     store = UseStore(100_000)
     return Recorder(
         store,
         lambda token: (
             None if token in deleted else store.subject(token, Subject(token))
         ),
+        state,
         clock=clock,
     )
 
@@ -148,6 +157,7 @@ def test_kv_requests_are_counted_whether_they_are_allowed_denied_or_cached():
         for _ in range(2):
             for op in ("delete-tree", "set"):
                 await call("KVS.Apply", KVSRequest(op=op, dir_ent=DirEntry(key="a")))
+            call("KVS.Get", KeyRequest(key="a"))
             read = call("KVS.Get", KeyRequest(key="aé", token="t"))
             with pytest.raises(PermissionDeniedError):
                 call("KVS.Get", KeyRequest(key="b"))
@@ -160,6 +170,7 @@ def test_kv_requests_are_counted_whether_they_are_allowed_denied_or_cached():
         assert counts(recorder) == {
             ("key_prefix:write", "a"): 2,
             ("key:write", "a"): 2,
+            ("key:read", "a"): 2,
             ("key:read", "aé"): 12,
             ("!key:read", "b"): 2,
             ("!key:write", "b"): 2,
@@ -201,18 +212,19 @@ def test_only_anonymous_local_calls_are_recorded_by_node_up_to_a_limit():
     assert recorder.store.subjects[""].incomplete
 
 
+@pytest.mark.parametrize("method", ["Health.ServiceNodes", "Catalog.ServiceNodes"])
 @pytest.mark.parametrize("may_read", [True, False])
-def test_health_queries_and_their_cache_hits_are_counted(may_read):
+def test_service_queries_and_their_cache_hits_are_counted(method, may_read):
     async def main():
         cluster, recorder = Cluster(), new_recorder()
         service = NodeService(id="Web", service="Web")
         request = RegisterRequest(node="n", address="127.0.0.1", service=service)
         await cluster.ask("Catalog.Register", request)
-        call = recorded_calls(recorder, cluster.state)["Health.ServiceNodes"]
+        call = recorded_calls(recorder, cluster.state)[method]
         authz = ALLOW_ALL if may_read else authorizer("")
         args = ServiceSpecificRequest(service_name="Web", token="t")
         for _ in range(2):
-            read = call(health.service_nodes, cluster.server, args, authz, "t")
+            read = call(READS[method], cluster.server, args, authz, "t")
         cache, entry = Cache(), CacheEntry("request")
         cache.add(entry, read.cells)
         entry.hits = 10
@@ -221,6 +233,90 @@ def test_health_queries_and_their_cache_hits_are_counted(may_read):
         assert counts(recorder) == {(kind, "Web"): 12, ("node_prefix:read?", ""): 12}
 
     run(main)
+
+
+WEB = decode_entry(b'{"Kind": "service-defaults", "Name": "web"}')
+ALL_SERVICES = ("service_prefix:read?", "")
+
+
+@pytest.mark.parametrize(
+    ("method", "args", "needs"),
+    [
+        ("KVS.List", KeyRequest(key="a/"), [("key_prefix:read?", "a/")]),
+        ("KVS.ListKeys", KeyListRequest(prefix="é"), [("key_prefix:read?", "é")]),
+        ("Catalog.ListServices", DCSpecificRequest(), [ALL_SERVICES]),
+        (
+            "Catalog.NodeServices",
+            NodeSpecificRequest(node="n1"),
+            [("node:read?", "n1"), ALL_SERVICES],
+        ),
+        (
+            "Health.NodeChecks",
+            NodeSpecificRequest(node="unknown"),
+            [("node:read?", "unknown"), ALL_SERVICES],
+        ),
+        (
+            "Catalog.ServiceNodes",
+            ServiceSpecificRequest(service_name="web", service_address="127.0.0.1"),
+            [("service:read?", "web"), ("node_prefix:read?", "")],
+        ),
+        (
+            "ConfigEntry.Get",
+            ConfigEntryQuery(kind="service-defaults", name="WEB"),
+            [("service:read", "WEB"), ("service:read", "web")],
+        ),
+        (
+            "ConfigEntry.Get",
+            ConfigEntryQuery(kind="service-intentions", name="*"),
+            [("intention_prefix:read?", "")],
+        ),
+    ],
+)
+def test_a_cache_hit_is_recorded_like_the_read_that_it_repeats(method, args, needs):
+    async def main():
+        cluster = Cluster()
+        await cluster.node()
+        await cluster.ask(
+            "ConfigEntry.Apply", ConfigEntryRequest(op="upsert", entry=WEB)
+        )
+        recorder = new_recorder(state=cluster.state)
+        call = recorded_calls(recorder, cluster.state)[method]
+        for _ in range(2):
+            read = call(READS[method], cluster.server, args, ALLOW_ALL, "")
+        assert counts(recorder, "") == dict.fromkeys(needs, 2)
+        cache, entry = Cache(), CacheEntry("request")
+        cache.add(entry, read.cells)
+        entry.hits = 10
+        run_to_end(recorder.flush())
+        assert counts(recorder, "") == dict.fromkeys(needs, 12)
+        entry.hits += 1
+        cache.drop(entry)
+        assert counts(recorder, "") == dict.fromkeys(needs, 13)
+
+    run(main)
+
+
+def test_every_read_that_needs_a_permission_is_listed_for_its_cache_hits():
+    unlisted = [METHODS[name].permission for name in READS if name not in NEEDS]
+    assert not [
+        one for one in unlisted if one.required or one.conditional or one.filters
+    ]
+
+
+def test_a_traced_denial_is_not_counted_under_an_allowed_prefix():
+    recorder = new_recorder()
+    subject = recorder.store.subject("t", Subject("t"))
+    recorder.store.add(subject, "key:read", "a", Fold(1, recorder.today))
+    authz = authorizer(
+        'key_prefix "a" { policy = "read" } key "ab" { policy = "deny" }'
+    )
+    authz.trace = recorder.pending.trace("t", authz)
+    assert [authz.key_read("aa"), authz.key_read("ab"), authz.acl_read()] == [1, 0, 0]
+    assert counts(recorder) == {
+        ("key:read", "a"): 2,
+        ("!key:read", "ab"): 1,
+        ("!acl:read", ""): 1,
+    }
 
 
 def test_session_renewals_are_counted_unless_the_session_is_unknown():

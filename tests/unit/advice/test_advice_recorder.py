@@ -52,7 +52,7 @@ def test_a_response_that_stays_cached_marks_each_day_on_which_it_is_served():
     entry.hits += 1
     cache.drop(entry)
     assert one.table().names["a"] == Use(6, START + 3, 0b1011)
-    assert one.recorder.counted_hits == {}
+    assert one.recorder.hits.counted == {}
 
 
 def test_an_open_subscription_is_one_use_per_day():

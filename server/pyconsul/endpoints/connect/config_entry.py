@@ -11,7 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.record_writes import Claims, RecordWrites
+from pyconsul.acl.record_writes import READ_BY_SERVICE, Claims, RecordWrites
 from pyconsul.endpoints.connect.config_entry_changes import check_newer_fields
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
 from pyconsul.endpoints.connect.config_entry_validation import check
@@ -49,16 +49,6 @@ from pyconsul.types.messages import Reply, Row, ServiceSpecificRequest
 
 _log = logging.getLogger("server.intentions")
 
-_READ_BY_SERVICE = frozenset(
-    (
-        "ingress-gateway",
-        "service-defaults",
-        "service-resolver",
-        "service-router",
-        "service-splitter",
-        "terminating-gateway",
-    )
-)
 _INTENTIONS = "service-intentions"
 
 
@@ -74,7 +64,8 @@ def get(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
         raise PermissionDeniedError
     read = server.state.config_entry(args.kind, args.name)
     # The stored name can differ in case from the requested name.
-    if read.value and not _may_read(authz, args.kind, read.value.record.name):
+    stored = read.value.record.name if read.value else args.name
+    if stored != args.name and not _may_read(authz, args.kind, stored):
         raise PermissionDeniedError
     return read
 
@@ -136,7 +127,7 @@ def _check_kind(kind: str) -> None:
 def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
     if kind == _INTENTIONS:
         return authz.intention_read(name)
-    return kind not in _READ_BY_SERVICE or authz.service_read(name)
+    return kind not in READ_BY_SERVICE or authz.service_read(name)
 
 
 # -- writes

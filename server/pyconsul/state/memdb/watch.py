@@ -209,7 +209,7 @@ class Cell:
 class CellObserver(Protocol):
     """An object that is told when the subscribers of a ``ReadCell`` change."""
 
-    def on_subscribe(self, cell: ReadCell, waiter: Waiter) -> None:
+    def on_subscribe(self, waiter: Waiter) -> None:
         """Handle a new subscription."""
         ...
 
@@ -219,7 +219,7 @@ class CellObserver(Protocol):
 
 
 class ReadCell(Cell):
-    """A change notification that belongs to one read of a KV key or a service.
+    """A change notification that belongs to one read of a key, prefix or service.
 
     Least-privilege advice sets ``observer`` and ``request``, to find the caches that
     store the result. That is cheaper than adding another cell to the read.
@@ -237,7 +237,7 @@ class ReadCell(Cell):
         """Subscribe ``waiter`` to the next change of the watched state."""
         self.space.add(self.name, waiter)
         if self.observer is not None:
-            self.observer.on_subscribe(self, waiter)
+            self.observer.on_subscribe(waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
         """Stop notifying ``waiter`` of changes to the watched state."""

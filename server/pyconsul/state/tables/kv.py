@@ -10,7 +10,7 @@ from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import from_byte_key, from_byte_keys, to_byte_key
 from pyconsul.state.memdb.ordered import Chunk, OrderedTable, finish_truncated_list
-from pyconsul.state.memdb.watch import Cell, Read, ReadCell
+from pyconsul.state.memdb.watch import Read, ReadCell
 from pyconsul.state.rules.versions import Rules
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import Row
@@ -198,7 +198,7 @@ class KVTable:
         ``prefix`` must already have one character per UTF-8 byte, as ``to_byte_key``
         returns it.
         """
-        cells = (Cell(self._journal.watch.prefixes, prefix),)
+        cells = (ReadCell(self._journal.watch.prefixes, prefix),)
         if not prefix:
             return Read(value, self._table_index(), cells)
         index, deleted_at = self.rows.max_index(prefix), self.newest_tombstone(prefix)

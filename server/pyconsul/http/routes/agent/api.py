@@ -324,16 +324,18 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
 
     def run_handler(request: Request, token: str, authz: Authorizer) -> HandlerResult:
         authz.last_denied, authz.read_denied = None, False
+        outer = authz.trace
+        if (recorder := request.app.recorder) is not None:
+            authz.trace = recorder.pending.trace(token, authz)
         try:
-            if (recorder := request.app.recorder) is None:
-                result = handler(request, authz)
-            else:
-                result = recorder.trace(token, authz, handler, request)
+            result = handler(request, authz)
         except PermissionDeniedError as error:
             denial_log.log_denial(authz, f"{request.method} {request.path}")
             resolver, requested = request.app.resolver, (request.argument,)
             describe_denial(error, authz, resolver, token, requested)
             raise
+        finally:
+            authz.trace = outer
         if authz.read_denied and not is_anonymous(token):
             return then(result, _mark_filtered)
         return result

@@ -39,7 +39,7 @@ from pyconsul.types.errors import ConsulError, NoLeaderError
 from pyconsul.types.messages import Cell, ServiceSpecificRequest
 
 if TYPE_CHECKING:
-    from pyconsul.advice.recorder import HitCell
+    from pyconsul.advice.hits import HitCell
 
 _log = logging.getLogger(__name__)
 
@@ -322,8 +322,8 @@ class _Subscription:
         self._position = self._snapshot = None
         self._owner.count -= 1
         self._watch_token(())
-        if self._use is not None:
-            self._use.recorder.streams.discard(self._use)
+        if self._use is not None and (advice := self._owner.server.advice) is not None:
+            advice.recorder.streams.discard(self._use)
         if self._feed is not None and self._followers is not None:
             self._followers.pop(self, None)
             self._feed.remove(self)
