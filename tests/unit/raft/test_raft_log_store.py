@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shutil
@@ -556,3 +557,20 @@ def test_the_writer_logs_its_priority(
         store.close()
     assert logged in caplog.text
     assert len(requests) == realtime
+
+
+def test_every_log_write_is_synchronous(tmp_path: Path, monkeypatch):
+    flags, pwrite = [], os.pwrite
+
+    def recorded(fd, data, at):
+        flags.append(fcntl.fcntl(fd, fcntl.F_GETFL))
+        return pwrite(fd, data, at)
+
+    monkeypatch.setattr(os, "pwrite", recorded)
+    for first in (1, 101):  # The second run appends to a recovered segment.
+        store, _ = opened(tmp_path)
+        write(store, *([command(index)] for index in range(first, first + 100)))
+        store.close()
+    assert len(list((tmp_path / "log").glob("*.seg"))) > 2
+    assert len(flags) >= 200
+    assert all(flag & os.O_DSYNC for flag in flags)

@@ -1,8 +1,11 @@
 """Reading and writing of the Raft log's segment files, ``log/*.seg``.
 
 Segments are preallocated with zeros, so torn writes are detectable and a sync writes no
-file metadata. One thread writes while other threads read. A single lock guards the
-segment list. It is held during list updates and reads, but never during a sync.
+file metadata. They are opened with ``O_DSYNC``, so a batch needs one system call, after
+which the writer waits for the GIL only once.
+
+One thread writes while other threads read. A single lock guards the segment list. It is
+held during list updates and reads, but never during a sync.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ _log = logging.getLogger(__name__)
 
 SEGMENT_BYTES = 8 << 20
 _ZEROS = bytes(1 << 20)
+_OPEN_FLAGS = os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC
 _SEGMENT_NAME = "{:020d}.seg"
 
 
@@ -198,7 +202,6 @@ class LogSegments:
         start = segment.end
         try:
             write_all(segment.fd, data, start)
-            os.fdatasync(segment.fd)
         except OSError:
             # The retry can be a larger batch that goes to a new segment.
             self._has_partial_write = True
@@ -266,7 +269,7 @@ class LogSegments:
         if scan is None:
             path.unlink()  # The snapshot covers the whole segment.
             return
-        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        fd = os.open(path, _OPEN_FLAGS)
         segment = _Segment(path, fd, scan.first, len(data))
         segment.offsets, segment.end = scan.offsets, scan.end
         dirty = len(data.rstrip(b"\0")) > scan.end
@@ -281,6 +284,8 @@ class LogSegments:
                 )
             self._zero_tail(segment)
         self._segments.append(segment)
+        if not later:
+            os.fsync(fd)  # A killed process can leave records in the page cache.
         if len(self._segments) == 1:
             recovered.first_index = scan.first
         for index, term, kind in scan.entries:
@@ -415,7 +420,7 @@ class LogSegments:
 
     def _allocate(self, size: int) -> _Segment:
         path = self._log_dir / "next.tmp"
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        fd = os.open(path, _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             at = 0
             while at < size:
