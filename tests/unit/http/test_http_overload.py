@@ -13,8 +13,10 @@ from pyconsul.http.routes.all import build_routes
 from pyconsul.http.wire import connection
 from pyconsul.http.wire.server import HttpServer
 from pyconsul.lib import timeslice
+from pyconsul.lib.futures import succeed
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.serf.member import Member
+from pyconsul.types.messages import Reply
 
 
 def new_server(caller):
@@ -69,5 +71,61 @@ def test_a_long_member_list_is_filtered_and_encoded_in_slices(monkeypatch):
             await asyncio.sleep(0)
         listed = json.loads(response.result().body)
         assert [one["Name"] for one in listed] == [one.name for one in pool[1::2]]
+
+    asyncio.run(main())
+
+
+def half_closed_write(reply_after_s):
+    """Return what a client reads that stops sending after a write, and the call."""
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        applied = loop.create_future()
+        server = new_server(SimpleNamespace(call=lambda *_: applied))
+        address = await server.start("127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection(*address)
+        writer.write(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
+        writer.write_eof()
+        loop.call_later(reply_after_s, succeed, applied, Reply(True))
+        try:
+            return await asyncio.wait_for(reader.read(), 20), applied
+        finally:
+            writer.close()
+            await server.stop()
+
+    return asyncio.run(main())
+
+
+def test_a_client_that_has_stopped_sending_gets_its_response(monkeypatch):
+    monkeypatch.setattr(connection, "HALF_CLOSED_SECONDS", 60)
+    response, _ = half_closed_write(0.05)
+    assert response.startswith(b"HTTP/1.1 200 ")
+    assert response.endswith(b"Connection: close\r\n\r\ntrue")
+
+
+def test_a_slow_request_ends_if_its_client_has_stopped_sending(monkeypatch):
+    monkeypatch.setattr(connection, "HALF_CLOSED_SECONDS", 0.01)
+    response, applied = half_closed_write(60)
+    assert response == b""
+    assert applied.cancelled()
+
+
+def test_requests_that_arrive_together_run_after_all_of_them_were_read():
+    async def main():
+        caller, sent = FakeCaller(), []
+        server = new_server(caller)
+        server.loop = asyncio.get_running_loop()
+        transport = SimpleNamespace(
+            get_extra_info=lambda _: None, is_closing=lambda: False, write=sent.append
+        )
+        for key in (b"a", b"b"):
+            client = connection.Connection(server)
+            client.connection_made(transport)
+            client.data_received(b"GET /v1/kv/%b HTTP/1.1\r\n" % key)
+            client.data_received(b"Host: x\r\n\r\n")
+        assert not caller.calls
+        await asyncio.sleep(0)
+        assert [args.key for _, args in caller.calls] == ["a", "b"]
+        assert [response[9:12] for response in sent] == [b"404", b"404"]
 
     asyncio.run(main())

@@ -39,6 +39,9 @@ sent.
 LINGER_SECONDS = 5.0
 """Seconds that a client has to read an error response before the socket is closed."""
 
+HALF_CLOSED_SECONDS = 1.0
+"""Seconds that a request may still run after its client has stopped sending."""
+
 _PARSE_BYTES = 1 << 14
 _COUNT_AFTER_S = 1.0  # The delay before a small unfinished request gets its deadline.
 _MAX_JOINED_BODY = 4096
@@ -61,6 +64,7 @@ class Connection(Exchange, asyncio.Protocol):
         "_final",
         "_flights",
         "_half_closed",
+        "_is_batched",
         "_is_http10",
         "_keep_alive",
         "_parser",
@@ -85,7 +89,8 @@ class Connection(Exchange, asyncio.Protocol):
         self._backlog: list[QueuedRequest] = []
         self._keep_alive, self._is_http10 = True, False  # of the current request
         self._requests = request_queue(server.loop)
-        self._unparsed = b""  # input that waits in ``_requests``
+        self._unparsed = b""  # input that waits for its batch or in ``_requests``
+        self._is_batched = False
         self._delayed = False  # the first queued request waits in ``_requests``
         self._half_closed = False
         self._paused = False
@@ -126,18 +131,23 @@ class Connection(Exchange, asyncio.Protocol):
     def eof_received(self) -> bool:
         """Handle the end of the client's data; return whether to stay connected.
 
-        The connection stays open only if a request is still queued because the agent is
-        overloaded, so that the client can receive the response.
+        A client such as ``nc -N`` still reads. The connection stays open while a
+        request is queued, and briefly while one runs, unless that is a blocking query.
         """
+        self._run_batched()
         self._half_closed = True
-        self._final |= self._delayed
-        return self._delayed
+        is_running = self.pending is not None and not self.is_blocking
+        if is_running:
+            self.server.loop.call_later(HALF_CLOSED_SECONDS, self._close_unless_delayed)
+        self._final |= self._delayed or is_running
+        return self._delayed or is_running
 
     def data_received(self, data: bytes) -> None:
         """Handle bytes received from the client.
 
-        A complete request is served from the response cache, or coalesced with an
-        identical request, where possible. Otherwise the bytes are parsed.
+        A cached response is sent at once. Other requests wait until the event loop has
+        read all sockets, because a batch of requests runs faster than requests that
+        alternate with system calls. They are then coalesced or parsed.
         """
         if self._close_after or self._final:
             return
@@ -172,6 +182,10 @@ class Connection(Exchange, asyncio.Protocol):
                     if began:
                         cached.seconds = time.perf_counter() - began
                     return
+            if not self._is_batched:
+                self._unparsed, self._is_batched = data, True
+                self.server.loop.call_soon(self._run_batched)
+                return
             self._is_http10, self.began = False, time.perf_counter()
             flight = self._flights.get(data)
             if flight is not None and flight.enroll(self):
@@ -204,6 +218,13 @@ class Connection(Exchange, asyncio.Protocol):
         self.transport.abort()
 
     # --- input
+
+    def _run_batched(self) -> None:
+        """Handle the input that ``data_received`` has postponed, if there is any."""
+        if self._is_batched:
+            data, self._unparsed = self._unparsed, b""
+            self.data_received(data)
+            self._is_batched = False
 
     def _feed_unparsed(self, is_admitted: bool = False) -> None:
         """Parse the buffered input from the client in small pieces.
@@ -489,7 +510,7 @@ class Connection(Exchange, asyncio.Protocol):
             self.transport.write(b"%b\r\n%b" % (head, body))
         else:
             self._write(head + b"\r\n", body)
-        if self._final and not keep_alive:
+        if self._final and not (keep_alive or self._half_closed):
             self._linger_and_close()
         elif not keep_alive:
             self.transport.close()

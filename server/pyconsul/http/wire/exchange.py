@@ -19,7 +19,6 @@ from pyconsul.http.wire.coalescing import CoalescedRead
 from pyconsul.http.wire.context import ServerContext
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload_after
-from pyconsul.lib.futures import when_done
 
 if TYPE_CHECKING:
     from pyconsul.http.audit.log import AuditedRequest
@@ -36,6 +35,7 @@ class Exchange:
         "audited",
         "began",
         "flight",
+        "is_blocking",
         "left_s",
         "peer",
         "pending",
@@ -57,6 +57,8 @@ class Exchange:
         self.left_s = 0.0
         """The seconds that the next dispatched request may block; 0 means ``?wait``."""
         self.pending: asyncio.Future[Response] | None = None
+        self.is_blocking = False
+        """Whether ``pending`` belongs to a blocking query."""
         self.flight: CoalescedRead | CoalescedBlockingRead | None = None
         """The coalesced read through which identical requests share this response."""
         self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
@@ -110,8 +112,9 @@ class Exchange:
         elif result.done():
             self.respond(request, _outcome(result), None)
         else:
-            self.pending = result
-            when_done(result, partial(self._on_done, request))
+            self.pending, self.is_blocking = result, "index" in request.query
+            # An eager callback would wake the client between the replies of a batch.
+            result.add_done_callback(partial(self._on_done, request))
             if key is not None:
                 self.flight = server.begin_coalescing(key, request)
 
