@@ -12,8 +12,10 @@ which might belong to a different service. See ``docs/design/calls.md``.
 from __future__ import annotations
 
 from collections.abc import Collection
-from enum import Enum, auto
-from typing import Final, NamedTuple, Protocol
+from enum import IntEnum, auto
+from typing import Final, Protocol
+
+import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.envoy_overrides import Overrides, envoy_overrides
@@ -33,7 +35,7 @@ _NODE_CHECK_IDS: Final = frozenset(("serfhealth", "_node_maintenance"))
 _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 
 
-class RecordKind(Enum):
+class RecordKind(IntEnum):  # A plain enum is slow to hash.
     """The types of record, such as node and service, whose writes need an ACL check.
 
     The type determines which name is compared with the token's ACL rules. For example,
@@ -65,7 +67,7 @@ class RecordKind(Enum):
     """An assigned virtual IP, which ACL rules match by the name of its service."""
 
 
-class RecordKey(NamedTuple):
+class RecordKey(msgspec.Struct, frozen=True, gc=False):
     """Identifies a stored record by its type and its name or ID.
 
     ``parent`` is the node name for a service or check, and the kind for a config entry.

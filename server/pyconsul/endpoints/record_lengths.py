@@ -25,7 +25,7 @@ _SHORT_KEY_CHARS = KEY_BYTES // 4  # A character has at most four bytes in UTF-8
 def check_kv_write(state: StateStore, verb: str, key: str) -> None:
     """Raise ``BadRequestError`` if a write would create a key that is too long."""
     if (
-        is_too_long(key, KEY_BYTES)
+        len(key) > _SHORT_KEY_CHARS
         and verb in _CREATING_VERBS
         and state.kv_get(key).value is None
     ):

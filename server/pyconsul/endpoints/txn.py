@@ -59,18 +59,20 @@ def apply(
     errors = _precheck(server, ops, args.token, authz, writes)
     if errors:
         return Reply(TxnResponse(errors=errors))
-    trees = [op.kv for op in ops if op.kv and op.kv.verb == "delete-tree"]
-    for tree in trees:
-        if (earlier := hidden_write_under(server, tree.dir_ent.key)) is not None:
-            return then_shielded(earlier, lambda _: apply(server, args, authz))
-    preserved = [
-        entry
-        for tree in trees
-        for entry in preserve_hidden_keys(server, tree.dir_ent.key)
-    ]
-    ops = [
-        op if op.service is None else _with_virtual_ip(server, op.service) for op in ops
-    ]
+    verbs = {op.kv.verb if op.kv else "" for op in ops}
+    preserved: list[TxnOp] = []
+    for op in ops if "delete-tree" in verbs else ():
+        if op.kv and op.kv.verb == "delete-tree":
+            if (earlier := hidden_write_under(server, op.kv.dir_ent.key)) is not None:
+                return then_shielded(earlier, lambda _: apply(server, args, authz))
+            preserved += preserve_hidden_keys(server, op.kv.dir_ent.key)
+    # Write access to a key includes read access, so most results need no check.
+    only_writes_keys = verbs <= KV_WRITES
+    if not only_writes_keys:
+        ops = [
+            op if op.service is None else _with_virtual_ip(server, op.service)
+            for op in ops
+        ]
     command = commands.encode_txn(replace(args, ops=ops + preserved, token=""))
 
     def applied(result: Any) -> Reply:
@@ -78,10 +80,7 @@ def apply(
             raise ConsulError(f"unexpected transaction result: {result!r}")
         if preserved and not result.errors:
             result = replace(result, results=result.results[: -len(preserved)])
-        # Write access to a key includes read access, so most results need no check.
-        if all(op.kv is not None and op.kv.verb in KV_WRITES for op in ops):
-            return Reply(result)
-        return Reply(_readable(result, authz))
+        return Reply(result if only_writes_keys else _readable(result, authz))
 
     proposal = server.pending.track(server.log.propose(command), writes.claims)
     return then_shielded(proposal, applied)

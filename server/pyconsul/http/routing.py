@@ -85,7 +85,7 @@ class StreamSink(Protocol):
         ...
 
 
-class Response:
+class Response(msgspec.Struct, eq=False):
     """An HTTP response: status, body, content type line and other header lines.
 
     - ``headers`` contains encoded header lines, each ending in CRLF.
@@ -99,34 +99,17 @@ class Response:
       it is called once for each client.
     """
 
-    __slots__ = (
-        "body",
-        "cells",
-        "content_type",
-        "gzipped",
-        "headers",
-        "max_contact_ms",
-        "status",
-        "stream",
-    )
+    status: int = 200
+    body: bytes = b""
+    content_type: bytes = NO_TYPE
+    headers: bytes = b""
+    cells: Sequence[Cell] | None = None
+    stream: Callable[[StreamSink], None] | None = None
+    max_contact_ms: int = -1
+    gzipped: bool = False
 
-    def __init__(
-        self,
-        status: int = 200,
-        body: bytes = b"",
-        content_type: bytes = NO_TYPE,
-        headers: bytes = b"",
-        cells: Sequence[Cell] | None = None,
-        stream: Callable[[StreamSink], None] | None = None,
-    ) -> None:
-        self.status = status
-        self.body = body
-        self.content_type = content_type
-        self.headers = headers
-        self.cells = cells
-        self.max_contact_ms = -1
-        self.gzipped = False
-        self.stream = stream
+    def __repr__(self) -> str:
+        return f"<Response {self.status}>"  # The body can contain secrets.
 
 
 HandlerResult: TypeAlias = "Response | asyncio.Future[Response]"

@@ -17,7 +17,6 @@ from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.gomsgpack import (
     MsgpackError,
     Plain,
-    encode,
     from_plain,
     pack,
     reusable_packer,
@@ -116,7 +115,7 @@ A server that does not know the command's type skips the command.
 """
 
 
-_pack_kvs = reusable_packer()
+_pack = reusable_packer()
 _WEIGHT_MAX = 65535
 _CONSUL_SERVICE = b"\xa8PeerName\xa0\xa4Port"
 """A part of each local service that only Consul 1.13 and later encode."""
@@ -124,7 +123,7 @@ _CONSUL_SERVICE = b"\xa8PeerName\xa0\xa4Port"
 
 def encode_register(request: RegisterRequest) -> bytes:
     """Encode a catalog registration as a Raft command."""
-    return _command(REGISTER, encode(request))
+    return _record_command(REGISTER, request)
 
 
 def needs_default_weights(service: NodeService, body: memoryview) -> bool:
@@ -154,12 +153,12 @@ def allows_any_node_case(request: RegisterRequest, body: memoryview) -> bool:
 
 def encode_deregister(request: DeregisterRequest) -> bytes:
     """Encode a catalog deregistration as a Raft command."""
-    return _command(DEREGISTER, encode(request))
+    return _record_command(DEREGISTER, request)
 
 
 def encode_kvs(request: KVSRequest) -> bytes:
     """Encode a KV write as a Raft command."""
-    return b"\x02" + _pack_kvs(to_plain(request))
+    return _record_command(KVS, request)
 
 
 def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
@@ -183,37 +182,36 @@ def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
 
 def encode_kv_history(command: HistoryCommand) -> bytes:
     """Return the command that changes KV history itself."""
-    return _command(KV_HISTORY | IGNORE_UNKNOWN, encode(command))
+    return _record_command(KV_HISTORY | IGNORE_UNKNOWN, command)
 
 
 def encode_session(request: SessionRequest) -> bytes:
     """Return the command that creates or destroys a session."""
-    return _command(SESSION, encode(request))
+    return _record_command(SESSION, request)
 
 
 def encode_tombstone(request: TombstoneRequest) -> bytes:
     """Return the command that reaps KV tombstones."""
-    return _command(TOMBSTONE, encode(request))
+    return _record_command(TOMBSTONE, request)
 
 
 def encode_prepared_query(request: PreparedQueryRequest) -> bytes:
     """Return the command that writes or deletes a prepared query."""
-    return _command(PREPARED_QUERY, encode(request))
+    return _record_command(PREPARED_QUERY, request)
 
 
 def encode_txn(request: TxnRequest) -> bytes:
     """Encode a transaction as a Raft command."""
-    ops = [op if op.kv is None else TxnOp(kv=op.kv) for op in request.ops]
-    return _command(TXN, encode(msgspec.structs.replace(request, ops=ops)))
+    return _record_command(TXN, request)
 
 
 def decode_txn(body: bytes | memoryview) -> list[TxnOp]:
     """Decode a transaction's body (without the type byte) into its operations.
 
-    An operation that has a KV part consists of only that part. Raises ``MsgpackError``.
+    If an operation has a KV part, only that part counts. Raises ``MsgpackError``.
     """
     if (request := try_decode(body, TxnRequest)) is not None:
-        return [op if op.kv is None else TxnOp(kv=op.kv) for op in request.ops]
+        return request.ops
     plain = unpack(body)
     if isinstance(plain, dict):
         ops = cast(Plain, plain).get("Ops")
@@ -235,7 +233,7 @@ def _operation_from(plain: Any) -> TxnOp:
 
 def encode_autopilot(request: AutopilotSetConfigRequest) -> bytes:
     """Return the command that writes autopilot's settings."""
-    return _command(AUTOPILOT, encode(request))
+    return _record_command(AUTOPILOT, request)
 
 
 def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
@@ -280,3 +278,7 @@ def decode_coordinates(plain: Any) -> list[Coordinate]:
 
 def _command(number: int, body: bytes) -> bytes:
     return bytes((number,)) + body
+
+
+def _record_command(number: int, request: msgspec.Struct) -> bytes:
+    return b"%c%b" % (number, _pack(to_plain(request)))

@@ -61,7 +61,8 @@ class ChangeLog:
 
     def add(self, change: Change) -> None:
         """Append a change, and drop the oldest ones if the log is full."""
-        self.discard(change)
+        if change.at in self.entries:
+            self.discard(change)
         self.entries[change.at] = change
         self.size += size_of(change)
         while self._limit.is_below(self.size):

@@ -305,13 +305,20 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
             is_set = value if never_none else f"{value} is not None"
             value = f"{call} if {is_set} else None"
         values[wire] = value
-    items = ", ".join(f"{wire!r}: {values[wire]}" for wire in sorted(values))
-    lines = ["def write(value):", f"plain = {{{items}}}"]
-    lines += [
-        f"if not value.{field.attribute}: del plain[{field.name!r}]"
-        for field in newer_fields(kind)
+
+    def literal(wires: Iterable[str]) -> str:
+        return "{" + ", ".join(f"{w!r}: {values[w]}" for w in sorted(wires)) + "}"
+
+    newer = {field.name: f"value.{field.attribute}" for field in newer_fields(kind)}
+    lines = [
+        "def write(value):",
+        f"if not ({' or '.join(newer.values()) or False}):",
+        f"    return {literal(values.keys() - newer.keys())}",
+        f"plain = {literal(values)}",
+        *(f"if not {value}: del plain[{wire!r}]" for wire, value in newer.items()),
+        "return plain",
     ]
-    source = "\n    ".join([*lines, "return plain"])
+    source = "\n    ".join(lines)
     exec(compile(source, f"<writer of {kind.__name__}>", "exec"), scope)
     return scope["write"]
 

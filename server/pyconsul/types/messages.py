@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, field
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, ClassVar, Protocol
 
 import msgspec
 
@@ -363,8 +362,7 @@ class Cell(Protocol):
         ...
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Reply:
+class Reply(msgspec.Struct, eq=False):
     """The result of an RPC call, with query metadata such as the Raft index.
 
     The ``value`` attribute holds the returned data, whose type depends on the RPC
@@ -373,26 +371,28 @@ class Reply:
     attribute is true, the reply can be cached until such a notification.
     """
 
-    backend = b"blocking-query"
+    backend: ClassVar[bytes] = b"blocking-query"
     """The value of the ``X-Consul-Query-Backend`` header."""
 
     value: Any
     index: int = 0
     cells: Sequence[Cell] = ()
-    _: KW_ONLY
     cacheable: bool = True
     known_leader: bool = True
     last_contact_ms: int = 0
     consistency: str = "leader"
     filtered: bool = False
     """Whether ACLs removed results; always false for an anonymous request."""
-    authorizer: object = field(default=None, init=False)
+    authorizer: object = None
     """The authorizer that this server used for a blocking query.
 
     It is compared by identity to detect a change of the token's permissions.
     """
-    encoded: Any = field(default=None, init=False)
+    encoded: Any = None
     """The encoded response, which identical blocking queries share."""
+
+    def __repr__(self) -> str:
+        return "<Reply>"  # The value can contain secrets.
 
 
 class Caller(Protocol):

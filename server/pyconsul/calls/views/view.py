@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from pyconsul.calls.cache import Version
 from pyconsul.calls.views.selection import (
@@ -68,8 +68,7 @@ class Change(NamedTuple):
 class StreamedReply(Reply):
     """An RPC reply that was built from a client agent's streamed copy of a service."""
 
-    __slots__ = ()
-    backend = b"streaming"
+    backend: ClassVar[bytes] = b"streaming"
 
 
 class _Instances:

@@ -342,7 +342,7 @@ class RpcDispatcher:
             done = self._write_error(name, seq, error)
         else:
             done = self._write_reply(name, seq, method, args, outcome.result())
-        if done:
+        if done and (self._is_counted or self._request_bytes or self._reader.buffered):
             self._continue()
 
     def _continue(self, first: tuple[dict[str, Any], Body] | None = None) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import astuple
 
 from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul.state.memdb.journal import Journal, RecordChange
@@ -641,11 +642,11 @@ class Catalog:
     def _is_unchanged(self, old: msgspec.Struct, new: msgspec.Struct) -> bool:
         """Return whether two records are equal apart from their Raft indexes."""
         is_exact = self.rules.empty_differs_from_nil
-        for name in old.__struct_fields__:
-            if name not in ("create_index", "modify_index"):
-                before, after = getattr(old, name), getattr(new, name)
-                if before != after and (is_exact or before or after):
-                    return False
+        names = old.__struct_fields__
+        for name, before, after in zip(names, astuple(old), astuple(new), strict=True):
+            is_different = before != after and (is_exact or before or after)
+            if is_different and name not in ("create_index", "modify_index"):
+                return False
         return True
 
     # -- indexes ---------------------------------------------------------
