@@ -8,8 +8,9 @@ declaration.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
+
+import msgspec
 
 from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Level
 
@@ -24,8 +25,7 @@ class Access(NamedTuple):
         return f"{self.resource}:{self.level.name.lower()}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Permission:
+class Permission(msgspec.Struct, frozen=True, kw_only=True):
     """The ACL permissions that one RPC method, HTTP route or UI page requires.
 
     Converting the object to a string describes the permissions in Markdown.

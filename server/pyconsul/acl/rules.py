@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, cast
+
+import msgspec
 
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
 from pyconsul.types.errors import ConsulError
@@ -79,8 +80,7 @@ _KINDS: Final = frozenset(
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 
 
-@dataclass(frozen=True, slots=True)
-class Rule:
+class Rule(msgspec.Struct, frozen=True):
     """One ACL rule, which grants an access level to the resources that it matches.
 
     The rule matches ``name`` exactly. If ``prefix`` is true, it matches every name that

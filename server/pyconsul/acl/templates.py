@@ -9,9 +9,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from pyconsul.acl.rules import Rule, parse
 from pyconsul.types.acl import (
@@ -36,8 +38,7 @@ _SYNTHETIC: Final = "synthetic policy generated from templated policy"
 _PLACEHOLDER: Final = "{{.Name}}"
 
 
-@dataclass(frozen=True, slots=True)
-class PolicyTemplate:
+class PolicyTemplate(msgspec.Struct, frozen=True):
     """A built-in policy whose rules can contain the variable ``{{.Name}}``."""
 
     id: str

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.cluster.delegate import AgentDelegate

@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
 
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import (
@@ -22,8 +24,7 @@ log = logging.getLogger("agent")
 RPC = "internal_rpc"
 
 
-@dataclass(frozen=True, slots=True)
-class ReceivedTls:
+class ReceivedTls(msgspec.Struct, frozen=True):
     """The certificates and TLS settings that an agent receives from the servers.
 
     They supplement the TLS files in the agent's configuration.
@@ -84,8 +85,7 @@ def server_names(
     return (f"server.{datacenter}.{config.domain.rstrip('.')}",)
 
 
-@dataclass(frozen=True, slots=True)
-class LoadedTls:
+class LoadedTls(msgspec.Struct, frozen=True):
     """The agent's TLS contexts for HTTPS, gRPC and RPC, which are loaded together."""
 
     config: AgentConfig

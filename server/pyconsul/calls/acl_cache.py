@@ -17,10 +17,10 @@ import math
 import time
 from asyncio import Future, Task
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
@@ -87,8 +87,7 @@ forever.
 P = TypeVar("P", ACLPolicy, ACLRole)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AclCacheSettings:
+class AclCacheSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The ``acl`` settings that control remote token resolution."""
 
     default_allow: bool = True
@@ -137,8 +136,7 @@ class _RefreshedCell(TokenCell):
         self.schedule(0.0)
 
 
-@dataclass(slots=True)
-class _Lookup:
+class _Lookup(msgspec.Struct):
     """The cached result of looking up one ACL token on the servers.
 
     ``outcome`` is the token's authorizer, or the error to raise for the token. The
@@ -158,8 +156,7 @@ class _Lookup:
     token: ACLToken | None = None
 
 
-@dataclass(slots=True)
-class _CacheEntry:
+class _CacheEntry(msgspec.Struct):
     """An ACL token's cached lookup result, and the notification for changes to it."""
 
     lookup: _Lookup

@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
+
+import msgspec
 
 from pyconsul.types.messages import Cell
 from pyconsul_support.limits import Limit
 
 
-@dataclass(slots=True)
-class Expiration:
+class Expiration(msgspec.Struct):
     """The Unix time at which an ACL token expires, and the clock that measures it."""
 
     expires_at: float

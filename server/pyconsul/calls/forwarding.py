@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 from asyncio import Future, TimerHandle
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cached_property
 from random import Random
 from typing import Any, Protocol
@@ -89,8 +88,7 @@ class Target(Protocol):
         ...
 
 
-@dataclass(slots=True)
-class RpcTimeouts:
+class RpcTimeouts(msgspec.Struct):
     """Timeouts for RPC calls to other agents, in seconds.
 
     Each field holds the value of an agent setting:

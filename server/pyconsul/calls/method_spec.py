@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
 from types import GenericAlias
 from typing import Any
 
@@ -98,8 +97,7 @@ ReplyShape = Field | Rows | WithMeta | Empty | Custom | type | GenericAlias | No
 """The layout of a reply. A type or ``None`` is a value without ``QueryMeta``."""
 
 
-@dataclass(frozen=True, slots=True)
-class Method:
+class Method(msgspec.Struct, frozen=True):
     """The declaration of an RPC method: its name, types, ACL permission and flags."""
 
     kind: Kind

@@ -8,12 +8,13 @@ listen on.")`` declares an integer key. A second argument, such as ``MESH`` or
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Self
 
+import msgspec
+from msgspec.structs import replace
 
-@dataclass(frozen=True, slots=True, repr=False)
-class KeySupport:
+
+class KeySupport(msgspec.Struct, frozen=True):
     """Whether a configuration key has an effect and, if it has none, the reason."""
 
     kind: str = "works"
@@ -40,8 +41,7 @@ def no_effect(reason: str) -> KeySupport:
     return KeySupport("no effect", reason)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class _Row:
+class _Row(msgspec.Struct, frozen=True, kw_only=True):
     about: str = ""
     """The key's description in the configuration reference."""
     support: KeySupport = SUPPORTED
@@ -61,8 +61,7 @@ class _Row:
         return replace(self, about=about, support=support, default=default)
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class Scalar(_Row):
+class Scalar(_Row, frozen=True):
     """The schema type of a string, number or boolean setting.
 
     ``name`` is the Go type name that is shown in errors.
@@ -72,8 +71,7 @@ class Scalar(_Row):
     unit: str = ""
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class ListOf(_Row):
+class ListOf(_Row, frozen=True):
     """The schema type of a list whose elements have the type ``item``.
 
     A single value that is not in a list is rejected.
@@ -82,15 +80,13 @@ class ListOf(_Row):
     item: Spec
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class MapOf(_Row):
+class MapOf(_Row, frozen=True):
     """The schema type of a map with arbitrary keys and values of the type ``item``."""
 
     item: Spec
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class Obj(_Row):
+class Obj(_Row, frozen=True):
     """The schema type of an object with a fixed set of keys.
 
     ``aliases`` maps alternative spellings of keys to their canonical names.
@@ -100,8 +96,7 @@ class Obj(_Row):
     aliases: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class Opaque(_Row):
+class Opaque(_Row, frozen=True):
     """The schema type of a free-form object, whose keys are not validated.
 
     HCL blocks, which parse as one-item lists, are unwrapped to objects.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
+import msgspec
 
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Answer, Record, SoaData, SrvData
@@ -33,7 +33,7 @@ def move_to_domain(answer: Answer, domain: str, queried: str) -> None:
         if isinstance(data, SrvData):
             data = SrvData(data.priority, data.weight, data.port, moved(data.target))
         elif isinstance(data, SoaData):
-            data = dataclasses.replace(
+            data = msgspec.structs.replace(
                 data, primary=moved(data.primary), mailbox=moved(data.mailbox)
             )
         elif isinstance(data, str) and record.type in (codec.NS, codec.CNAME):

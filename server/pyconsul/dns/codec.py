@@ -11,7 +11,6 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from ipaddress import ip_address
 from random import Random
 from typing import Any
@@ -67,8 +66,7 @@ class FormatError(Exception):
         self.reply = reply
 
 
-@dataclass(slots=True)
-class Edns:
+class Edns(msgspec.Struct):
     """The client's OPT record: its UDP size and the subnet option, if any."""
 
     udp_size: int
@@ -87,8 +85,7 @@ class Edns:
         return str(ip_address(address.ljust(width, b"\0")))
 
 
-@dataclass(slots=True)
-class Query:
+class Query(msgspec.Struct):
     """A parsed DNS query; ``labels`` keep their original case."""
 
     id: int
@@ -114,8 +111,7 @@ class SrvData(msgspec.Struct, frozen=True, gc=False):
     target: str
 
 
-@dataclass(slots=True, frozen=True)
-class SoaData:
+class SoaData(msgspec.Struct, frozen=True):
     """Data of an SOA record; times in seconds."""
 
     primary: str
@@ -144,14 +140,13 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     data: Data
 
 
-@dataclass(slots=True)
-class Answer:
+class Answer(msgspec.Struct):
     """The sections of a DNS response, before shuffling, truncation and encoding."""
 
     rcode: int = NOERROR
-    answers: list[Record] = field(default_factory=list[Record])
-    authority: list[Record] = field(default_factory=list[Record])
-    additional: list[Record] = field(default_factory=list[Record])
+    answers: list[Record] = msgspec.field(default_factory=list[Record])
+    authority: list[Record] = msgspec.field(default_factory=list[Record])
+    additional: list[Record] = msgspec.field(default_factory=list[Record])
     authoritative: bool = True
     recursion_available: bool = False
     """Whether to set the RA flag even if no recursors are configured."""
@@ -165,8 +160,7 @@ class Answer:
     """Whether the response depends on the client's subnet."""
 
 
-@dataclass(slots=True, frozen=True)
-class Packing:
+class Packing(msgspec.Struct, frozen=True):
     """The ``dns_config`` limits and options that affect response encoding."""
 
     udp_answer_limit: int = 3

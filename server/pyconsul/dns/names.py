@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
+
+import msgspec
+from msgspec.structs import replace
 
 _KEYWORDS = frozenset(("service", "connect", "ingress", "node", "query", "addr"))
 _PEERED_KINDS = frozenset(("service", "connect", "node", "virtual"))
 
 
-@dataclass(slots=True, frozen=True)
-class Lookup:
+class Lookup(msgspec.Struct, frozen=True):
     """The parts of a DNS query name under the Consul domain.
 
     ``kind`` is the lookup type, such as ``service`` or ``node``, or ``none`` for a

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+
+import msgspec
 
 
-@dataclass(slots=True, frozen=True, kw_only=True)
-class DnsOptions:
+class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of the agent's DNS interface.
 
     Times are in seconds. Domains are in lower case and have no final dot.
@@ -20,7 +20,7 @@ class DnsOptions:
     domain: str = "consul"
     alt_domain: str = ""
     node_ttl: int = 0
-    service_ttl: Mapping[str, int] = field(default_factory=dict[str, int])
+    service_ttl: Mapping[str, int] = msgspec.field(default_factory=dict[str, int])
     """DNS TTLs in seconds, keyed by an exact service name, a ``prefix*`` pattern or
     ``*``.
     """

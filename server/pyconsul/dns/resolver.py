@@ -6,7 +6,6 @@ import re
 import sys
 from asyncio import Future
 from collections.abc import Callable
-from dataclasses import replace as replace_fields
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
@@ -281,7 +280,7 @@ class Resolver:
         These reads use the DNS token, so they find only names that DNS also serves.
         """
         if lookup.kind == "service" and lookup.tag:
-            instances = await self._healthy(replace_fields(lookup, tag=""), resolved)
+            instances = await self._healthy(replace(lookup, tag=""), resolved)
             search = has_tag_suffix(instances, f".{lookup.tag}")
             return await resolved.await_sliced(search)
         if lookup.kind == "node":

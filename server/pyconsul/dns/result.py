@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Awaitable
-from dataclasses import dataclass, field
 from typing import TypeVar, cast
+
+import msgspec
 
 from pyconsul.dns.codec import Answer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
@@ -17,8 +18,7 @@ CHAIN_RECORDS_MAX = 5
 """The maximum number of records from a CNAME chain in a response without EDNS."""
 
 
-@dataclass(slots=True, eq=False)
-class Resolved:
+class Resolved(msgspec.Struct, eq=False):
     """A DNS response and the information needed to cache it.
 
     ``cells`` holds the state store's change notifications for the data behind the
@@ -27,7 +27,7 @@ class Resolved:
     """
 
     answer: Answer
-    cells: list[Cell] | None = field(default_factory=list[Cell])
+    cells: list[Cell] | None = msgspec.field(default_factory=list[Cell])
     contact_s: float = 0.0
     """Seconds since the responding server last had contact with the leader."""
     chain_max: int = CHAIN_RECORDS_MAX

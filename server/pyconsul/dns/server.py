@@ -17,9 +17,10 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
 from random import Random, SystemRandom
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from pyconsul.acl.resolver import Resolver as TokenResolver
 from pyconsul.calls.cache import Cache, CacheEntry

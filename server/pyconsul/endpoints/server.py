@@ -27,7 +27,6 @@ import copy
 import time
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import replace
 from random import Random
 from typing import Any, Protocol, TypeVar, cast
 
@@ -363,7 +362,9 @@ class Server:
         if not acl.enabled:
             return AllowAllResolver()
         if self._primary != datacenter:
-            settings = replace(acl.cache, default_allow=acl.default_allow)
+            settings = msgspec.structs.replace(
+                acl.cache, default_allow=acl.default_allow
+            )
             remote = CachingAclResolver(self, datacenter, settings, self._primary)
             if not acl.replicates_tokens:
                 return remote

@@ -6,10 +6,11 @@ They are derived from the field definitions of each kind.
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from functools import cache
 from operator import attrgetter
 from typing import Any
+
+from msgspec.structs import replace
 
 from pyconsul.entry_kinds.base import Entry
 from pyconsul.entry_kinds.registry import KINDS

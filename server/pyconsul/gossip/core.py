@@ -12,7 +12,8 @@ can call any other method between steps.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+
+import msgspec
 
 from pyconsul.gossip.awareness import Awareness
 from pyconsul.gossip.codec import (
@@ -69,8 +70,7 @@ _NACK = MessageType.NACK.value
 _ERROR = MessageType.ERROR.value
 
 
-@dataclass(slots=True)
-class _Exchange:
+class _Exchange(msgspec.Struct):
     """A full membership exchange (push/pull) that this node started with a peer."""
 
     address: Address

@@ -6,7 +6,6 @@ Addresses are ``(ip, port)`` tuples. Times are seconds on the I/O layer's clock.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Protocol, TypeAlias
 
@@ -142,8 +141,7 @@ WAN = Settings(
 )
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
-class Node:
+class Node(msgspec.Struct, kw_only=True, eq=False):
     """The address, metadata and liveness state of one node in a gossip pool.
 
     ``Memberlist`` updates this record in place when it learns of a change.

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from dataclasses import dataclass, field
+
+import msgspec
 
 from pyconsul.gossip.codec import (
     encode_ack,
@@ -49,8 +50,7 @@ nack would arrive just after the requester's probe has ended.
 """
 
 
-@dataclass(slots=True, eq=False)
-class Probe:
+class Probe(msgspec.Struct, eq=False):
     """The state of a probe in progress."""
 
     node: Node
@@ -65,8 +65,7 @@ class Probe:
     tcp_acked: bool = False
 
 
-@dataclass(slots=True, eq=False)
-class _Relay:
+class _Relay(msgspec.Struct, eq=False):
     """The state of a ping that this node sent because another node asked for it.
 
     The record says where to forward the target's ack.
@@ -78,10 +77,9 @@ class _Relay:
     timer: Timer | None = None
 
 
-@dataclass(slots=True)
-class _Pending:
-    probes: dict[int, Probe] = field(default_factory=dict[int, Probe])
-    relays: dict[int, _Relay] = field(default_factory=dict[int, _Relay])
+class _Pending(msgspec.Struct):
+    probes: dict[int, Probe] = msgspec.field(default_factory=dict[int, Probe])
+    relays: dict[int, _Relay] = msgspec.field(default_factory=dict[int, _Relay])
 
 
 class Prober:

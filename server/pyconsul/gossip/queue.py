@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 
 def retransmit_limit(retransmit_mult: int, node_count: int) -> int:
@@ -37,8 +38,7 @@ def reliable_retransmit_limit(retransmit_mult: int, node_count: int) -> int:
     return max(usual, math.ceil(retransmit_mult / 4 * enough))
 
 
-@dataclass(slots=True, eq=False)
-class _Broadcast:
+class _Broadcast(msgspec.Struct, eq=False):
     data: bytes
     name: str | None
     done: Callable[[], None] | None

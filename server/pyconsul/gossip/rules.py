@@ -6,7 +6,7 @@ dropped, which eventually stops it from spreading.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import msgspec
 
 from pyconsul.gossip.awareness import Awareness
 from pyconsul.gossip.codec import encode_alive, encode_dead, encode_suspect
@@ -30,8 +30,7 @@ from pyconsul.gossip.timers import Timer, Timers
 INCARNATION_MAX = 0xFFFFFFFF
 
 
-@dataclass(slots=True)
-class _Countdown:
+class _Countdown(msgspec.Struct):
     suspicion: Suspicion
     timer: Timer
 

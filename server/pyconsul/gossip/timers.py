@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from heapq import heappop, heappush
+
+import msgspec
 
 Action = Callable[[float], None]
 ACTIONS_PER_RUN = 64
@@ -16,8 +17,7 @@ together.
 """
 
 
-@dataclass(slots=True, eq=False)
-class Timer:
+class Timer(msgspec.Struct, eq=False):
     """A scheduled callback that can be cancelled.
 
     The ``deadline`` field is the time at which the callback is due. The ``action``

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
+
+import msgspec
 
 from pyconsul_client.mesh.intentions import DefaultPolicy
 from pyconsul_support.limits import Limit
@@ -16,15 +17,14 @@ requests get status 431.
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HttpOptions:
+class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of the HTTP API. Durations are in nanoseconds and sizes in bytes."""
 
     node_name: str = ""
     datacenter: str = ""
     segment: str = ""
     default_policy: str = "allow"
-    default_intention: DefaultPolicy = field(default_factory=DefaultPolicy)
+    default_intention: DefaultPolicy = msgspec.field(default_factory=DefaultPolicy)
     acl_enabled: bool = False
     pretty: bool = False
     """Always indent JSON (dev mode)."""
@@ -41,7 +41,7 @@ class HttpOptions:
     entry.
     """
     cache_fetch_burst: int = 2
-    response_headers: Mapping[str, str] = field(default_factory=dict[str, str])
+    response_headers: Mapping[str, str] = msgspec.field(default_factory=dict[str, str])
     dns_domain: str = "consul"
     """The DNS domain, without leading or trailing dots."""
     block_endpoints: tuple[str, ...] = ()

@@ -16,7 +16,9 @@ proxy that sees the requests can evaluate it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+
+import msgspec
+from msgspec.structs import replace
 
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.intentions import (
@@ -66,8 +68,7 @@ def authorize(
 # -- rule sets for Envoy
 
 
-@dataclass(frozen=True, slots=True)
-class TokenCondition:
+class TokenCondition(msgspec.Struct, frozen=True):
     """Selects the requests that have, or that lack, a required JWT."""
 
     requirement: IntentionJWTRequirement
@@ -81,8 +82,7 @@ def _token(
     return TokenCondition(requirement, is_met) if requirement and is_set else None
 
 
-@dataclass(frozen=True, slots=True)
-class Requests:
+class Requests(msgspec.Struct, frozen=True):
     """A set of HTTP requests, described by the L7 permissions of an intention.
 
     A request is in the set if it matches the permission ``like`` and matches no
@@ -97,8 +97,7 @@ class Requests:
     token: TokenCondition | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class RuleException:
+class RuleException(msgspec.Struct, frozen=True):
     """A source service that an intention treats differently from the default.
 
     For example, if the default is to deny, it is a source that an intention allows.

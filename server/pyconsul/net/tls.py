@@ -21,6 +21,8 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Protocol
 
+import msgspec
+
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul_client.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
@@ -115,8 +117,7 @@ class IssuedCertificate:
         load_certificate(context, self.certificate, self.private_key)
 
 
-@dataclass(frozen=True, slots=True)
-class TlsFiles:
+class TlsFiles(msgspec.Struct, frozen=True):
     """An agent's TLS certificate, key, trusted CAs and protocol options."""
 
     ca_file: str = ""
@@ -297,8 +298,7 @@ def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class OutgoingTls:
+class OutgoingTls(msgspec.Struct, frozen=True):
     """The TLS settings and the source address of outbound RPC connections."""
 
     files: DialingTls

@@ -9,10 +9,10 @@ memberlist reports it dead becomes *left*. A member that crashed becomes *failed
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.gossip.messages import Node
@@ -31,8 +31,7 @@ _RECENT_INTENTS_MAX: Final = 8192
 """Maximum number of buffered intents for unknown members; the oldest are evicted."""
 
 
-@dataclass(slots=True)
-class MemberState:
+class MemberState(msgspec.Struct):
     """A pool member and the Lamport time of its latest join or leave announcement."""
 
     member: Member
@@ -40,8 +39,7 @@ class MemberState:
     position: int = 0
 
 
-@dataclass(slots=True, frozen=True)
-class RecentIntent:
+class RecentIntent(msgspec.Struct, frozen=True):
     """A buffered join or leave announcement of a node that is not yet a member."""
 
     is_join: bool

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -34,8 +33,7 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
     """The query's timeout; 0 selects a default based on the pool size."""
 
 
-@dataclass(slots=True)
-class PendingQuery:
+class PendingQuery(msgspec.Struct):
     """A Serf query that this node sent and that is still collecting responses.
 
     For a keyring query, the ``keys`` field aggregates the responses.
@@ -43,8 +41,8 @@ class PendingQuery:
 
     handle: int
     query_id: int
-    acks: set[str] = field(default_factory=set[str])
-    responders: set[str] = field(default_factory=set[str])
+    acks: set[str] = msgspec.field(default_factory=set[str])
+    responders: set[str] = msgspec.field(default_factory=set[str])
     keys: KeyTally | None = None
 
 

@@ -11,9 +11,10 @@ One ``Feature`` in ``FEATURES`` has these effects:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from pyconsul.entry_kinds.sameness_group import uses_groups
 from pyconsul.serf.consul import ServerInfo
@@ -26,8 +27,7 @@ if TYPE_CHECKING:
     from pyconsul.state.store import StateStore
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Feature:
+class Feature(msgspec.Struct, frozen=True, kw_only=True):
     """A feature that needs state which some servers cannot store."""
 
     name: str

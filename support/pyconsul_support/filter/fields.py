@@ -7,9 +7,10 @@ is treated as the type's zero value, as in Go.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
+
+import msgspec
 
 
 class Kind(Enum):
@@ -29,13 +30,12 @@ class Kind(Enum):
     """A map with string keys; ``Field.inner`` describes the values."""
 
 
-@dataclass(slots=True, frozen=True)
-class Field:
+class Field(msgspec.Struct, frozen=True):
     """A field that a filter expression can select, with its getter and type."""
 
     get: Callable[[Any], Any]
     kind: Kind
-    fields: Schema = field(default_factory=dict[str, "Field"])
+    fields: Schema = msgspec.field(default_factory=dict[str, "Field"])
     """The fields of an object, or of each element in a list of objects."""
     inner: Field | None = None
     """For a map, the field that describes its values."""

@@ -13,8 +13,9 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import StrEnum
+
+import msgspec
 
 from pyconsul_support.formats.goescapes import unescaped
 
@@ -77,8 +78,7 @@ class Operator(StrEnum):
     NOT_MATCHES = "Not Matches"
 
 
-@dataclass(slots=True, frozen=True)
-class Match:
+class Match(msgspec.Struct, frozen=True):
     """A comparison in a parsed filter expression, such as ``Port == 80``.
 
     ``selector`` is the field's path. ``value`` is the value's text, or ``""`` for the
@@ -90,22 +90,19 @@ class Match:
     value: str
 
 
-@dataclass(slots=True, frozen=True)
-class Not:
+class Not(msgspec.Struct, frozen=True):
     """The negation (``not``) of an expression."""
 
     inner: Expression
 
 
-@dataclass(slots=True, frozen=True)
-class AllOf:
+class AllOf(msgspec.Struct, frozen=True):
     """The conjunction (``and``) of two or more expressions."""
 
     parts: tuple[Expression, ...]
 
 
-@dataclass(slots=True, frozen=True)
-class AnyOf:
+class AnyOf(msgspec.Struct, frozen=True):
     """The disjunction (``or``) of two or more expressions."""
 
     parts: tuple[Expression, ...]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
 import pytest
 from certificates import server_files
 
@@ -21,7 +21,9 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Ag
     settings = [
         {
             "datacenter": name,
-            **{key: path for key, path in dataclasses.asdict(files).items() if path},
+            **{
+                key: path for key, path in msgspec.structs.asdict(files).items() if path
+            },
         }
         for name, files in zip(("dc1", "dc2"), made, strict=True)
     ]

@@ -9,11 +9,12 @@ from __future__ import annotations
 import ast
 import base64
 import json
-from dataclasses import fields
+from dataclasses import fields, is_dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import pyconsul
@@ -191,6 +192,10 @@ def made(*settings: dict[str, Any], dev: bool = True) -> AgentConfig:
     return build(parse_flags(argv, AGENT_FLAGS), HOST)
 
 
+def fields_of(record):
+    return fields(record) if is_dataclass(record) else msgspec.structs.fields(record)
+
+
 def given(config: AgentConfig) -> dict[str, Any]:
     """Return what the parts of an agent are made with."""
     pools = Pools(config, lambda event: None, lambda event: None)
@@ -217,7 +222,7 @@ def given(config: AgentConfig) -> dict[str, Any]:
             options = pool.options
             shown[name] = {
                 one.name: getattr(options, one.name)
-                for one in fields(options)
+                for one in fields_of(options)
                 if one.name != "merge"
             }
     covered = {"raw", "warnings", "http", "dns", "cache", "limits"}

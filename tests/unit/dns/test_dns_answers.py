@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 from dnslib import CLASS, EDNS0, QTYPE, RCODE, DNSRecord, EDNSOption
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from pyconsul.dns import codec, recursor
 from pyconsul.dns.codec import FormatError, Packing, parse_query

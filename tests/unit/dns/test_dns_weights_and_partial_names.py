@@ -2,11 +2,11 @@
 
 import asyncio
 from collections import Counter
-from dataclasses import replace
 from random import Random
 
 import pytest
 from dnslib import QTYPE, RCODE, DNSRecord
+from msgspec.structs import replace
 from test_dns_answers import OPTIONS, Catalog, ask, asking
 
 from pyconsul.dns import codec

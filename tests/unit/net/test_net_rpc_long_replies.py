@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 from net_rpc_fakes import FakeCaller
 from slice_clock import limit_slices
@@ -234,7 +234,7 @@ async def test_a_dump_of_a_few_large_nodes_is_sliced(monkeypatch) -> None:
         sizes.append(len(plain.get("Dump") or ()))
         return method.reply_from_plain(plain, args)
 
-    counted = dataclasses.replace(method, reply_from_plain=read)
+    counted = msgspec.structs.replace(method, reply_from_plain=read)
     decoded = await ReplyDecoder().decode(counted, body, args)
     assert decoded.value == method.decode_reply(body, args).value
     assert max(sizes) == 1

@@ -6,12 +6,12 @@ import asyncio
 import io
 import socket
 import sys
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 from certificates import server_files
+from msgspec.structs import replace
 from net_rpc_fakes import METHODS, loopback, run
 from test_net_snapshot_stream import ARCHIVE, REPLY, Port, whole
 

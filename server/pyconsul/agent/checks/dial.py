@@ -9,8 +9,9 @@ import re
 import socket
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import TypeVar
+
+import msgspec
 
 from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
@@ -61,8 +62,7 @@ Context = ssl.SSLContext | Callable[[], ssl.SSLContext]
 """A probe's TLS context, or a function that returns the current context."""
 
 
-@dataclass(slots=True)
-class ClientTls:
+class ClientTls(msgspec.Struct):
     """The client TLS settings and contexts that all health checks of an agent share.
 
     Contexts are cached because loading the system CAs takes milliseconds. If checks use
@@ -78,7 +78,7 @@ class ClientTls:
     """The server name to verify if a check does not set one."""
     made: IssuedCertificate | None = None
     """The auto-encrypt certificate, which is presented if ``cert_file`` is empty."""
-    _contexts: dict[tuple[bool, bool], ssl.SSLContext] = field(
+    _contexts: dict[tuple[bool, bool], ssl.SSLContext] = msgspec.field(
         default_factory=dict[tuple[bool, bool], ssl.SSLContext]
     )
 

@@ -12,9 +12,10 @@ import json
 import os
 import ssl
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, cast
 from urllib.parse import quote
+
+import msgspec
 
 from pyconsul.agent.checks.dial import dial_error, split_address
 from pyconsul.agent.checks.http_client import (
@@ -34,8 +35,7 @@ POLL_S = 0.05
 """Seconds between requests to the Docker daemon for a command's exit code."""
 
 
-@dataclass(frozen=True, slots=True)
-class DockerTls:
+class DockerTls(msgspec.Struct, frozen=True):
     """TLS settings for the Docker daemon.
 
     ``folder`` contains ``ca.pem``, ``cert.pem`` and ``key.pem``.

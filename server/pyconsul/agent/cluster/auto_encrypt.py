@@ -11,8 +11,10 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
 from random import Random
+
+import msgspec
+from msgspec.structs import replace
 
 from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.cluster.pools import retry_delay_s
@@ -48,8 +50,7 @@ One long timer is not enough, because the clock can jump and the host can sleep.
 _RETRY_S_MAX = 300.0
 
 
-@dataclass(frozen=True, slots=True)
-class KeyAndCsr:
+class KeyAndCsr(msgspec.Struct, frozen=True):
     """An agent's private key and the certificate signing request for it."""
 
     private_key: str

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
@@ -147,7 +146,7 @@ def segment_options(config: AgentConfig, segment: Segment, known: Known) -> Pool
     tags = replace(_server_tags(config), segment=segment.name)
     if not serves_rpc(config, segment):
         tags = replace(tags, rpc_host=config.advertise_addr)
-    return dataclasses.replace(
+    return replace(
         lan_options(config, known),
         segment=segment.name,
         bind_host=segment.bind,
@@ -214,7 +213,7 @@ def area_options(config: AgentConfig, area: Area, *, use_tls: bool) -> PoolOptio
     They are based on the WAN pool's options, but the pool uses the server's RPC port
     and no gossip encryption key.
     """
-    return dataclasses.replace(
+    return replace(
         wan_options(config),
         tags=wan_tags(replace(_server_tags(config), use_tls=use_tls)),
         port=config.ports.server,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import gc
 import logging
 import time
@@ -245,7 +244,7 @@ class ServerDelegate:
         )
         self.server.leader_routines.append(self._log_rules)
         gateways = pools.gateways
-        everywhere = dataclasses.replace(
+        everywhere = msgspec.structs.replace(
             own.outgoing(self._names_at), gateways=gateways and gateways.dialer
         )
         self._wan_pool = RpcPool(

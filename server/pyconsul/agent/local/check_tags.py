@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import logging
 import re
-from dataclasses import dataclass
+
+import msgspec
 
 from pyconsul.agent.local.state import LocalState
 from pyconsul.config.definitions import CheckDefinition
@@ -21,8 +22,7 @@ _SETTING = re.compile(r"(?<!\S)set-(tags|weights)=(\S*)")
 _SHOWN_CHARS_MAX = 64
 
 
-@dataclass(slots=True)
-class _Check:
+class _Check(msgspec.Struct):
     definition: CheckDefinition
     settings: dict[str, str]
     """The settings in the latest result, before validation."""
@@ -30,8 +30,7 @@ class _Check:
     """Why the settings are ignored, or ``""`` if they are valid."""
 
 
-@dataclass(slots=True)
-class _Service:
+class _Service(msgspec.Struct):
     defined: NodeService
     """The service as it was registered, without the changes of its checks."""
     checks: dict[str, _Check]

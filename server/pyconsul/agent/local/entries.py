@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import msgspec
 
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, NodeService
 
 
-@dataclass(slots=True)
-class ServiceEntry:
+class ServiceEntry(msgspec.Struct):
     """A local service, its ACL token, and whether it is in sync with the catalog."""
 
     service: NodeService
@@ -20,8 +19,7 @@ class ServiceEntry:
     """Whether ACLs denied the latest registration, so that the catalog differs."""
 
 
-@dataclass(slots=True)
-class CheckEntry:
+class CheckEntry(msgspec.Struct):
     """A local check, its ACL token, and whether it is in sync with the catalog.
 
     ``critical_since`` is when the check became critical. A change of only the check's
@@ -96,8 +94,7 @@ class Spellings:
         return [group for group in self._ids.values() if len(group) > 1]
 
 
-@dataclass(slots=True, frozen=True)
-class Step:
+class Step(msgspec.Struct, frozen=True):
     """One RPC that syncs local services, checks or node information to the catalog."""
 
     method: str

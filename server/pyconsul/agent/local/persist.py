@@ -18,7 +18,6 @@ import os
 from asyncio import Future
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -75,8 +74,7 @@ class StoredState(Record, frozen=True, kw_only=True):
     expires: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class StagedFile:
+class StagedFile(msgspec.Struct, frozen=True):
     """A completely written temporary file that is ready to be renamed to ``path``."""
 
     path: str

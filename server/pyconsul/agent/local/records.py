@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, cast
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.config.definitions import (
@@ -55,8 +55,7 @@ _SHARED_FIELDS = ServiceFields.__struct_fields__
 _shared_values = attrgetter(*_SHARED_FIELDS)
 
 
-@dataclass(slots=True, frozen=True)
-class PlannedCheck:
+class PlannedCheck(msgspec.Struct, frozen=True):
     """A check to register: its catalog record, its definition and its token."""
 
     check: HealthCheck
@@ -64,8 +63,7 @@ class PlannedCheck:
     token: str
 
 
-@dataclass(slots=True, frozen=True)
-class PlannedService:
+class PlannedService(msgspec.Struct, frozen=True):
     """A service to register: its catalog record, its token and its embedded checks."""
 
     service: NodeService

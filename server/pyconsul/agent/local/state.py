@@ -18,6 +18,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from random import Random
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.agent.local.entries import (
@@ -41,8 +42,7 @@ CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
 
 
-@dataclass(slots=True, kw_only=True)
-class LocalOptions:
+class LocalOptions(msgspec.Struct, kw_only=True):
     """The node's identity and anti-entropy settings.
 
     ``check_update_interval`` is in nanoseconds.

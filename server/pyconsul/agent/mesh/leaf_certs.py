@@ -14,11 +14,11 @@ import time
 from asyncio import Future, Task
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
@@ -112,12 +112,11 @@ class LeafKey(NamedTuple):
         return _CERTIFICATE_BYTES + 3 * estimate_bytes(names) + 60 * len(self.dns_names)
 
 
-@dataclass(slots=True, eq=False)
-class _CacheEntry:
+class _CacheEntry(msgspec.Struct, eq=False):
     key: LeafKey
     last_used: float
     issued: IssuedCert | None = None
-    waiting: set[Future[None]] = field(default_factory=set[Future[None]])
+    waiting: set[Future[None]] = msgspec.field(default_factory=set[Future[None]])
     task: Task[None] | None = None
 
 

@@ -11,9 +11,9 @@ import asyncio
 import logging
 from asyncio import Future, Task
 from collections.abc import Callable
-from dataclasses import dataclass
 from random import Random
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.calls.watch import Watch, default_backoff
@@ -33,8 +33,7 @@ _UNUSED_S = 3600.0
 """A watch stops after this many seconds without a request."""
 
 
-@dataclass(slots=True, eq=False)
-class _Watch:
+class _Watch(msgspec.Struct, eq=False):
     request: ServiceConfigRequest
     last_used: float
     first: Future[None]

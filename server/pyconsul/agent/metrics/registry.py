@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from operator import mul
+
+import msgspec
 
 from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul_support.limits import Limit
@@ -105,8 +106,7 @@ class Series:
         self.squares += value * value * (count - 1)
 
 
-@dataclass(frozen=True, slots=True)
-class SeriesSnapshot:
+class SeriesSnapshot(msgspec.Struct, frozen=True):
     """An immutable copy of a metric's aggregates, such as its sum, for one interval."""
 
     key: Key
@@ -118,8 +118,7 @@ class SeriesSnapshot:
     kept: tuple[float, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Interval:
+class Interval(msgspec.Struct, frozen=True):
     """The metrics of an interval that starts at Unix time ``number * INTERVAL_S``."""
 
     number: int

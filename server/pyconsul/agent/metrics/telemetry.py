@@ -13,8 +13,9 @@ import logging
 import socket
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from pyconsul.agent.metrics.exposition import json_summary, prometheus_text
 from pyconsul.agent.metrics.loop_monitor import LoopMonitor

@@ -10,8 +10,9 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Protocol, cast
+
+import msgspec
 
 from pyconsul.lib.handshake_pool import offload
 from pyconsul.lib.tls_connection import TlsConnection
@@ -37,8 +38,7 @@ class GrpcTls(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class TlsMode:
+class TlsMode(msgspec.Struct, frozen=True):
     """The TLS settings of a gRPC port, and which clients may skip TLS."""
 
     tls: GrpcTls

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future, TimerHandle
-from dataclasses import dataclass
 from typing import Protocol
+
+import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import Resolver, is_anonymous
@@ -98,8 +99,7 @@ class EventSource(Protocol):
         ...
 
 
-@dataclass(slots=True)
-class OpenView:
+class OpenView(msgspec.Struct):
     """A streamed copy of one service's instances, with the state needed to manage it.
 
     That state is the time of last use, the timer that limits the initial load, and the

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.tasks import Tasks

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.denials import require_acl_access
@@ -124,8 +124,7 @@ def with_acl_access(
     return then(resolver.prepare(token), on_resolved)
 
 
-@dataclass(frozen=True, slots=True)
-class RecordRoutes:
+class RecordRoutes(msgspec.Struct, frozen=True):
     """The HTTP handlers for the records of one kind."""
 
     kind: AclKind

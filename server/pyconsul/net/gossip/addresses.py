@@ -11,7 +11,8 @@ import asyncio
 import errno
 import os
 import socket
-from dataclasses import dataclass
+
+import msgspec
 
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul.types.errors import ConsulError
@@ -29,8 +30,7 @@ class AddressError(ConsulError):
     """A join address is malformed, or its host name does not resolve."""
 
 
-@dataclass(frozen=True, slots=True)
-class JoinTarget:
+class JoinTarget(msgspec.Struct, frozen=True):
     """An address to join; ``node`` is the expected node name, or empty for any node."""
 
     host: str

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
 
@@ -19,8 +18,7 @@ from pyconsul.serf.settings import CONSUL, Settings
 PoolEvent = MemberEvent | UserEvent | QueryEvent
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PoolOptions:
+class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of one gossip pool. Times are in seconds and sizes in bytes."""
 
     name: str
@@ -35,7 +33,7 @@ class PoolOptions:
     wan: bool = False
     segment: str = ""
     """The pool's network segment, if it is not the agent's own segment."""
-    tags: Mapping[str, str] = field(default_factory=dict[str, str])
+    tags: Mapping[str, str] = msgspec.field(default_factory=dict[str, str])
     memberlist: MemberlistSettings | None = None
     """The memberlist settings; ``None`` selects the LAN or WAN defaults."""
     serf: Settings = CONSUL
@@ -86,11 +84,10 @@ class PoolOptions:
         )
 
 
-@dataclass(slots=True)
-class QueryResult:
+class QueryResult(msgspec.Struct):
     """The acknowledgements and responses that a Serf query received."""
 
-    acks: list[str] = field(default_factory=list[str])
-    responses: dict[str, bytes] = field(default_factory=dict[str, bytes])
-    awaited: set[str] = field(default_factory=set[str])
+    acks: list[str] = msgspec.field(default_factory=list[str])
+    responses: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
+    awaited: set[str] = msgspec.field(default_factory=set[str])
     """The expected members that have not responded."""

@@ -8,9 +8,9 @@ code.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -30,8 +30,7 @@ def _default_write(record: Any) -> Plain:
     return to_plain(record)
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Schema(Generic[R]):
+class Schema(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     """The description of a record type, from which a ``Table`` is built."""
 
     name: str
@@ -54,7 +53,7 @@ class Schema(Generic[R]):
     """
     write: Callable[[R], Any] = _default_write
     """A function that converts a record to the msgpack value for a snapshot."""
-    indexes: Mapping[str, Callable[[R], Iterable[Any]]] = field(
+    indexes: Mapping[str, Callable[[R], Iterable[Any]]] = msgspec.field(
         default_factory=dict[str, Callable[[R], Iterable[Any]]]
     )
     """The table's secondary indexes.
@@ -68,7 +67,7 @@ class Schema(Generic[R]):
     The Raft indexes of those tables are updated, and the blocking queries and caches
     that watch them are notified.
     """
-    commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
+    commands: Mapping[int, Callable[[Any, int, Any], object]] = msgspec.field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
     )
     """The functions that apply this table's Raft commands, keyed by type byte.

@@ -9,8 +9,9 @@ forwarding servers do the reverse. Decoders accept any plain value and raise
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from pyconsul.calls import methods
 from pyconsul.calls.method_spec import Method
@@ -22,8 +23,7 @@ from pyconsul.net.rpc.codec.row_format import RowFormat
 from pyconsul.types.messages import Reply
 
 
-@dataclass(frozen=True, slots=True)
-class RpcMethod:
+class RpcMethod(msgspec.Struct, frozen=True):
     """The encoders and decoders for one RPC method's arguments and reply.
 
     The ``kind`` field is the type of the arguments.

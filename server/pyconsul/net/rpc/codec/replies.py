@@ -7,7 +7,6 @@ if the request asked only for passing instances (``?passing``).
 
 from __future__ import annotations
 
-import dataclasses
 from functools import partial
 from types import UnionType
 from typing import Any, get_args, get_origin
@@ -479,7 +478,7 @@ def reply_format(method: Method) -> ReplyFormat:
             return EMPTY
         case Field(name, value_type, has_large_items):
             field = indexed(name, *_codec(value_type, name))
-            return dataclasses.replace(field, has_large_items=has_large_items)
+            return replace(field, has_large_items=has_large_items)
         case Rows(name, kind):
             is_regular = kind not in _RECORD_CODECS
             return row_list(name, *_codec(kind, name), kind if is_regular else None)

@@ -7,10 +7,10 @@ a bare value or an empty map.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul.net.rpc.codec.row_format import RowFormat
@@ -46,8 +46,7 @@ Codec = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 """The functions that convert a value to and from plain msgpack values."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReplyFormat:
+class ReplyFormat(msgspec.Struct, frozen=True):
     """The encoder (``write``) and decoder (``read``) for one RPC method's reply.
 
     The other fields are optional:

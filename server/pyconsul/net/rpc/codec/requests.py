@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cache
 from typing import Any, cast
 
@@ -43,8 +42,7 @@ from pyconsul.types.passthrough import PassthroughRequest
 Write = Callable[[Any], Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Arguments:
+class Arguments(msgspec.Struct, frozen=True):
     """The type, encoder and decoder of one RPC method's arguments."""
 
     kind: type[Any]

@@ -7,16 +7,16 @@ rows is not repeated. See ``reply_encoder.py`` and ``reply_decoder.py``.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from pyconsul.types.messages import Row
 
 RowFilter = Callable[[Row], bool]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RowFormat:
+class RowFormat(msgspec.Struct, frozen=True, eq=False):
     """How to encode and decode the records (``Row`` objects) in an RPC reply."""
 
     write: Callable[[Any], Any]
