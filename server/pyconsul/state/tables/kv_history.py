@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ TABLE = "kv-history"
 """The name of the index and the watch cell of changes that are not KV writes."""
 PREFIXES_MAX = 64
 """The most prefixes with a history; it determines the effect of a Raft command."""
+_RECORD = attrgetter("record")
 
 
 class KVHistory:
@@ -131,14 +132,18 @@ class KVHistory:
         if count * VERSION_BYTES > history.retention.max_bytes:
             history.add_gap(prefix, True, at)
             return history
-        names = [*chain.from_iterable(chunk.keys[part] for chunk, part in parts)]
-        entries = [row.record for chunk, part in parts for row in chunk.values[part]]
-        hidden = span(names, self._hidden, True)
-        del names[hidden], entries[hidden]
-        if len(names) > LARGE_DELETION:
-            history.record_tree(TreeDeletion(prefix, at, names, entries))
+        tree = TreeDeletion(prefix, at, [], [])
+        for chunk, part in parts:  # A chunk is measured while it is in the CPU cache.
+            names, entries = chunk.keys[part], [*map(_RECORD, chunk.values[part])]
+            hidden = span(names, self._hidden, True)
+            del names[hidden], entries[hidden]
+            tree.names += names
+            tree.entries += entries
+            tree.size += size_of(entries)
+        if len(tree.names) > LARGE_DELETION:
+            history.record_tree(tree)
         else:
-            for name, entry in zip(names, entries, strict=True):
+            for name, entry in zip(tree.names, tree.entries, strict=True):
                 self._record(history, name, entry, at, True)
         return history
 

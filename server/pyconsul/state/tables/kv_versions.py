@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -25,6 +26,7 @@ LARGE_DELETION = 500
 _REMOVED_PER_COMMAND = 1000
 _GAPS_MAX = 1000
 _FREED_TOGETHER = 1000
+_KEY, _VALUE = attrgetter("key"), attrgetter("value")
 
 
 class PastVersion(msgspec.Struct, gc=False):
@@ -57,7 +59,7 @@ def written(entry: DirEntry) -> Stamp:
 
 def size_of(entries: Sequence[DirEntry]) -> int:
     """Return the bytes that entries count towards ``max_bytes``."""
-    data = sum([len(entry.key) + len(entry.value) for entry in entries])
+    data = sum(map(len, map(_KEY, entries))) + sum(map(len, map(_VALUE, entries)))
     return data + VERSION_BYTES * len(entries)
 
 
@@ -123,8 +125,7 @@ class PrefixHistory:
         self.trees[tree.position] = tree
 
     def record_tree(self, tree: TreeDeletion) -> None:
-        """Add a large deletion, unless it would displace the whole history."""
-        tree.size = size_of(tree.entries)
+        """Add a measured deletion, unless it would displace the whole history."""
         if tree.size > self.retention.max_bytes:
             self.add_gap(tree.prefix, True, tree.ended)
             self._discard(tree.entries)
