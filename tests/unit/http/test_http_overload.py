@@ -110,13 +110,15 @@ def test_a_slow_request_ends_if_its_client_has_stopped_sending(monkeypatch):
     assert applied.cancelled()
 
 
-def test_requests_that_arrive_together_run_after_all_of_them_were_read():
+def test_reads_over_tls_run_after_all_sockets_were_read():
     async def main():
         caller, sent = FakeCaller(), []
         server = new_server(caller)
         server.loop = asyncio.get_running_loop()
         transport = SimpleNamespace(
-            get_extra_info=lambda _: None, is_closing=lambda: False, write=sent.append
+            get_extra_info={"ssl_object": object()}.get,
+            is_closing=lambda: False,
+            write=sent.append,
         )
         for key in (b"a", b"b"):
             client = connection.Connection(server)

@@ -66,6 +66,7 @@ class Connection(Exchange, asyncio.Protocol):
         "_half_closed",
         "_is_batched",
         "_is_http10",
+        "_is_tls",
         "_keep_alive",
         "_parser",
         "_paused",
@@ -90,7 +91,7 @@ class Connection(Exchange, asyncio.Protocol):
         self._keep_alive, self._is_http10 = True, False  # of the current request
         self._requests = request_queue(server.loop)
         self._unparsed = b""  # input that waits for its batch or in ``_requests``
-        self._is_batched = False
+        self._is_batched = self._is_tls = False
         self._delayed = False  # the first queued request waits in ``_requests``
         self._half_closed = False
         self._paused = False
@@ -104,6 +105,7 @@ class Connection(Exchange, asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection, or send status 429 if the client has too many."""
         self.transport = cast("asyncio.Transport", transport)
+        self._is_tls = transport.get_extra_info("ssl_object") is not None
         if addresses := self.server.admit(self, transport):
             self._remote, self.peer = addresses
         else:
@@ -145,9 +147,11 @@ class Connection(Exchange, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handle bytes received from the client.
 
-        A cached response is sent at once. Other requests wait until the event loop has
-        read all sockets, because a batch of requests runs faster than requests that
-        alternate with system calls. They are then coalesced or parsed.
+        A complete request is served from the response cache, or coalesced with an
+        identical request, where possible. Otherwise the bytes are parsed.
+
+        A read over TLS that misses the cache waits until the event loop has decrypted
+        the input of all sockets, because such a batch runs 10 % faster.
         """
         if self._close_after or self._final:
             return
@@ -182,7 +186,7 @@ class Connection(Exchange, asyncio.Protocol):
                     if began:
                         cached.seconds = time.perf_counter() - began
                     return
-            if not self._is_batched:
+            if self._is_tls and not self._is_batched and data.startswith(b"GET"):
                 self._unparsed, self._is_batched = data, True
                 self.server.loop.call_soon(self._run_batched)
                 return
@@ -329,7 +333,7 @@ class Connection(Exchange, asyncio.Protocol):
         """
         if self._parser is not None or not data.startswith(_HTTP2_PREFACE):
             return False
-        if self._paused or self.transport.get_extra_info("ssl_object") is not None:
+        if self._paused or self._is_tls:
             return False
         self.connection_lost(None)
         successor = Http2Connection(self.server)

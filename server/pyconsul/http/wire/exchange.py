@@ -19,6 +19,7 @@ from pyconsul.http.wire.coalescing import CoalescedRead
 from pyconsul.http.wire.context import ServerContext
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload_after
+from pyconsul.lib.futures import when_done
 
 if TYPE_CHECKING:
     from pyconsul.http.audit.log import AuditedRequest
@@ -113,9 +114,11 @@ class Exchange:
             self.respond(request, _outcome(result), None)
         else:
             self.pending, self.is_blocking = result, "index" in request.query
-            # An eager callback would wake the client between the replies of a batch.
-            result.add_done_callback(partial(self._on_done, request))
-            if key is not None:
+            if key is None:
+                when_done(result, partial(self._on_done, request))
+            else:
+                # Reads are faster if a batch of replies is decoded before any is sent.
+                result.add_done_callback(partial(self._on_done, request))
                 self.flight = server.begin_coalescing(key, request)
 
     def _on_done(self, request: Request, result: asyncio.Future[Response]) -> None:
