@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Protocol
 
 from pyconsul.raft.messages import Entry
+
+_FIRST_INDEX = itemgetter(0)
 
 
 class LogReader(Protocol):
@@ -63,7 +66,7 @@ class RaftLog:
     def term(self, index: int) -> int | None:
         """Return the term of the entry at ``index``, or ``None`` if it is unknown."""
         if self.first_index <= index <= self.last_index:
-            position = bisect_right(self._runs, index, key=lambda run: run[0])
+            position = bisect_right(self._runs, index, key=_FIRST_INDEX)
             return self._runs[position - 1][1] if position else None
         if index == self.snapshot_index:
             return self.snapshot_term
@@ -121,7 +124,7 @@ class RaftLog:
                 return index, 0
             if index_term <= term or index == 0:
                 return index, index_term
-            position = bisect_right(self._runs, index, key=lambda run: run[0])
+            position = bisect_right(self._runs, index, key=_FIRST_INDEX)
             start = self._runs[position - 1][0] if position else self.first_index
             index = max(start, self.first_index) - 1
 
@@ -199,7 +202,7 @@ class RaftLog:
             self._bytes -= sum(len(e.data) + 32 for e in self._entries[:drop])
             del self._entries[:drop]
             self._cache_first = first_kept
-        position = bisect_right(self._runs, first_kept, key=lambda run: run[0])
+        position = bisect_right(self._runs, first_kept, key=_FIRST_INDEX)
         del self._runs[: max(position - 1, 0)]
         self.first_index = first_kept
 

@@ -10,6 +10,7 @@ from pyconsul.raft.freshness import Freshness
 from pyconsul.raft.log import RaftLog
 from pyconsul.raft.messages import (
     COMMAND,
+    VOTER,
     Configuration,
     Entry,
     HardState,
@@ -118,7 +119,8 @@ class Node:
         entry, and then only this server could win an election (Raft thesis, section
         4.2.2).
         """
-        if self.id in self.configuration.voters():
+        own = self.configuration.get(self.id)
+        if own is not None and own.suffrage == VOTER:
             return True
         return self.configuration_index > self.log.committed and any(
             self.id in held.voters() for _, held in self._configurations
