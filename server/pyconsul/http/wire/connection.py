@@ -28,7 +28,6 @@ from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload
 from pyconsul.lib.input_accounts import open_account
 from pyconsul.lib.input_budget import SMALL_REQUEST_BYTES, Account, Refusal
-from pyconsul.lib.request_queue import request_queue
 from pyconsul_support.limits import Limit
 
 MAX_BACKLOG = Limit(64, "http_pipelined")
@@ -89,7 +88,7 @@ class Connection(Exchange, asyncio.Protocol):
         self._admissions = 0  # large bodies that wait for a token check
         self._backlog: list[QueuedRequest] = []
         self._keep_alive, self._is_http10 = True, False  # of the current request
-        self._requests = request_queue(server.loop)
+        self._requests = server.requests
         self._unparsed = b""  # input that waits for its batch or in ``_requests``
         self._is_batched = self._is_tls = False
         self._delayed = False  # the first queued request waits in ``_requests``

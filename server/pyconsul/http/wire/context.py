@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from email.utils import formatdate
+from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, cast
 
 from pyconsul.acl.resolver import Resolver
@@ -21,6 +22,7 @@ from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalesce
 from pyconsul.http.wire.header_cache import HeaderCache
 from pyconsul.http.wire.http2_format import HeadEncoder
 from pyconsul.http.wire.slow_clients import SlowClient, WriteBacklog
+from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.types.messages import Caller
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.listen import peer_address
@@ -83,6 +85,11 @@ class ServerContext:
         """Records each request when its response is sent. Cache hits are reported in
         batches by ``ResponseCache.report_hits``.
         """
+
+    @cached_property
+    def requests(self) -> RequestQueue:
+        """The queue in which work waits while the agent is overloaded."""
+        return request_queue(self.loop)
 
     @property
     def connections(self) -> int:

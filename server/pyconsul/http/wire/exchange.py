@@ -114,12 +114,14 @@ class Exchange:
             self.respond(request, _outcome(result), None)
         else:
             self.pending, self.is_blocking = result, "index" in request.query
-            if key is None:
-                when_done(result, partial(self._on_done, request))
-            else:
-                # Reads are faster if a batch of replies is decoded before any is sent.
-                result.add_done_callback(partial(self._on_done, request))
+            if key is not None:
                 self.flight = server.begin_coalescing(key, request)
+            if type(self.flight) is CoalescedRead:
+                # Reads are faster if a batch of replies is decoded before any is sent.
+                run = server.requests.run
+                result.add_done_callback(partial(run, self._on_done, request))
+            else:
+                when_done(result, partial(self._on_done, request))
 
     def _on_done(self, request: Request, result: asyncio.Future[Response]) -> None:
         if self.pending is result:

@@ -24,7 +24,6 @@ from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.input_accounts import close_refused, count_frames, open_account
 from pyconsul.lib.input_budget import SMALL_REQUEST_BYTES, Account, Refusal
-from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced, run_to_end
 from pyconsul_support.http2 import core, hpack
 from pyconsul_support.http2.errors import ErrorCode, RemoteProtocolError
@@ -70,7 +69,7 @@ class Http2Connection(asyncio.Protocol):
         ] = {}  # changed since the last count
         self._body_bytes = 0
         self._admissions = 0  # large bodies that wait for a token check
-        self._requests = request_queue(server.loop)
+        self._requests = server.requests
         self._exchanges: dict[int, _StreamExchange] = {}
         self.core = core.Connection(
             self, is_client=False, max_header_bytes=self._app.options.max_head_bytes
