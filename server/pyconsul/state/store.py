@@ -306,7 +306,7 @@ class StateStore:
     def _transaction(self, index: int, body: memoryview) -> object:
         operations = commands.decode_txn(body)
         for at, operation in enumerate(operations):
-            op = operation.service
+            op = operation.service if operation.kv is None else None
             if op is not None and commands.needs_default_weights(op.service, body):
                 service = replace(op.service, weights=None)
                 operations[at] = TxnOp(service=replace(op, service=service))

@@ -3,6 +3,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from state_help import Log, image, uuid
 
 from pyconsul.state import commands
@@ -16,7 +17,14 @@ from pyconsul.types.messages import (
     TxnServiceOp,
     TxnSessionOp,
 )
-from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
+from pyconsul.types.records import (
+    DirEntry,
+    HealthCheck,
+    Node,
+    NodeService,
+    Session,
+    Weights,
+)
 
 
 def kv(verb: str, key: str, value: bytes = b"", **fields: Any) -> TxnOp:
@@ -275,3 +283,21 @@ def test_a_transaction_is_written_and_read_as_any_record() -> None:
     for wrong in ({"Ops": [{"KV": {"Verb": 1}}]}, {"Ops": [3]}, {"Ops": 3}, []):
         with pytest.raises(gomsgpack.MsgpackError):
             commands.decode_txn(gomsgpack.pack(wrong))
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        # Invalid weights in a command from Consul, which the store replaces.
+        service("set", "n", "web", peer_name="east", weights=Weights(passing=0)),
+        service("set", "n", "web"),
+        node("delete", "n"),
+    ],
+)
+def test_only_the_kv_part_of_a_logged_operation_is_applied(other: TxnOp) -> None:
+    mixed, plain = Log(), Log()
+    for log in (mixed, plain):
+        log.register("n")
+    write = kv("set", "k", b"v")
+    assert mixed.txn(replace(other, kv=write.kv)) == plain.txn(write)
+    assert image(mixed.store) == image(plain.store)
