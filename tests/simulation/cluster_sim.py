@@ -33,6 +33,7 @@ from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.leader import autopilot, reconcile
 from pyconsul.endpoints.server import Server
 from pyconsul.lib import timeslice
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.net.raft import pump as raft_pump
 from pyconsul.net.raft import snapshots as raft_snapshots
 from pyconsul.net.raft.driver import RaftDriver
@@ -84,6 +85,24 @@ class Options:
     )
 
 
+EPOCH_NS = 1_800_000_000 * 10**9
+"""The true Unix time at which every simulation starts."""
+
+
+class SimWallClock(SystemClock):
+    """A machine's clocks: the wall clock is exact until it is stepped."""
+
+    def __init__(self, machine: SimMachine) -> None:
+        super().__init__()
+        self._machine = machine
+
+    def wall_ns(self) -> int:
+        return EPOCH_NS + round(self._machine.clock.now * 1e9) + self.offset_ns
+
+    def monotonic_ns(self) -> int:
+        return round(self._machine.local_time() * 1e9)
+
+
 class SimServer:
     """One machine with its disk, and the server that runs on it."""
 
@@ -105,6 +124,7 @@ class SimServer:
             lambda what: cluster.checks.fail(f"{self.name}: {what}"),
             lambda: cluster.checks.after_turn(self),
         )
+        self.wall_clock = SimWallClock(self.machine)
         self.rng = rng
         self.driver: RaftDriver | None = None
         self.server: Server | None = None
@@ -174,6 +194,7 @@ class SimServer:
             lone_pools(server_options),
             random=random.Random(self.rng.random()),
             forwarder=LeaderForwarder(rpc, HOLD_S),
+            clock=self.wall_clock,
         )
         # Wall time, for how long a server has been healthy.
         pilot = self.server.cluster.autopilot

@@ -14,6 +14,7 @@ from pool_fakes import lone_pools
 
 from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.server import Server
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import CommandError, NoLeaderError
@@ -123,10 +124,20 @@ class MemoryLog:
         return 0 if self.is_leader else self.lag_ms
 
 
+class LoopClock(SystemClock):
+    """Clocks that follow the event loop's virtual time."""
+
+    def monotonic_ns(self) -> int:
+        return round(asyncio.get_running_loop().time() * 1e9)
+
+    def wall_ns(self) -> int:
+        return 1_800_000_000 * 10**9 + self.monotonic_ns() + self.offset_ns
+
+
 class Cluster:
     """A server with its log and state, and short forms of calls."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, clock: SystemClock | None = None, **options: Any) -> None:
         self.state = StateStore()
         self.log = MemoryLog(self.state)
         server_options = ServerOptions(
@@ -138,6 +149,7 @@ class Cluster:
             server_options,
             lone_pools(server_options),
             random=Random(1),
+            clock=clock,
         )
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:

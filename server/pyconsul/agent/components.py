@@ -36,6 +36,7 @@ from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.options import PoolEvent
 from pyconsul.serf.consul import NEW_LEADER_EVENT, decode_user_event, server_info
@@ -89,6 +90,7 @@ class Components:
         load_config: Callable[[], AgentConfig],
         systemd: Notifier,
         end: Shutdown,
+        clock: SystemClock | None = None,
     ) -> None:
         """Create the agent's components, but do not start them.
 
@@ -120,7 +122,7 @@ class Components:
             # Client agents save memory by not importing the server.
             from pyconsul.agent.cluster.server import ServerDelegate
 
-            side = ServerDelegate(config, pools, tls)
+            side = ServerDelegate(config, pools, tls, clock)
             server, resolver = side.server, side.server.resolver
         else:
             side = ClientDelegate(config, pools, tls)

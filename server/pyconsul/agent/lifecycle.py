@@ -25,6 +25,7 @@ from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.garbage import collection_paused
 from pyconsul.lib.request_queue import request_queue
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_toolkit.notify import Notifier, for_this_process
@@ -90,7 +91,9 @@ class Lifecycle:
         load_config: LoadConfig,
         *,
         signals: bool = True,
+        clock: SystemClock | None = None,
     ) -> None:
+        self._clock = clock
         self._config = config
         self._handles_signals = signals
         self._output = output
@@ -162,6 +165,7 @@ class Lifecycle:
                 lambda: self._load_config(auto_config),
                 self._systemd,
                 self._shutdown,
+                self._clock,
             )
         await parts.start(watches, closing)
         if config.pid_file:

@@ -21,6 +21,7 @@ from pyconsul.endpoints.authmethod.oidc_provider import OidcProviders
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.timeline.history import ChangeHistory
@@ -277,6 +278,7 @@ class VirtualIPSource(Protocol):
 class Context(Protocol):
     """The server as endpoints see it: its Raft log, state, options and clock."""
 
+    clock: ClusterClock
     log: Log
     state: StateStore
     options: ServerOptions

@@ -131,7 +131,7 @@ def apply(
         return Reply(False)
     if entry.ttl and (problem := ttl_problem(args.op, entry.ttl)):
         raise BadRequestError(problem)
-    entry = stamped(entry, stamp_of(server, args.token))
+    entry = stamped(server, entry, stamp_of(server, args.token))
     is_final = entry is args.dir_ent and not args.token
     command = commands.encode_kvs(
         args if is_final else replace(args, dir_ent=entry, token="")

@@ -24,7 +24,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import time
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
 from random import Random
@@ -121,8 +120,10 @@ from pyconsul.endpoints.peering.manager import PeeringManager
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.endpoints.virtual_ip_allocator import VirtualIPAllocator
+from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.request_queue import request_queue
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
@@ -261,8 +262,10 @@ class Server:
         resolver: Resolver | None = None,
         forwarder: Forwarder | None = None,
         times: RpcTimeouts | None = None,
+        clock: SystemClock | None = None,
     ) -> None:
         random = random or Random()
+        self.clock = ClusterClock(clock or SystemClock())
         self.log = log
         self.state = state
         self.options = options
@@ -347,7 +350,7 @@ class Server:
 
         More tasks can be added before the Raft log starts.
         """
-        self.history = ChangeHistory(state, time.time_ns, self._staleness)
+        self.history = ChangeHistory(state, self.clock.now_ns, self._staleness)
         self.history_copies = history_copies.HistoryCopies(self)
         self.samples = Samples()
         state.on_changes = self.history.record

@@ -139,7 +139,7 @@ def _normalise(server: Context, op: TxnOp, stamp: Stamp | None) -> TxnOp:
     might otherwise apply one of the unauthorized fields.
     """
     if op.kv is not None:
-        entry = stamped(op.kv.dir_ent, stamp)
+        entry = stamped(server, op.kv.dir_ent, stamp)
         return TxnOp(
             kv=op.kv if entry is op.kv.dir_ent else replace(op.kv, dir_ent=entry)
         )

@@ -36,6 +36,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spec: Spec | None = None
     environ: tuple[tuple[bytes, bytes], ...] = ()
     folder: bytes = b""
+    seconds: float = 0.0
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +83,8 @@ async def _execute(agents: LoopAgents, order: Order) -> Outcome:
                 return Outcome(text=await agents.problem(name))
             case Order(action="kill", name=name):
                 await agents.kill(name)
+            case Order(action="step_clock", name=name, seconds=seconds):
+                await agents.step_clock(name, seconds)
             case _:
                 return Outcome(error=f"unknown command: {order.action}")
     except Exception as error:

@@ -70,6 +70,10 @@ class ChildHost:
         """Stop an agent abruptly, if it is running."""
         self._order(Order(action="kill", name=name))
 
+    def step_clock(self, name: str, seconds: float) -> None:
+        """Move an agent's wall clock. The step also applies after a restart."""
+        self._order(Order(action="step_clock", name=name, seconds=seconds))
+
     def close(self) -> None:
         """Stop all agents and the child process."""
         self._outcomes.close()

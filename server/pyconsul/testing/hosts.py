@@ -12,6 +12,7 @@ import contextlib
 import gc
 import logging
 import threading
+from collections import defaultdict
 from collections.abc import Coroutine
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from typing import IO, Any, Protocol, TypeVar
 from pyconsul.agent.lifecycle import Lifecycle
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.main import loop_factory
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.testing.settings import Spec, configuration
 
 T = TypeVar("T")
@@ -39,6 +41,10 @@ class Host(Protocol):
 
     def kill(self, name: str) -> None:
         """Stop an agent, if it is running, without leaving the cluster."""
+        ...
+
+    def step_clock(self, name: str, seconds: float) -> None:
+        """Move an agent's wall clock. The step also applies after a restart."""
         ...
 
     def close(self) -> None:
@@ -61,6 +67,7 @@ class LoopAgents:
 
     def __init__(self) -> None:
         self._running: dict[str, _RunningAgent] = {}
+        self._clocks: dict[str, SystemClock] = defaultdict(SystemClock)
         self._level = logging.getLogger().level
 
     async def start(self, spec: Spec) -> None:
@@ -79,6 +86,7 @@ class LoopAgents:
             output,
             lambda auto_config: configuration(spec, auto_config),
             signals=False,
+            clock=self._clocks[spec.name],
         )
         context = copy_context()
         context.run(_agent.set, spec.name)
@@ -106,6 +114,10 @@ class LoopAgents:
             await running.task
         running.output.close()
         running.file.close()
+
+    async def step_clock(self, name: str, seconds: float) -> None:
+        """Move an agent's wall clock. The step also applies after a restart."""
+        self._clocks[name].step(seconds)
 
     async def close(self) -> None:
         """Stop all agents."""
@@ -142,6 +154,10 @@ class ThreadHost:
     def kill(self, name: str) -> None:
         """Stop an agent abruptly, if it is running."""
         self._call(self._agents.kill(name))
+
+    def step_clock(self, name: str, seconds: float) -> None:
+        """Move an agent's wall clock. The step also applies after a restart."""
+        self._call(self._agents.step_clock(name, seconds))
 
     def close(self) -> None:
         """Stop all agents, the event loop and the thread."""

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from endpoints_fakes import Cluster, blocked, run
+from endpoints_fakes import Cluster, LoopClock, blocked, run
 
 from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.state import commands
@@ -15,21 +15,8 @@ from pyconsul.types.records import DirEntry
 TTL = 100 * SECOND
 
 
-@pytest.fixture
-def clock(monkeypatch):
-    """Make the system clock follow virtual time, plus ``clock[0]`` nanoseconds."""
-    offset = [0]
-
-    def time_ns():
-        return int((asyncio.get_running_loop().time() + 1e9) * SECOND) + offset[0]
-
-    for module in ("expiry", "writes"):
-        monkeypatch.setattr(f"pyconsul.endpoints.kv.{module}.time_ns", time_ns)
-    return offset
-
-
 def leader():
-    cluster = Cluster()
+    cluster = Cluster(LoopClock())
     cluster.log.lead(True)
     return cluster
 
@@ -60,12 +47,12 @@ def test_a_write_renews_or_removes_the_ttl_and_a_watch_sees_the_deletion():
 
 
 @pytest.mark.parametrize("skew", [-HOUR, HOUR])
-def test_a_new_leader_neither_restarts_a_ttl_nor_trusts_the_clocks(clock, skew):
+def test_a_new_leader_neither_restarts_a_ttl_nor_trusts_the_clocks(skew):
     async def main():
         cluster = leader()
         await cluster.put("a", ttl=TTL)
         cluster.log.lead(False)
-        clock[0] = skew
+        cluster.server.clock.system.step(skew / SECOND)
         await asyncio.sleep(60)
         cluster.log.lead(True)
         await expires_in(cluster, 40)
@@ -75,7 +62,7 @@ def test_a_new_leader_neither_restarts_a_ttl_nor_trusts_the_clocks(clock, skew):
 
 
 @pytest.mark.parametrize(("age_s", "left_s"), [(10, 100), (90, 40)])
-def test_a_restored_key_expires_at_most_30_seconds_late(clock, age_s, left_s):
+def test_a_restored_key_expires_at_most_30_seconds_late(age_s, left_s):
     async def main():
         first, second = leader(), leader()
         await first.put("a", ttl=TTL)

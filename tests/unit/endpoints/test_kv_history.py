@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from endpoints_fakes import Cluster, run
+from endpoints_fakes import Cluster, LoopClock, run
 
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
@@ -34,7 +34,7 @@ def op(verb, key, value=b"", **fields):
 
 class History(Cluster):
     def __init__(self):
-        super().__init__()
+        super().__init__(LoopClock())
         self.log.lead(True)
 
     async def enable(self, prefix="a/", **bounds):
@@ -183,14 +183,9 @@ def test_a_purge_removes_the_value_from_snapshots_and_blocks_a_rollback():
     test()
 
 
-def test_old_versions_expire(monkeypatch):
+def test_old_versions_expire():
     @with_history
     async def test(cluster):
-        for module in ("history", "writes"):
-            monkeypatch.setattr(
-                f"pyconsul.endpoints.kv.{module}.time_ns",
-                lambda: int((cluster.server.now() + 1e9) * SECOND),
-            )
         await cluster.enable(max_age=60 * SECOND)
         await cluster.put("a/b", b"1")
         await asyncio.sleep(100)

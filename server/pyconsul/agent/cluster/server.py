@@ -56,6 +56,7 @@ from pyconsul.endpoints.leader.gossip_pools import (
 from pyconsul.endpoints.leader.lost_servers import lost_servers
 from pyconsul.endpoints.server import Server
 from pyconsul.lib.pem_expiry import earliest_expiry
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.disk.store import LogStore, MemoryStore
 from pyconsul.net.disk.writer import DiskStore
@@ -152,7 +153,13 @@ class ServerDelegate:
     This class implements the ``AgentDelegate`` interface.
     """
 
-    def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
+    def __init__(
+        self,
+        config: AgentConfig,
+        pools: Pools,
+        own: AgentTls,
+        clock: SystemClock | None = None,
+    ) -> None:
         self._config = config
         self._tls = own
         self.views = None
@@ -237,6 +244,7 @@ class ServerDelegate:
             ),
             forwarder=LeaderForwarder(self.rpc_pool, hold_s, times),
             times=times,
+            clock=clock,
         )
         self.server.peering.dial = dial
         self._log_rules = LogRules(

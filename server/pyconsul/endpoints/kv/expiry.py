@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from heapq import heappop, heappush
-from time import time_ns
 
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.writes import stamp_of
@@ -59,7 +58,9 @@ class KeyExpiry:
     def _add(self, entry: DirEntry, *, is_recent: bool) -> None:
         left = entry.ttl
         if not is_recent:
-            left = min(left, entry.expires_at + CLOCK_SKEW - time_ns())
+            left = min(
+                left, entry.expires_at + CLOCK_SKEW - self._server.clock.now_ns()
+            )
         self._push((self._server.now() + left / SECOND, entry.expires_at, entry.key))
 
     def _push(self, deadline: _Deadline) -> None:

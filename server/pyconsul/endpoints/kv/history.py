@@ -6,7 +6,6 @@ import asyncio
 import logging
 from asyncio import Future
 from collections.abc import Coroutine, Iterator
-from time import time_ns
 from typing import Any, Protocol
 
 from pyconsul.acl.authorizer import Authorizer
@@ -93,7 +92,7 @@ class HistoryTasks:
     async def _trim(self) -> None:
         server = self._server
         while (history := server.state.kv_history).prefixes:
-            now = time_ns()
+            now = server.clock.now_ns()
             if history.undated or any(h.excess(now) for h in history.prefixes.values()):
                 try:
                     await _propose(server, "trim")
@@ -110,7 +109,7 @@ class HistoryContext(Context, Protocol):
 
 
 async def _propose(server: Context, op: str, **fields: Any) -> int:
-    command = HistoryCommand(op=op, stamp=Stamp(time=time_ns()), **fields)
+    command = HistoryCommand(op=op, stamp=Stamp(time=server.clock.now_ns()), **fields)
     proposal = server.log.propose(commands.encode_kv_history(command))
     result = await asyncio.shield(proposal)
     if not isinstance(result, int):
@@ -316,7 +315,7 @@ async def _roll_back(
     total, written, deleted = len(plan), 0, 0
     until = server.now() + _CALL_S
     while plan and server.now() < until:
-        ops = [*_next_batch(plan, stamp_of(server, args.token))]
+        ops = [*_next_batch(server, plan, stamp_of(server, args.token))]
         try:
             command = commands.encode_txn(TxnRequest(ops=[TxnOp(kv=op) for op in ops]))
             result = await server.log.propose(command)
@@ -334,7 +333,9 @@ async def _roll_back(
     )
 
 
-def _next_batch(plan: list[Difference], stamp: Stamp | None) -> Iterator[TxnKVOp]:
+def _next_batch(
+    server: Context, plan: list[Difference], stamp: Stamp | None
+) -> Iterator[TxnKVOp]:
     """Remove the keys of one transaction from ``plan``, and yield their operations."""
     size = 0
     for _ in range(min(len(plan), _BATCH_KEYS)):
@@ -350,7 +351,7 @@ def _next_batch(plan: list[Difference], stamp: Stamp | None) -> Iterator[TxnKVOp
                 ttl=old.ttl,
                 lock_index=current.lock_index if current else 0,
             )
-            yield TxnKVOp(verb=SET, dir_ent=stamped(entry, stamp))
+            yield TxnKVOp(verb=SET, dir_ent=stamped(server, entry, stamp))
         size += len(key) + (len(old.value) if old else 0)
         if size > _BATCH_BYTES:
             return

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from time import time_ns
-
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
@@ -31,12 +29,12 @@ def stamp_of(server: Context, token: str | None) -> Stamp | None:
     if not server.state.kv_history.prefixes:
         return None
     accessor_id = "" if token is None else server.resolver.accessor_id(token)
-    return Stamp(time=time_ns(), accessor_id=accessor_id)
+    return Stamp(time=server.clock.now_ns(), accessor_id=accessor_id)
 
 
-def stamped(entry: DirEntry, stamp: Stamp | None) -> DirEntry:
+def stamped(server: Context, entry: DirEntry, stamp: Stamp | None) -> DirEntry:
     """Return an entry with the fields that only the leader may set."""
     if not (stamp or entry.ttl or entry.expires_at or entry.stamp):
         return entry
-    expires_at = time_ns() + entry.ttl if entry.ttl else 0
+    expires_at = server.clock.now_ns() + entry.ttl if entry.ttl else 0
     return replace(entry, expires_at=expires_at, stamp=stamp)
