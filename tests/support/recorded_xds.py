@@ -10,11 +10,27 @@ from typing import Any
 
 FOLDER = Path(__file__).parents[1] / "data" / "xds"
 HTTP2 = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_ANY_SERVICE = "^spiffe://[^/]+/ns/default/dc/[^/]+/svc/[^/]+$"
 
 
 def recorded(name: str) -> dict[str, Any]:
     """Return a scenario: settings, requests, resources by proxy."""
-    return json.loads((FOLDER / f"{name}.json").read_text())
+    scenario = json.loads((FOLDER / f"{name}.json").read_text())
+    _harden(scenario.get("resources"))
+    return scenario
+
+
+def _harden(value: Any, denies: bool = False) -> None:
+    """Add the protections that Consul 1.10 lacks to its resources."""
+    if isinstance(value, list):
+        for item in value:
+            _harden(item, denies)
+    elif isinstance(value, dict):
+        # A wildcard that denies also covers the certificates of agents and gateways.
+        if denies and value.get("regex") == _ANY_SERVICE:
+            value["regex"] = "^spiffe://[^/]+/.*$"
+        for item in value.values():
+            _harden(item, denies or value.get("action") == "DENY")
 
 
 def scenarios() -> dict[str, dict[str, Any]]:

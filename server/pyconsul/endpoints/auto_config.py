@@ -88,15 +88,15 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
     identity = ACLNodeIdentity(node_name=args.node, datacenter=datacenter)
     config = options.settings()
     config |= {"NodeName": args.node, "SegmentName": args.segment}
+    certificate = None
+    if args.csr:  # This comes first, so that a rejected CSR leaves no token behind.
+        by = _node_authorizer(identity)
+        certificate = await server.leaf_signer.sign(args.csr, by, agents_only=True)
     if server.options.acl.enabled:
         token = await _new_token(
             server, args.node, identity, authz=_node_authorizer(identity)
         )
         config["ACL"]["Tokens"] = {"Agent": token}
-    certificate = None
-    if args.csr:
-        by = _node_authorizer(identity)
-        certificate = await server.leaf_signer.sign(args.csr, by, agents_only=True)
     response = AutoConfigResponse(
         config=config,
         ca_roots=public_roots(server.ca),

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from pyconsul.mesh.leaf_identity import COMMON_NAME_MAX
 from pyconsul.mesh.server_names import ServerIdentity
 from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
@@ -315,8 +316,8 @@ def _subject(common_name: str) -> x509.Name:
     try:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     except ValueError:
-        # X.509 allows 64 characters. Verifiers use the URI, so truncating is safe.
-        short = common_name.encode("utf-8")[:64].decode("utf-8", "ignore")
+        # Verifiers use the URI, so truncating is safe.
+        short = common_name.encode("utf-8")[:COMMON_NAME_MAX].decode("utf-8", "ignore")
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, short)])
 
 

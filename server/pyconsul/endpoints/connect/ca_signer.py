@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from asyncio import Future
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -16,7 +15,8 @@ from pyconsul.endpoints.connect.ca_manager import CAManager, Signer
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import then
-from pyconsul.mesh.server_names import ServerIdentity, is_server_name
+from pyconsul.mesh.leaf_identity import check_host_names, requested_identity
+from pyconsul.mesh.server_names import ServerIdentity
 from pyconsul.peering.tokens import server_name
 from pyconsul.state import commands
 from pyconsul.types.errors import (
@@ -32,8 +32,6 @@ from pyconsul_client.mesh.names import (
     MeshGatewayName,
     Name,
     ServiceName,
-    SpiffeError,
-    parse_spiffe_uri,
 )
 from pyconsul_support.limits import Limit
 
@@ -115,9 +113,6 @@ class LeafSigner:
 
     def _name_of(self, request: SigningRequest, domain: str) -> Name | ServerIdentity:
         """Validate and return the SPIFFE ID of a CSR; raises ``SpiffeError``."""
-        if len(request.uris) != 1:
-            problem = "the certificate signing request must have one URI, not"
-            raise SpiffeError(f"{problem} {len(request.uris)}")
         names = len(request.dns_names) + len(request.addresses)
         if CSR_NAMES_MAX.is_below(names):
             raise TooLargeError(
@@ -125,31 +120,12 @@ class LeafSigner:
                 f"addresses; the limit is {CSR_NAMES_MAX}"
             )
         datacenter = self._server.options.datacenter
-        if request.uris[0] == (servers := ServerIdentity(domain, datacenter)).uri:
-            # Any other name could be one that the RPC port accepts from a server.
-            expected = server_name(datacenter, domain)
-            if request.addresses or request.dns_names != (expected,):
-                raise SpiffeError(f"a server's CSR must have only the name {expected}")
-            return servers
-        name = parse_spiffe_uri(request.uris[0])
-        if isinstance(name, AgentName):
-            # An agent does not know the trust domain before its first certificate.
-            name = replace(name, trust_domain=domain)
-        if name.trust_domain.lower() != domain:
-            raise SpiffeError(
-                "SPIFFE ID in CSR from a different trust domain: "
-                f"{name.trust_domain}, we are {domain}"
-            )
-        dns_domain = self._server.options.connect.dns_domain
-        datacenters = known_datacenters(self._server) if request.dns_names else ()
-        for dns_name in request.dns_names:
-            if is_server_name(dns_name, dns_domain, datacenters):
-                raise SpiffeError(f"only servers may have the name {dns_name}")
-        if name.datacenter != datacenter:
-            raise SpiffeError(
-                "SPIFFE ID in CSR from a different datacenter: "
-                f"{name.datacenter}, we are {datacenter}"
-            )
+        servers = ServerIdentity(domain, datacenter)
+        name = requested_identity(request, servers, server_name(datacenter, domain))
+        if not isinstance(name, ServerIdentity):
+            dns_domain = self._server.options.connect.dns_domain
+            datacenters = known_datacenters(self._server) if request.dns_names else ()
+            check_host_names(request, name, dns_domain, datacenters)
         return name
 
     def _allocate_index(self) -> Future[int]:

@@ -52,6 +52,8 @@ class Principals:
     def of(self, exception: RuleException) -> Plain:
         """Return the principal that matches the sources of an exception."""
         if not exception.peer:
+            if exception.source == WILDCARD and not self._are_allowed:
+                return self._any_local(exception)
             return self._verified(self._local, exception)
         domain = self._peers[exception.peer]
         direct = self._verified(domain, exception)
@@ -65,6 +67,16 @@ class Principals:
         """Return the principal of a gateway that forwards for an untrusted peer."""
         known = [_header(f"spiffe://{domain}/.*") for domain in self._peers.values()]
         return _all([self._gateway(), *({"not_id": caller} for caller in known)])
+
+    def _any_local(self, exception: RuleException) -> Plain:
+        """Return the principal for a wildcard that denies.
+
+        The CA also signs for agents and mesh gateways, which must not get the default.
+        """
+        callers = _sources(_certificate, self._local, exception, whole_domain=True)
+        if not (self._http and self._peers):
+            return callers
+        return _all([callers, {"not_id": self._gateway()}])  # It forwards for peers.
 
     def _gateway(self) -> Plain:
         gateway = _certificate(f"spiffe://{self._local}/gateway/mesh/dc/[^/]+")
@@ -86,17 +98,19 @@ class Principals:
 
 
 def _sources(
-    matcher: Callable[[str], Plain], domain: str, exception: RuleException
+    matcher: Callable[[str], Plain],
+    domain: str,
+    exception: RuleException,
+    *,
+    whole_domain: bool = False,
 ) -> Plain:
     def service(name: str) -> Plain:
         part = "[^/]+" if name == WILDCARD else _escaped(quote(name, _PLAIN))
         return matcher(f"spiffe://{domain}/ns/default/dc/[^/]+/svc/{part}")
 
     # A peer's CA can issue any URI in its domain, and a wildcard must cover them all.
-    is_whole_peer = exception.peer and exception.source == WILDCARD
-    first = (
-        matcher(f"spiffe://{domain}/.*") if is_whole_peer else service(exception.source)
-    )
+    is_whole = whole_domain or (exception.peer and exception.source == WILDCARD)
+    first = matcher(f"spiffe://{domain}/.*") if is_whole else service(exception.source)
     return _all([first, *({"not_id": service(name)} for name in exception.but_not)])
 
 
