@@ -20,8 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from pyconsul.mesh.leaf_identity import COMMON_NAME_MAX
-from pyconsul.mesh.server_names import ServerIdentity
+from pyconsul.mesh.server_names import COMMON_NAME_MAX, ServerIdentity
 from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul_client.mesh.names import Name

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pyconsul.mesh.server_names import ServerIdentity, is_server_name
+from pyconsul.mesh.server_names import COMMON_NAME_MAX, ServerIdentity, is_server_name
 from pyconsul_client.mesh.intentions import NAMESPACE
 from pyconsul_client.mesh.names import (
     AgentName,
@@ -24,8 +24,6 @@ from pyconsul_client.mesh.names import (
 if TYPE_CHECKING:
     from pyconsul.mesh.certificates import SigningRequest
 
-COMMON_NAME_MAX = 64
-"""The bytes that X.509 allows in a common name; longer ones are truncated."""
 _HOST = re.compile(r"[A-Za-z0-9_*.:\[\]-]+")
 """Consul's ingress gateways also request host names with a port."""
 

@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 WAN_FEDERATION_META_KEY = "consul-wan-federation"
 """The service meta key that makes a mesh gateway route these names."""
+COMMON_NAME_MAX = 64
+"""The bytes that X.509 allows in a common name; longer ones are truncated."""
 ANY_SERVER = "*"
 """Takes the place of the node in a WAN member's name if any server will do."""
 _LOOKUP_LABELS = frozenset(
