@@ -398,6 +398,16 @@ def _text_parsers() -> dict[str, Parser]:
             )
             for suffix in ("json", "yaml")
         },
+        "kv sync properties file": Parser(
+            modules="sync/documents",
+            parse=partial(expand, "a.properties"),
+            errors=(ValueError,),
+            samples=[b"# c\na.b = 1\\\n  2\nc: \\u00e9\\n\n"],
+            largest=[partial(numbered, "k{}=1\n", 20_000)],
+            is_on_loop=False,
+            cpu_s=1,
+            memory_mib=32,
+        ),
         "go template": Parser(
             modules="ctmpl/lexer ctmpl/parser",
             parse=_text(lambda text: go_template.parse(text, {"f"}, "{{", "}}")),

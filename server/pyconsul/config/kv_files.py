@@ -6,9 +6,14 @@ import json
 from typing import NamedTuple, cast
 
 from pyconsul.config.json_text import JsonTextError, loads
+from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.formats.gobase64 import decode
-from pyconsul_support.formats.kv_maps import SourceScalar, flatten_keys, source_scalar
-from pyconsul_support.formats.yaml_load import parse_yaml
+from pyconsul_support.formats.kv_maps import (
+    SourceScalar,
+    flatten_keys,
+    parse_json_map,
+    parse_yaml_map,
+)
 from pyconsul_support.system.text_file import decoded
 
 _FLAGS_END = 1 << 64
@@ -20,6 +25,7 @@ class Entry(NamedTuple):
     key: str
     flags: int
     value: bytes
+    ttl: str = ""
 
 
 def entries(data: bytes) -> list[Entry]:
@@ -32,9 +38,12 @@ def entries(data: bytes) -> list[Entry]:
     if given is None:
         return []
     if given and isinstance(given, dict):
-        return [
-            Entry(key, 0, value) for key, value in flatten_keys(cast("object", given))
-        ]
+        values: dict[str, bytes] = {}
+        for key, value in flatten_keys(cast("object", given)):
+            if key in values:
+                raise _unmarshal_error(f'key "{key}" is set twice')
+            values[key] = value
+        return [Entry(key, 0, value) for key, value in values.items()]
     if isinstance(given, list):
         return [_entry(item) for item in cast("list[object]", given)]
     raise _unmarshal_error("expected a list of entries or a map of keys")
@@ -51,14 +60,18 @@ def _parse(text: str) -> object:
     original spelling.
     """
     try:
-        return loads(text, number=lambda word: SourceScalar(word, json.loads(word)))
+        parsed = loads(text, number=lambda word: SourceScalar(word, json.loads(word)))
     except JsonTextError:
         if text.lstrip()[:1] in ("{", "["):
             raise
-        parsed = parse_yaml(text, source_scalar)
+        parsed = parse_yaml_map(text)
+        if parsed is None:
+            return {}
         if not isinstance(parsed, (dict, list)):
             raise
         return cast("object", parsed)
+    # An export is read as Consul reads it, but a map must not repeat a key.
+    return parse_json_map(text) if isinstance(parsed, dict) else parsed
 
 
 def _entry(item: object) -> Entry:
@@ -77,8 +90,20 @@ def _entry(item: object) -> Entry:
         raise _unmarshal_error("key and value must be strings")
     if type(number) is not int or not 0 <= number < _FLAGS_END:
         raise _unmarshal_error("flags must be an unsigned 64-bit integer")
+    ttl = fields.get("ttl", "")
+    if not isinstance(ttl, str) or (ttl and not _is_duration(ttl)):
+        raise _unmarshal_error(
+            f'the ttl of key {key} must be a duration, such as "30m"'
+        )
     try:
-        return Entry(key, number, decode(value))
+        return Entry(key, number, decode(value), ttl)
     except ValueError as error:
         text = f"Error base 64 decoding value for key {key}: {error}"
         raise ValueError(text) from None
+
+
+def _is_duration(text: str) -> bool:
+    try:
+        return parse_seconds(text) > 0
+    except ValueError:
+        return False

@@ -52,18 +52,20 @@ class YamlError(ValueError):
 
 
 def parse_yaml(
-    text: str, read: Callable[[ScalarEvent], Any] | None = None, *, single: bool = False
+    text: str, read: Callable[[ScalarEvent], Any] | None = None, *, strict: bool = False
 ) -> Any:
     """Parse the first document of a YAML text; an empty document gives ``{}``.
 
     ``read`` is an optional function that converts each YAML scalar to a Python value,
-    and replaces the default conversion. Raises YamlError if the text is invalid, or if
-    ``single`` is true and anything follows the first document.
+    and replaces the default conversion. Raises YamlError if the text is invalid.
+
+    ``strict`` rejects what would be dropped, namely additional documents and custom
+    tags, and returns ``None`` for an empty document.
     """
     try:
-        reader = _Reader(text, read or scalar)
+        reader = _Reader(text, read or scalar, allows_tags=not strict)
         value = reader.document()
-        if single:
+        if strict:
             reader.expect_end()
     except yaml.MarkedYAMLError as error:
         raise _error(error.problem_mark or error.context_mark, error.problem) from None
@@ -73,7 +75,7 @@ def parse_yaml(
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
         raise YamlError(f"yaml: line {line}: invalid Unicode character") from None
-    return {} if value is None else value
+    return {} if value is None and not strict else value
 
 
 def _error(mark: Any, what: str | None) -> YamlError:
@@ -83,8 +85,11 @@ def _error(mark: Any, what: str | None) -> YamlError:
 class _Reader:
     """Builds Python values from the parser events of one YAML document."""
 
-    def __init__(self, text: str, read: Callable[[ScalarEvent], Any]) -> None:
+    def __init__(
+        self, text: str, read: Callable[[ScalarEvent], Any], *, allows_tags: bool
+    ) -> None:
         self._scalar = read
+        self._allows_tags = allows_tags
         # Without libyaml, fall back to PyYAML's slower pure-Python parser.
         loader = getattr(yaml, "CLoader", yaml.SafeLoader)
         self._events: Iterator[Any] = cast("Any", yaml).parse(text, loader)
@@ -103,7 +108,11 @@ class _Reader:
         for event in self._events:
             # A final "---" starts an empty document, which loses nothing.
             if isinstance(event, NodeEvent) and getattr(event, "value", True):
-                raise _error(event.start_mark, "only one document is allowed")
+                what = (
+                    "only one document is allowed; move each document to its own file, "
+                    "or remove the --- line to join them"
+                )
+                raise _error(event.start_mark, what)
 
     def _count(self, event: Any, nodes: int, depth: int) -> None:
         self._nodes += nodes
@@ -121,6 +130,9 @@ class _Reader:
             value, nodes, levels = self._anchors[event.anchor]
             self._count(event, nodes, depth + levels)
             return value
+        if not self._allows_tags and (event.tag or "").startswith("!"):
+            # The parser would drop !include, or the start of the text "!secret word".
+            raise _error(event.start_mark, "tags are not supported; quote the value")
         before, deepest = self._nodes, self._deepest
         self._deepest = depth
         self._count(event, 1, depth)

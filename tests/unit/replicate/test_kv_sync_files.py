@@ -7,7 +7,9 @@ import pytest
 from foreign import needs
 
 from pyconsul_replicate.sync import directory as directory_module
-from pyconsul_replicate.sync.directory import Directory, SourceError
+from pyconsul_replicate.sync.directory import Directory
+from pyconsul_replicate.sync.selection import Selection
+from pyconsul_replicate.sync.snapshot import SourceError
 
 
 def read(root, files, **options):
@@ -15,7 +17,7 @@ def read(root, files, **options):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         data = content if isinstance(content, bytes) else content.encode()
         (root / name).write_bytes(data)
-    return Directory(str(root), **options).read()
+    return Directory(str(root), Selection(**options)).snapshot().values
 
 
 def test_files_keep_their_bytes_and_leftovers_are_skipped(tmp_path):

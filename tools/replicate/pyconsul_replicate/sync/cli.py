@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,9 @@ from pyconsul_client.commandline import (
     BOOL,
     CLIENT_FLAGS,
     DIRECTORY,
+    DURATION,
     FILE,
+    KEY,
     SERVER_FLAGS,
     UINT,
     Command,
@@ -25,22 +28,32 @@ from pyconsul_support.system.terminal import printable
 
 if TYPE_CHECKING:
     from .job import SyncJob
+    from .snapshot import Snapshot, Source
 
 USAGE = """\
-Usage: pyconsul kv sync [options] DIR PREFIX
+Usage: pyconsul kv sync [options] DIR|URL PREFIX
 
-  Makes the keys under PREFIX equal to the files in DIR. Each file becomes one
-  key. Hidden files, editor backups and files that Git ignores are skipped. The
-  command prints its plan, and writes only the keys that differ.
+  Makes the keys under PREFIX equal to the files in DIR, or in a branch or tag
+  of a Git URL. Each file becomes one key. Hidden files, editor backups and
+  files that Git ignores are skipped. The command prints its plan, and writes
+  only the keys that differ.
 
       $ pyconsul kv sync -check -expand -prune config apps
       $ pyconsul kv sync -watch -expand -prune config apps
+      $ pyconsul kv sync -watch -ref=main https://example.com/config.git apps
       $ pyconsul kv sync -undo apps"""
+BUSY_WAIT_S = 10.0
+"""How long a single run waits for Git to finish changing the files."""
+_GIT_GROUP = "Git Options"
 DRIFT = 2
 """The exit status of ``-check`` if the prefix differs from the directory."""
 _CONFLICTS = (("watch", "check"), ("watch", "undo"))
 _FLAGS = (
-    Flag("allow-mass-delete", "Allow -prune to delete any number of keys.", BOOL),
+    Flag(
+        "allow-mass-delete",
+        "Allow -prune to delete any number of keys, without asking.",
+        BOOL,
+    ),
     Flag(
         "check",
         "Print the plan without applying it, and exit with status 2 if it has changes.",
@@ -58,6 +71,18 @@ _FLAGS = (
         "expand",
         "Store each field of a .json, .yaml or .yml file as a key. The field port of "
         "web.yaml becomes PREFIX/web/port.",
+        BOOL,
+    ),
+    Flag(
+        "expand-properties",
+        "Store each property of a Java .properties file as a key. The property db.host "
+        "of web.properties becomes PREFIX/web/db.host.",
+        BOOL,
+    ),
+    Flag("include-backups", "Also sync files such as *.bak, *.orig and *.rej.", BOOL),
+    Flag(
+        "keep-suffix",
+        "Keep the suffix of an expanded file in its keys, as in PREFIX/web.yaml/port.",
         BOOL,
     ),
     Flag("force", "With -undo, also restore keys that changed after the run.", BOOL),
@@ -87,6 +112,27 @@ _FLAGS = (
         FILE,
     ),
     Flag("watch", "Keep running, and sync whenever a file or a key changes.", BOOL),
+    Flag(
+        "commit-key",
+        "Key in which to record the synced commit, or an empty string for none. The "
+        "default is service/kv-sync/PREFIX/commit for a URL, and none for a directory.",
+        KEY,
+        group=_GIT_GROUP,
+    ),
+    Flag(
+        "interval",
+        "Time between fetches of the URL with -watch. SIGHUP fetches immediately.",
+        DURATION,
+        60.0,
+        group=_GIT_GROUP,
+    ),
+    Flag("path", "Directory of the URL's repository to sync.", group=_GIT_GROUP),
+    Flag(
+        "ref",
+        "Branch or tag of the URL. With this flag, the URL can also be the path of a "
+        "repository. The default is the repository's default branch.",
+        group=_GIT_GROUP,
+    ),
     *CLIENT_FLAGS,
     *SERVER_FLAGS,
 )
@@ -104,6 +150,7 @@ def _run(flags: Flags) -> int:
     if "" in operands:
         # An unset shell variable must not select everything.
         raise WrongUsageError("DIR and PREFIX cannot be empty; / is the whole KV store")
+    _check_git_flags(flags)
     import asyncio
 
     try:
@@ -113,6 +160,29 @@ def _run(flags: Flags) -> int:
     except KeyboardInterrupt:
         pass
     return 1
+
+
+def _is_remote(flags: Flags) -> bool:
+    from .remote import is_url
+
+    return "ref" in flags.given or is_url(flags.operands[0])
+
+
+def _check_git_flags(flags: Flags) -> None:
+    for name in ("interval", "path"):
+        if name in flags.given and not _is_remote(flags):
+            raise WrongUsageError(f"-{name} needs a Git URL or -ref")
+    if "interval" in flags.given and not flags.switch("watch"):
+        raise WrongUsageError("-interval needs -watch")
+    if flags.seconds("interval") < 1:
+        raise WrongUsageError("-interval must be at least 1s")
+    ref = flags.text("ref")
+    # Git would read these as an option or as a refspec with several refs.
+    is_name = ref[:1] not in ("", "-", "+", "^") and not set(ref) & {":", "*"}
+    if "ref" in flags.given and not is_name:
+        raise WrongUsageError("-ref must be the name of a branch or tag")
+    if "path" in flags.given and not flags.text("path"):
+        raise WrongUsageError("-path cannot be empty; . is the whole repository")
 
 
 async def _run_job(flags: Flags) -> int:
@@ -139,7 +209,6 @@ async def _run_job(flags: Flags) -> int:
 
 async def _run_mode(flags: Flags, job: SyncJob) -> bool:
     from . import undo
-    from .directory import Directory
 
     settings = job.settings
     if flags.switch("undo"):
@@ -147,41 +216,93 @@ async def _run_mode(flags: Flags, job: SyncJob) -> bool:
             raise OptionsError("-undo needs an undo file, but -undo-file is empty")
         record = undo.load(settings.undo_file, settings.prefix)
         return await job.undo(record, force=flags.switch("force"))
+    with ExitStack() as cleanup:
+        source = _source(flags, job, cleanup)
+        if not settings.watch:
+            return await job.sync(await _read_when_idle(source))
+        from pyconsul_toolkit.logger import LEVELS, ToolLogger
+
+        from .watch import SyncWatch
+
+        watch = SyncWatch(job, source, ToolLogger(LEVELS["info"], "sync"))
+        await watch.run(reads_on_sighup=_is_remote(flags))
+    return True
+
+
+async def _read_when_idle(source: Source) -> Snapshot:
+    import asyncio
+    import time
+
+    from .snapshot import BusyError
+
+    deadline = time.monotonic() + BUSY_WAIT_S
+    while True:
+        try:
+            return await source.read()
+        except BusyError:
+            if time.monotonic() >= deadline:
+                raise
+        await asyncio.sleep(0.2)
+
+
+def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
+    from posixpath import normpath
+    from tempfile import TemporaryDirectory
+
+    from .directory import Directory
+    from .remote import Remote
+    from .selection import Selection
+
     try:
-        directory = Directory(
-            flags.operands[0],
+        selection = Selection(
             expand=flags.switch("expand"),
+            expand_properties=flags.switch("expand-properties"),
+            keep_suffix=flags.switch("keep-suffix"),
             trim=flags.switch("trim"),
             excludes=flags.many("exclude"),
+            backups=flags.switch("include-backups"),
         )
     except ValueError as error:
         raise OptionsError(f"-exclude: {error}") from error
+    if _is_remote(flags):
+        return Remote(
+            flags.operands[0],
+            selection,
+            cleanup.enter_context(TemporaryDirectory(prefix="pyconsul-kv-sync-")),
+            ref=flags.text("ref"),
+            path=normpath("/" + flags.text("path")).strip("/"),
+            interval_s=flags.seconds("interval"),
+        )
+    settings = job.settings
+    directory = Directory(
+        flags.operands[0], selection, needs_commit=bool(settings.commit_key)
+    )
     if settings.undo_file and directory.contains(settings.undo_file):
         raise OptionsError(
             f"the undo file {settings.undo_file} would become a key; "
             "set -undo-file to a hidden file or a path outside DIR"
         )
-    if not settings.watch:
-        return await job.sync(directory, directory.read())
-    from pyconsul_toolkit.logger import LEVELS, ToolLogger
-
-    from .watch import SyncWatch
-
-    await SyncWatch(job, directory, ToolLogger(LEVELS["info"], "sync")).run()
-    return True
+    return directory
 
 
 def _job(flags: Flags) -> SyncJob:
     from ..agent_client import Agent
     from ..model import Rules, as_directory
     from ..store import Store
-    from .directory import is_valid_key
+    from .commit_key import default_key
     from .job import Settings, SyncJob
+    from .selection import is_valid_key
+    from .terminal import Terminal
     from .undo import default_path
 
     prefix = as_directory(flags.operands[-1].removeprefix("/"))
     if prefix and not is_valid_key(prefix[:-1]):
         raise OptionsError(f'the prefix "{prefix}" has an empty or invalid part')
+    commit_key = flags.text("commit-key")
+    if commit_key and not is_valid_key(commit_key):
+        raise OptionsError(f'-commit-key "{commit_key}" has an empty or invalid part')
+    if "commit-key" not in flags.given and _is_remote(flags):
+        commit_key = default_key(prefix)
     options = from_flags(flags)
     undo_file = default_path(options, prefix)
     if "undo-file" in flags.given:
@@ -199,13 +320,15 @@ def _job(flags: Flags) -> SyncJob:
         watch=flags.switch("watch"),
         diff=flags.switch("diff"),
         stale=options.stale,
+        commit_key=commit_key,
     )
-    omissions = OmissionWarnings(lambda text: _print_error(f"Warning: {text}"))
+    terminal = Terminal()
+    omissions = OmissionWarnings(terminal.warn)
     agent = Agent(
         options, options.datacenter, settings=CLI_SETTINGS, omissions=omissions
     )
     store = Store(agent, max_stale=float("inf") if options.stale else 0.0)
-    return SyncJob(store, settings, lambda text: print(text, flush=True))
+    return SyncJob(store, settings, terminal)
 
 
 def _print_error(text: str) -> None:

@@ -2,155 +2,265 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-import re
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
+from typing import Any
 
-from pyconsul_client.errors import ClientError, reason_of
+from pyconsul_client.errors import reason_of
 from pyconsul_support.limits import Limit
+from pyconsul_support.system.file_watcher import WatchedFiles
 from pyconsul_support.system.text_file import decoded
 
-from ..model import compile_patterns
-from .documents import SUFFIXES, expand
+from .documents import expand
+from .git import Checkout
+from .selection import Selection, is_valid_key
+from .snapshot import LEFT_ALONE, Severity, Snapshot, SourceError, Unknown
 
 DIRECTORY_BYTES = Limit(128 << 20, "kv_sync_directory_bytes")
 """Size of the files, keys and values that `kv sync` reads; the run changes nothing.
 
 The command holds all values in memory, and reads the prefix in one response.
 """
+QUIET_S = 0.3
+"""How long the files must stay unchanged, so that several edits are synced together."""
 _ENTRY_BYTES = 128
 """What a file or key counts toward the limit in addition to its name and content."""
-_GIT_TIMEOUT_S = 60.0
-_SKIPPED = re.compile(
-    r"(?:^|/)(?:\.[^/]*|[^/]*~|#[^/]*#|~\$[^/]*|Thumbs\.db|desktop\.ini|__MACOSX)(?:/|$)"
+_IGNORED = Unknown("is ignored by Git")
+_BACKUP = Unknown(
+    "looks like a backup file and is skipped; -include-backups syncs it",
+    Severity.WARNING,
 )
-"""Hidden files, and the files that editors and file managers leave behind."""
-_INVALID_PART = re.compile(r"(?:^|/)\.{0,2}(?:/|\Z)|[\ud800-\udfff]")
-
-
-class SourceError(ClientError):
-    """A file cannot be read or converted to keys."""
-
-
-def is_valid_key(key: str) -> bool:
-    """Return whether a key is UTF-8, and has no empty, ``.`` or ``..`` part."""
-    return _INVALID_PART.search(key) is None
+_NO_DATA = Unknown(
+    "has no data; delete the file, or write {} in YAML, if it has no keys",
+    Severity.ERROR,
+)
+_PLACEHOLDERS = {
+    b"version https://git-lfs.github.com/spec/v1\n": Unknown(
+        "is a Git LFS pointer and is skipped; run git lfs pull", Severity.WARNING
+    ),
+    b"\0GITCRYPT\0": Unknown(
+        "is encrypted and is skipped; run git-crypt unlock", Severity.WARNING
+    ),
+}
+"""How a file starts if its Git filter has not run, so that its content is missing."""
+_PLACEHOLDER_STARTS = tuple(_PLACEHOLDERS)
 
 
 class Directory:
-    """The source of a sync. All paths and keys are relative to it."""
+    """A local source. ``name`` replaces the path in messages."""
 
     def __init__(
         self,
         path: str,
+        selection: Selection,
         *,
-        expand: bool = False,
-        trim: bool = False,
-        excludes: Sequence[str] = (),
+        name: str = "",
+        needs_commit: bool = False,
     ) -> None:
-        """Raise ValueError if one of the ``excludes`` patterns is invalid."""
-        self.path = path
-        self._expand = expand
-        self._trim = trim
-        self._matches: Callable[[str], bool] | None = compile_patterns(
-            [pattern.removeprefix("./") for pattern in excludes]
-        )
-
-    def excludes(self, name: str) -> bool:
-        """Return whether a pattern matches a path or key, or one of its parents."""
-        while name and self._matches is not None:
-            if self._matches(name) or self._matches(f"{name}/"):
-                return True
-            name = name.rpartition("/")[0]
-        return False
-
-    def owns(self, key: str) -> bool:
-        """Return whether a key without a file can be pruned."""
-        return not (_SKIPPED.search(key) or self.excludes(key))
+        self._path = path
+        self._selection = selection
+        self._name = name or path
+        self._needs_commit = needs_commit
 
     def contains(self, path: Path) -> bool:
         """Return whether a file at ``path`` would be synced."""
-        root, path = Path(self.path).resolve(), path.resolve()
-        return path.is_relative_to(root) and self.owns(str(path.relative_to(root)))
+        root, path = Path(self._path).resolve(), path.resolve()
+        return path.is_relative_to(root) and not self._selection.skips(
+            str(path.relative_to(root))
+        )
 
-    def files(self) -> list[Path]:
-        """Return the files to watch for changes, even if some are invalid."""
-        root = os.path.realpath(self.path)
-        return [Path(self.path, name) for name in self._walk(root, "", (root,))]
+    async def read(self) -> Snapshot:
+        """Return ``snapshot()`` without blocking the event loop."""
+        return await asyncio.to_thread(self.snapshot)
 
-    def read(self) -> dict[str, bytes]:
-        """Return the value of each key; raise SourceError if any file is invalid."""
+    def watch(self, changed: Callable[[], None]) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that calls ``changed`` when a file or HEAD changes."""
+        files = WatchedFiles(self._watched_files)
+        files.add([Path(self._path)])
+        return files.watch(lambda _: changed(), QUIET_S)
+
+    def snapshot(self) -> Snapshot:
+        """Read all files; raise SourceError if one is invalid or Git is busy."""
         # Resolve once, because a deployment can switch a symlink during the read.
-        root = os.path.realpath(self.path)
-        values: dict[str, bytes] = {}
-        origins: dict[str, str] = {}
-        name, size = "", 0
+        root = os.path.realpath(self._path)
+        scan = _Scan(root, self._selection, asks_git=True)
         try:
             if not os.path.isdir(root):
                 os.stat(root)
                 raise ValueError("not a directory")
-            ignored = _ignored_by_git(root)
-            for name, problem in self._walk(root, "", (root,), ignored).items():
-                if problem:
-                    raise ValueError(problem)
-                with open(f"{root}/{name}", "rb", buffering=0) as file:
-                    size = _grown(size, os.fstat(file.fileno()).st_size)
-                    data = file.readall()
-                for key, value in self._keys(name, data):
-                    size = _grown(size, len(key) + (len(value) if key != name else 0))
-                    if key in origins:
-                        raise ValueError(f'key "{key}" is also set by {origins[key]}')
-                    values[key], origins[key] = value, name
+            scan.walk()
+            values = scan.read()
+            commit = scan.commit() if self._needs_commit else ""
         except (OSError, ValueError) as error:
+            scan.require_idle()  # A file that Git is replacing is not invalid.
             reason = reason_of(error) if isinstance(error, OSError) else error
-            path = os.path.join(self.path, name) if name else self.path
+            path = os.path.join(self._name, scan.at) if scan.at else self._name
             raise SourceError(f"{path}: {reason}") from error
+        scan.require_idle()
+        key_of = self._selection.key_of
+        return Snapshot(
+            name=self._name,
+            values=values,
+            unknown={
+                key: (path, why)
+                for path, why in scan.unknown.items()
+                for key in (path, key_of(path))
+            },
+            leaves_alone=self._selection.leaves_alone,
+            commit=commit,
+        )
+
+    def _watched_files(self, _: Path) -> list[Path]:
+        scan = _Scan(os.path.realpath(self._path), self._selection, asks_git=False)
+        scan.walk()
+        states = [path for checkout in scan.checkouts for path in checkout.state_files]
+        return [*(Path(self._path, name) for name in scan.files), *states]
+
+
+class _Scan:
+    """One pass over a directory. Without ``asks_git``, it only lists the files."""
+
+    def __init__(self, root: str, selection: Selection, *, asks_git: bool) -> None:
+        self._root = root
+        self._selection = selection
+        self._asks_git = asks_git
+        self.at = ""
+        """The path that is being read, for error messages."""
+        self.files: dict[str, str] = {}
+        """Each file, with ``""`` or why it is unusable."""
+        self.unknown: dict[str, Unknown] = {}
+        self.checkouts: list[Checkout] = []
+        self._outer: Checkout | None = None
+        self._ignored: set[str] = set()
+        self._mounts = {"": root}
+        """The real path of the root and of each symlink to a directory."""
+
+    def walk(self) -> None:
+        """Find the files and the unknown paths."""
+        self._outer = Checkout.around(self._root)
+        if self._outer:
+            self._add(self._outer)
+        self._walk("", (self._root,))
+        for checkout in self.checkouts:
+            for path, why in checkout.unknown.items():
+                for name in self._names_of(path):
+                    is_skipped = self._selection.skips(name)
+                    self.unknown.setdefault(name, LEFT_ALONE if is_skipped else why)
+
+    def read(self) -> dict[str, bytes]:
+        """Return the value of each key; raise ValueError or OSError."""
+        values: dict[str, bytes] = {}
+        origins: dict[str, str] = {}
+        size = 0
+        for name, problem in self.files.items():
+            self.at = name
+            if problem:
+                raise ValueError(problem)
+            with open(f"{self._root}/{name}", "rb", buffering=0) as file:
+                size = _grown(size, os.fstat(file.fileno()).st_size)
+                data = file.readall()
+            for key, value in self._keys(name, data):
+                size = _grown(size, len(key) + (len(value) if key != name else 0))
+                if key in origins:
+                    raise ValueError(f'key "{key}" is also set by {origins[key]}')
+                values[key], origins[key] = value, name
+        self.at = ""
         return values
 
+    def commit(self) -> str:
+        """Return the commit of the files; raise ValueError if there is none."""
+        if self._outer and (commit := self._outer.commit()):
+            return commit
+        raise ValueError("-commit-key needs Git and a checkout that has a commit")
+
+    def require_idle(self) -> None:
+        """Raise BusyError if Git has been changing the files during this scan."""
+        for checkout in self.checkouts:
+            checkout.require_idle()
+
+    def _add(self, checkout: Checkout) -> None:
+        self.checkouts.append(checkout)
+        if self._asks_git:
+            checkout.inspect()
+            self._ignored |= checkout.ignored
+
+    def _names_of(self, path: str) -> Iterator[str]:
+        """Yield the names under which an absolute path, or a part of it, is synced."""
+        for name, target in self._mounts.items():
+            if f"{target}/".startswith(f"{path}/"):
+                yield name
+            elif path.startswith(f"{target}/"):
+                yield (name + path[len(target) :]).lstrip("/")
+
     def _keys(self, name: str, data: bytes) -> Iterator[tuple[str, bytes]]:
+        selection = self._selection
         if not is_valid_key(name):
             raise ValueError("the file name is not UTF-8")
-        if not (self._expand and name.lower().endswith(SUFFIXES)):
-            yield name, _trimmed(data) if self._trim else data
-            return
-        for key, value in expand(name, data):
-            if not is_valid_key(key):
-                raise ValueError(f'key "{key}" has an empty or invalid part')
-            if not self.excludes(key):
-                yield key, value
+        if selection.is_backup(name, data):
+            self.unknown[name] = _BACKUP
+        elif data.startswith(_PLACEHOLDER_STARTS):
+            start = next(filter(data.startswith, _PLACEHOLDERS))
+            self.unknown[name] = _PLACEHOLDERS[start]
+        elif not selection.expands(name):
+            yield name, _trimmed(data) if selection.trim else data
+        elif (fields := expand(name, data)) is None:
+            self.unknown[name] = _NO_DATA
+        else:
+            stem = selection.key_of(name)
+            for field, value in fields:
+                if not is_valid_key(key := stem + field):
+                    raise ValueError(f'key "{key}" has an empty or invalid part')
+                if not selection.excludes(key):
+                    yield key, value
 
-    def _walk(
-        self,
-        root: str,
-        parent: str,
-        ancestors: tuple[str, ...],
-        ignored: frozenset[str] = frozenset(),
-    ) -> dict[str, str]:
-        """Return each file below ``parent``, with ``""`` or why it is unusable."""
+    def _walk(self, parent: str, ancestors: tuple[str, ...]) -> None:
+        directory = ancestors[-1]
         try:
-            with os.scandir(ancestors[-1]) as scan:
+            with os.scandir(directory) as scan:
                 entries = sorted(scan, key=lambda entry: entry.name)
         except OSError as error:
-            return {parent: reason_of(error)}
-        files: dict[str, str] = {}
+            self.files[parent] = reason_of(error)
+            return
+        if parent and any(entry.name in (".git", ".gitmodules") for entry in entries):
+            self.at = parent[:-1]
+            self._add(Checkout(directory, directory))
         for entry in entries:
             name = parent + entry.name
-            if _SKIPPED.match(entry.name) or name in ignored or self.excludes(name):
-                continue
-            is_link = entry.is_symlink()
-            target = os.path.realpath(entry.path) if is_link else entry.path
-            if is_link and os.path.commonpath((root, target)) != root:
-                # Otherwise a commit could publish any file of this machine.
-                files[name] = "the symlink leads out of the directory"
-            elif is_link and (target in ancestors or not os.path.exists(target)):
-                files[name] = "the symlink is broken or forms a loop"
-            elif entry.is_dir():
-                files |= self._walk(root, f"{name}/", (*ancestors, target), ignored)
+            if self._selection.skips(name):
+                self.unknown[name] = LEFT_ALONE
+            elif entry.path in self._ignored:
+                self.unknown[name] = _IGNORED
+            elif self._selection.is_backup(name) and not entry.is_dir():
+                self.unknown[name] = _BACKUP
             else:
-                files[name] = "" if entry.is_file() else "not a regular file"
-        return files
+                self._visit(entry, name, ancestors)
+
+    def _visit(
+        self, entry: os.DirEntry[str], name: str, ancestors: tuple[str, ...]
+    ) -> None:
+        is_link = entry.is_symlink()
+        target = os.path.realpath(entry.path) if is_link else entry.path
+        if is_link and not is_inside(target, self._root):
+            self.files[name] = "the symlink leads out of the directory, or into .git"
+        elif is_link and (target in ancestors or not os.path.exists(target)):
+            self.files[name] = "the symlink is broken or forms a loop"
+        elif entry.is_dir():
+            if is_link:
+                self._mounts[name] = target
+            self._walk(f"{name}/", (*ancestors, target))
+        else:
+            self.files[name] = "" if entry.is_file() else "not a regular file"
+
+
+def is_inside(target: str, root: str) -> bool:
+    """Return whether a symlink's target can be synced; both paths are real paths.
+
+    Otherwise a commit could publish any file of this machine, or Git's credentials.
+    """
+    path = Path(target)
+    return path.is_relative_to(root) and ".git" not in path.relative_to(root).parts
 
 
 def _grown(size: int, more: int) -> int:
@@ -168,45 +278,3 @@ def _trimmed(data: bytes) -> bytes:
     if b"\0" in data and not is_utf16:
         return data
     return decoded(data).rstrip("\n").encode()
-
-
-def _ignored_by_git(root: str) -> frozenset[str]:
-    """Return the paths that Git ignores; raise ValueError during a merge conflict."""
-    directory = Path(root)
-    if not any((path / ".git").exists() for path in (directory, *directory.parents)):
-        return frozenset()
-    try:
-        if unmerged := _git(root, "ls-files", "-z", "--unmerged"):
-            name = unmerged[0].partition("\t")[2]
-            raise ValueError(f"{name} has an unresolved merge conflict")
-        if _git(root, "check-ignore", "."):
-            return frozenset()  # The user chose generated files, such as build/.
-        options = "-z", "--others", "--ignored", "--exclude-standard", "--directory"
-        return frozenset(name.rstrip("/") for name in _git(root, "ls-files", *options))
-    except FileNotFoundError:
-        return frozenset()  # Git is not installed.
-
-
-def _git(root: str, *arguments: str) -> list[str]:
-    # A hook's variables, such as GIT_DIR=.git, are relative to another directory.
-    environ = {
-        name: value
-        for name, value in os.environ.items()
-        if name not in ("GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE")
-    }
-    try:
-        result = subprocess.run(
-            ["git", "-C", root, *arguments],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            env=environ | {"LC_ALL": "C"},
-            timeout=_GIT_TIMEOUT_S,
-        )
-    except subprocess.TimeoutExpired:
-        raise ValueError(f"git {arguments[0]} timed out") from None
-    if result.returncode > 1:
-        reason = " ".join(os.fsdecode(result.stderr).split())
-        if "not a git repository" in reason:
-            return []  # A worktree that is mounted without its repository.
-        raise ValueError(f"cannot list the files that Git ignores: {reason}")
-    return [name for name in os.fsdecode(result.stdout).split("\0") if name]

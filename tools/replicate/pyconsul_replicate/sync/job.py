@@ -18,16 +18,19 @@ from ..batches import Operation, batches, size_of, too_large
 from ..delete_guard import RecentDeletes
 from ..errors import IncompletePassError, write_error
 from ..model import Entry, PrefixMapping, Rules
-from ..plan import KeyFilter, Plan, Write, delete_block_reason, plan
+from ..plan import Delete, KeyFilter, Plan, Write, delete_block_reason, plan
 from ..report import size
 from ..store import Store
-from . import undo
-from .directory import Directory
+from . import commit_key, undo
+from .snapshot import Severity, Snapshot, SourceError
+from .terminal import Terminal
 
 MAX_PASSES = 5
 IN_FLIGHT = 4
 """The number of concurrent transactions, which share the servers' disk writes."""
 Stored = Mapping[str, Entry]
+Kept = Mapping[str, str]
+"""The keys without a file that a plan keeps, each with the reason."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,48 +44,75 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     watch: bool = False
     diff: bool = False
     stale: bool = False
+    commit_key: str = ""
+    """The key that records the last commit that was synced completely."""
 
 
 class SyncJob:
     """Changes one prefix. Each method returns whether the prefix ends without drift."""
 
-    def __init__(
-        self, store: Store, settings: Settings, show: Callable[[str], None]
-    ) -> None:
+    def __init__(self, store: Store, settings: Settings, terminal: Terminal) -> None:
         self.store = store
         self.settings = settings
         self.applied = 0
         """The number of keys that the current run has written or deleted."""
-        self._show = show
+        self.is_writing = False
+        """Whether a run is in progress and has started to write."""
+        self._terminal = terminal
+        self._show = terminal.show
         self._recent = RecentDeletes()
         self._changes: dict[str, undo.Change] = {}
         """The changes of the current run, which continues across retries."""
         self._last_report = ""
         self._blocked = ""
+        self._warnings: list[str] = []
+        self._asks = not settings.check
+        """Whether a large deletion needs consent. A watch asks only at its start."""
+        self._prunable = 0
+        """The number of stored keys that are present or absent at the source."""
+        self._last_commit: tuple[str, str] | None = None
 
-    async def sync(self, directory: Directory, values: Mapping[str, bytes]) -> bool:
-        """Make the prefix equal to ``values``, which were read from ``directory``."""
-        prefix = self.settings.prefix
+    async def sync(self, snapshot: Snapshot) -> bool:
+        """Make the prefix equal to a snapshot of the source."""
+        settings = self.settings
         wanted = {
-            prefix + key: b64encode(data).decode() for key, data in values.items()
+            settings.prefix + key: b64encode(data).decode()
+            for key, data in snapshot.values.items()
         }
-        is_equal = await self._run(
-            lambda stored: self._plan(directory, wanted, stored),
-            self.settings.undo_file,
-        )
-        if self._blocked:
-            raise IncompletePassError(self._blocked)
+        if settings.commit_key in wanted:
+            raise SourceError(f'a file sets the -commit-key "{settings.commit_key}"')
+        warnings = snapshot.warnings()
+        for text in warnings if warnings != self._warnings else ():
+            self._terminal.warn(text)
+        self._warnings = warnings
+        records_commit = bool(settings.commit_key) and not settings.check
+        if records_commit:
+            key = settings.commit_key
+            self._last_commit = key, await commit_key.read(self.store, key)
+        try:
+            is_equal = await self._run(
+                lambda stored: self._plan(snapshot, wanted, stored), settings.undo_file
+            )
+            if self._blocked:
+                raise IncompletePassError(self._blocked)
+            if records_commit and is_equal:
+                await self._record_commit(settings.commit_key, snapshot.commit)
+        finally:
+            self.is_writing = False
         return is_equal
 
     async def undo(self, record: undo.Record, *, force: bool) -> bool:
         """Restore the values from before the recorded run."""
-        return await self._run(
-            lambda stored: (undo.plan_undo(record, stored, force=force), []), None
+        is_equal = await self._run(
+            lambda stored: (undo.plan_undo(record, stored, force=force), {}), None
         )
+        if record.commit and is_equal and not self.settings.check:
+            await self._record_commit(*record.commit)
+        return is_equal
 
     def _plan(
-        self, directory: Directory, wanted: Mapping[str, str], stored: Stored
-    ) -> tuple[Plan, list[str]]:
+        self, snapshot: Snapshot, wanted: Mapping[str, str], stored: Stored
+    ) -> tuple[Plan, Kept]:
         """Return the plan, and the keys without a file that the plan keeps."""
         settings, prefix = self.settings, self.settings.prefix
         # Files have no flags, so an existing key keeps its own.
@@ -101,18 +131,10 @@ class SyncJob:
         planned.locked += [
             key for key in planned.locks if (stored[key].value or "") != wanted[key]
         ]
-        planned.deletes = [
-            delete
-            for delete in planned.deletes
-            if directory.owns(delete.key[len(prefix) :])
-            # The web UIs create an empty key for a new folder.
-            and (not delete.key.endswith("/") or stored[delete.key].value)
-        ]
-        if not settings.rules.delete:
-            kept, planned.deletes = planned.deletes, []
-            return planned, [delete.key for delete in kept]
+        planned.deletes, kept = self._prune(snapshot, planned.deletes, stored)
+        self._prunable = len(planned.deletes) + len(wanted.keys() & stored.keys())
         self._blocked = delete_block_reason(
-            PrefixMapping(source=directory.path, destination=prefix),
+            PrefixMapping(source=snapshot.name, destination=prefix),
             settings.rules,
             deletes=len(planned.deletes),
             recent=self._recent.count(),
@@ -123,14 +145,38 @@ class SyncJob:
         )
         if self._blocked and settings.watch:
             planned.deletes = []  # Other drift is still repaired.
-        return planned, []
+        return planned, kept
+
+    def _prune(
+        self, snapshot: Snapshot, extra: list[Delete], stored: Stored
+    ) -> tuple[list[Delete], Kept]:
+        """Divide the keys without a file into those to delete and those to keep."""
+        settings = self.settings
+        deletes: list[Delete] = []
+        kept: dict[str, str] = {}
+        for delete in extra:
+            key = delete.key
+            # The web UIs create an empty key for a new folder.
+            if key == settings.commit_key or (key[-1] == "/" and not stored[key].value):
+                continue
+            if unknown := snapshot.why_unknown(key[len(settings.prefix) :]):
+                path, why = unknown
+                if why.severity is Severity.ERROR and settings.rules.delete:
+                    raise SourceError(f"{snapshot.name}/{path} {why.reason}")
+                if why.severity is not Severity.SILENT:
+                    reason = why.reason.partition(";")[0]
+                    kept[key] = f"kept: {path or snapshot.name} {reason}"
+            elif settings.rules.delete:
+                deletes.append(delete)
+            else:
+                kept[key] = "no file; -prune deletes it"
+        return deletes, kept
 
     async def _run(
-        self,
-        make_plan: Callable[[Stored], tuple[Plan, list[str]]],
-        undo_file: Path | None,
+        self, make_plan: Callable[[Stored], tuple[Plan, Kept]], undo_file: Path | None
     ) -> bool:
         settings = self.settings
+        confirmed: set[str] = set()
         for _ in range(MAX_PASSES):
             listing = await self.store.entries(
                 settings.prefix, consistent=not settings.stale
@@ -138,18 +184,41 @@ class SyncJob:
             stored = {entry.key: entry for entry in listing.entries}
             planned, kept = make_plan(stored)
             self._report(planned, stored, kept)
+            deleted = {delete.key for delete in planned.deletes}
+            if not (self._blocked or deleted <= confirmed):
+                await self._confirm(len(deleted))
+                confirmed = deleted
             # Blocked deletes suggest the wrong directory, so its writes are wrong too.
             if settings.check or (self._blocked and not settings.watch):
                 return not (planned.changes or planned.locked)
             if not planned.changes or await self._apply(planned, stored, undo_file):
                 if self.applied:
                     self._show(f"Applied {_count(self.applied, 'change')}.")
-                self.applied, self._changes = 0, {}
+                self.applied, self._changes, self._asks = 0, {}, False
                 return not planned.locked
             self._show("Another client changed a key; planning again.")
         raise IncompletePassError(f'other clients keep changing "{settings.prefix}"')
 
-    def _report(self, planned: Plan, stored: Stored, kept: list[str]) -> None:
+    async def _confirm(self, deletes: int) -> None:
+        """Warn if a sync deletes most of the prefix; raise if the user declines."""
+        rules, total = self.settings.rules, self._prunable
+        if rules.allow_mass_delete or not 1 < deletes <= total < 2 * deletes:
+            return
+        self._terminal.warn(
+            f"THIS RUN DELETES MOST OF THE PREFIX: {deletes} of {total} synced keys "
+            f'under "{self.settings.prefix or "/"}". Check the source and the prefix.'
+        )
+        asks = self._asks and rules.max_deletes is None
+        if asks and not await self._terminal.confirm(f"Delete {deletes} keys?"):
+            raise ClientError(
+                "the deletes were not confirmed; -allow-mass-delete skips the question"
+            )
+
+    async def _record_commit(self, key: str, commit: str) -> None:
+        if await commit_key.write(self.store, key, commit) and commit:
+            self._show(printable(f"Recorded commit {commit} in {key}."))
+
+    def _report(self, planned: Plan, stored: Stored, kept: Kept) -> None:
         lines = [
             printable(line)
             for line in _describe(planned, stored, kept, diff=self.settings.diff)
@@ -164,13 +233,15 @@ class SyncJob:
         self, planned: Plan, stored: Stored, undo_file: Path | None
     ) -> bool:
         """Record and commit a plan; return ``False`` if a check-and-set failed."""
+        self.is_writing = True
         if undo_file is None:
             return await self._commit(planned)
         previous = None
         with suppress(undo.UndoError):
             previous = undo.load(undo_file, self.settings.prefix)
         self._changes |= undo.changes_of(planned, stored)
-        undo.save(undo_file, undo.Record(self.settings.prefix, self._changes))
+        record = undo.Record(self.settings.prefix, self._changes, self._last_commit)
+        undo.save(undo_file, record)
         try:
             return await self._commit(planned)
         except ApiError as error:
@@ -223,7 +294,7 @@ class SyncJob:
 
 
 def _describe(
-    planned: Plan, stored: Stored, kept: list[str], *, diff: bool
+    planned: Plan, stored: Stored, kept: Kept, *, diff: bool
 ) -> Iterator[str]:
     """Yield the lines of a plan. Values can be secret, so only ``diff`` shows them."""
     after: dict[str, str | None] = {delete.key: None for delete in planned.deletes}
@@ -240,7 +311,7 @@ def _describe(
             changes = difflib.unified_diff(_lines(before), _lines(value), n=1)
             yield from (f"    {line}" for line in list(changes)[2:] if line[0] != "@")
     yield from (f"! {key} (differs, but is locked)" for key in sorted(planned.locked))
-    yield from (f"? {key} (no file; -prune deletes it)" for key in kept)
+    yield from (f"? {key} ({reason})" for key, reason in kept.items())
     added = sum(not write.index for write in planned.writes)
     yield (
         f"Plan: {added} to add, {len(planned.writes) - added} to change, "

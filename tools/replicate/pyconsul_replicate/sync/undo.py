@@ -35,11 +35,13 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     """The SHA-256 hash of the new value's base64 text."""
 
 
-class Record(msgspec.Struct, frozen=True):
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of an undo file."""
 
     prefix: str
     changes: dict[str, Change]
+    commit: tuple[str, str] | None = None
+    """The key that records the synced commit, and its previous value or ``""``."""
 
 
 def default_path(options: Options, prefix: str) -> Path:

@@ -1,22 +1,20 @@
-"""Sync again whenever a file or a key changes."""
+"""Sync again whenever the source or a key changes."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from pyconsul_client.errors import ClientError
-from pyconsul_support.system.file_watcher import WatchedFiles
+from pyconsul_toolkit.daemon import Daemon, background
 from pyconsul_toolkit.logger import ToolLogger
 
 from ..errors import IncompletePassError
-from .directory import Directory
 from .job import SyncJob
+from .snapshot import BusyError, Snapshot, Source
 
-QUIET_S = 0.3
-"""How long the files must stay unchanged, so that a checkout is synced as a whole."""
 PAUSE_S = 0.25
 """The minimum time between runs, which limits a fight with another writer."""
 RETRY_MAX_S = 15.0
@@ -24,62 +22,90 @@ BLOCK_S = 60
 
 
 class SyncWatch:
-    """Keeps a prefix equal to a directory until SIGINT or SIGTERM arrives."""
+    """Keeps a prefix equal to a source until SIGINT or SIGTERM arrives."""
 
-    def __init__(self, job: SyncJob, directory: Directory, logger: ToolLogger) -> None:
+    def __init__(self, job: SyncJob, source: Source, logger: ToolLogger) -> None:
         self._job = job
-        self._directory = directory
+        self._source = source
         self._logger = logger
-        self._files = WatchedFiles(lambda _: directory.files())
-        self._values: dict[str, bytes] | None = None
-        """The directory's keys, or ``None`` if it must be read again."""
+        self._is_outdated = True
+        """Whether the source must be read again."""
         self._wakeup = asyncio.Event()
-        self._is_stopping = False
+        self._last_error = ""
+        self._is_interrupted = False
 
-    async def run(self) -> None:
-        """Run until stopped; raise a first run's error if a retry cannot fix it."""
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._stop, number)
-        self._files.add([Path(self._directory.path)])
-        async with asyncio.TaskGroup() as group:
-            watchers = (
-                group.create_task(self._files.watch(self._files_changed, QUIET_S)),
-                group.create_task(self._watch_keys()),
+    async def run(self, *, reads_on_sighup: bool = False) -> None:
+        """Run until stopped; raise a first run's error if a retry cannot fix it.
+
+        A stop signal lets a run finish its writes, and a second signal interrupts it.
+        """
+        with Daemon() as daemon:
+            reread = {int(signal.SIGHUP): self._source_changed}
+            daemon.handle_signals(others=reread if reads_on_sighup else None)
+            heartbeats = daemon.systemd.send_heartbeats(
+                lambda: self._last_error or "watching"
             )
-            error = await self._sync_repeatedly()
-            for watcher in watchers:
-                watcher.cancel()
-        if error is not None:
-            raise error
+            async with background(heartbeats):
+                daemon.systemd.ready()
+                await daemon.run(self._follow(), interruptible=True)
+                daemon.systemd.stopping()
+        if self._is_interrupted:
+            raise ClientError("a second signal interrupted the run")
 
-    async def _sync_repeatedly(self) -> ClientError | None:
-        failures, last_error, is_first = 0, "", True
-        while not self._is_stopping:
+    async def _follow(self) -> None:
+        work = self._source.watch(self._source_changed), self._watch_keys()
+        async with background(*work, self._sync_repeatedly()) as tasks:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+
+    async def _sync_repeatedly(self) -> None:
+        failures, is_first = 0, True
+        snapshot: Snapshot | None = None
+        while True:
             self._wakeup.clear()
             try:
-                if self._values is None:
-                    self._values = self._directory.read()
-                await self._job.sync(self._directory, self._values)
+                if snapshot is None or self._is_outdated:
+                    snapshot, self._is_outdated = None, False
+                    snapshot = await self._source.read()
+                await self._sync(snapshot)
                 if failures:
                     self._logger.info("the sync has resumed")
-                failures, last_error = 0, ""
+                failures, self._last_error, is_first = 0, "", False
+            except BusyError as error:
+                self._log(error, self._logger.info)
+                failures = 1  # No watched file changes when Git releases its lock.
             except ClientError as error:
                 is_temporary = error.retryable or isinstance(error, IncompletePassError)
                 if is_first and not is_temporary:
-                    return error
-                if str(error) != last_error:
-                    self._logger.error(str(error))
-                failures, last_error = failures + 1, str(error)
-            is_first = False
+                    raise
+                self._log(error, self._logger.error)
+                failures, is_first = failures + 1, False
             await asyncio.sleep(PAUSE_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(failures, RETRY_MAX_S) or None):
                     await self._wakeup.wait()
-        return None
 
-    def _files_changed(self, _: set[Path]) -> None:
-        self._values = None
+    async def _sync(self, snapshot: Snapshot) -> None:
+        """Run one sync. If it is writing, the first cancellation waits for its end."""
+        async with background(self._job.sync(snapshot)) as (run,):
+            try:
+                await asyncio.shield(run)
+            except asyncio.CancelledError:
+                if self._job.is_writing:
+                    self._is_interrupted = True
+                    await asyncio.wait((run,))
+                    self._is_interrupted = False
+                    if error := run.exception():
+                        self._logger.error(str(error))
+                raise
+
+    def _log(self, error: ClientError, log: Callable[[str], object]) -> None:
+        if str(error) != self._last_error:
+            log(str(error))
+        self._last_error = str(error)
+
+    def _source_changed(self, _signal: int = 0) -> None:
+        self._is_outdated = True
         self._wakeup.set()
 
     async def _watch_keys(self) -> None:
@@ -95,9 +121,3 @@ class SyncWatch:
                 )
             self._wakeup.set()  # The run reports the error.
             await asyncio.sleep(2.0)
-
-    def _stop(self, number: int) -> None:
-        """Finish the current run; a second signal ends the process immediately."""
-        asyncio.get_running_loop().remove_signal_handler(number)
-        self._is_stopping = True
-        self._wakeup.set()

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import sys
+
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import command, optional_argument
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import KEY, Flag, Flags
+from pyconsul_support.system.terminal import printable
 
 from .get import QUERY_ERROR
 from .put_delete import read_data
 
+_WRITE_ERROR = "Error! Failed writing data for key"
+
 
 @command(
     "Usage: pyconsul kv export [options] [PREFIX]\n\n"
-    "  Prints all keys under the prefix as JSON, with base64-encoded values.",
+    "  Prints all keys under the prefix as JSON, with base64-encoded values. A key\n"
+    "  with a TTL also has a ttl field.",
     server=True,
     namespaced=True,
     operand=KEY,
@@ -30,6 +36,7 @@ def _export(flags: Flags) -> int:
             "key": entry["Key"],
             "flags": entry["Flags"],
             "value": entry.get("Value") or "",
+            **({"ttl": entry["TTL"]} if entry.get("TTL") else {}),
         }
         for entry in entries
     ]
@@ -66,18 +73,42 @@ def _import(flags: Flags) -> int:
         imported = entries(data)
     except ValueError as error:
         raise CommandError(str(error)) from None
+    names = _names(flags.text("prefix"), [entry.key for entry in imported])
     client = AgentClient(flags)
-    for key, number, value in imported:
-        name = _joined(flags.text("prefix"), key)
-        query = {"flags": str(number)} if number else {}
-        failing = f"Error! Failed writing data for key {name}"
+    permanent: list[str] = []
+    for name, entry in zip(names, imported, strict=True):
+        query = {"flags": str(entry.flags)} if entry.flags else {}
+        if entry.ttl:
+            query["ttl"] = entry.ttl
+        response = client.put(
+            f"/v1/kv/{name}", query, entry.value, failing=f"{_WRITE_ERROR} {name}"
+        )
+        if entry.ttl and "x-consul-ttl-supported" not in response.headers:
+            permanent.append(name)
+        line(f"Imported: {name}")
+    if permanent:
+        more = f" and {len(permanent) - 1} more" if permanent[1:] else ""
+        text = f"the agent has no TTLs, so key {permanent[0]}{more} will not expire"
+        print(f"Warning: {printable(text)}", file=sys.stderr)
+    return 0
+
+
+def _names(prefix: str, keys: list[str]) -> list[str]:
+    """Return the name to write for each key, or reject all before the first write."""
+    names = [_joined(prefix, key) for key in keys]
+    origins: dict[str, str] = {}
+    for name, key in zip(names, keys, strict=True):
         if name.startswith("/"):
             raise CommandError(
-                f"{failing}: Invalid key. Key must not begin with a '/': {name}"
+                f"{_WRITE_ERROR} {name}: Invalid key. "
+                f"Key must not begin with a '/': {name}"
             )
-        client.put(f"/v1/kv/{name}", query, value, failing=failing)
-        line(f"Imported: {name}")
-    return 0
+        if origins.setdefault(name, key) != key:
+            raise CommandError(
+                f"Error! With -prefix, keys {origins[name]} and {key} both become "
+                f"{name}; rename one of them"
+            )
+    return names
 
 
 def _joined(prefix: str, key: str) -> str:
@@ -93,4 +124,5 @@ def _joined(prefix: str, key: str) -> str:
             del parts[-1:]
         elif part not in ("", "."):
             parts.append(part)
-    return "/".join(parts)
+    is_folder = key.endswith("/") and parts
+    return "/".join(parts) + ("/" if is_folder else "")

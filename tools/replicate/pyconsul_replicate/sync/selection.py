@@ -1,0 +1,97 @@
+"""Decide from its name whether a file is synced, and which keys it can set."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+
+from ..model import compile_patterns
+from .documents import PROPERTIES, SUFFIXES
+from .snapshot import lineage
+
+_HIDDEN = re.compile(
+    r"(?:^|/)(?:\.[^/]*|[^/]*~|#[^/]*#|~\$[^/]*|Thumbs\.db|desktop\.ini|__MACOSX)(?:/|$)"
+)
+"""Hidden files, and the names that only editors and file managers use."""
+_BACKUP = re.compile(
+    r"(?:\.(?:bak|orig|rej|sw[op]|save|rpm(?:new|save)|dpkg-(?:old|new|dist))"
+    r"|___jb_(?:tmp|old)___|_(?:BACKUP|BASE|LOCAL|REMOTE)_\d+\.\w+)\Z",
+    re.IGNORECASE,
+)
+"""The copies that editors, patch, package managers and merge tools leave behind."""
+_VIM_PROBES = frozenset(str(4913 + 123 * attempt) for attempt in range(4))
+"""The empty files with which Vim tests whether it can write to a directory."""
+_INVALID_PART = re.compile(r"(?:^|/)\.{0,2}(?:/|\Z)|[\ud800-\udfff]")
+
+
+def is_valid_key(key: str) -> bool:
+    """Return whether a key is UTF-8, and has no empty, ``.`` or ``..`` part."""
+    return _INVALID_PART.search(key) is None
+
+
+class Selection:
+    """The options that map files to keys. All paths and keys are relative."""
+
+    def __init__(
+        self,
+        *,
+        expand: bool = False,
+        expand_properties: bool = False,
+        keep_suffix: bool = False,
+        trim: bool = False,
+        excludes: Sequence[str] = (),
+        backups: bool = False,
+    ) -> None:
+        """Raise ValueError if one of the ``excludes`` patterns is invalid."""
+        self.trim = trim
+        self._suffixes: tuple[str, ...] = SUFFIXES if expand else ()
+        self._suffixes += (PROPERTIES,) if expand_properties else ()
+        self._keep_suffix = keep_suffix
+        self._backups = backups
+        patterns = [pattern.removeprefix("./") for pattern in excludes]
+        self._matches = compile_patterns(patterns)
+        # A pattern such as secrets.yaml protects that file's keys even if the file is
+        # missing. A pattern such as *.yaml would protect every key, so it is left out.
+        self._documents: list[tuple[Callable[[str], bool], str]] = [
+            (matches, suffix)
+            for pattern in patterns
+            if (matches := compile_patterns([pattern])) and not keep_suffix
+            for suffix in self._suffixes
+            if not matches(f"\0{suffix}")
+        ]
+
+    def excludes(self, name: str) -> bool:
+        """Return whether a pattern matches a path or key, or one of its parents."""
+        matches = self._matches
+        return matches is not None and any(
+            matches(part) or matches(f"{part}/") for part in lineage(name)
+        )
+
+    def skips(self, name: str) -> bool:
+        """Return whether a path is hidden or excluded."""
+        return _HIDDEN.search(name) is not None or self.excludes(name)
+
+    def leaves_alone(self, key: str) -> bool:
+        """Return whether a hidden or excluded file could set a key."""
+        return self.skips(key) or any(
+            matches(stem + suffix)
+            for matches, suffix in self._documents
+            for stem in lineage(key)
+        )
+
+    def is_backup(self, name: str, data: bytes | None = None) -> bool:
+        """Return whether a file is a leftover, by its name or else by its ``data``."""
+        if self._backups:
+            return False
+        if data is None:
+            return _BACKUP.search(name) is not None
+        return not data and name.rpartition("/")[2] in _VIM_PROBES
+
+    def expands(self, name: str) -> bool:
+        """Return whether each field of a file is a key."""
+        return name.lower().endswith(self._suffixes)
+
+    def key_of(self, name: str) -> str:
+        """Return a file's key, or the key below which its fields are stored."""
+        has_fields = self.expands(name) and not self._keep_suffix
+        return name.rpartition(".")[0] if has_fields else name
