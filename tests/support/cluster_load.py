@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from cluster import Cluster, Node
 from linearizability import check
@@ -15,6 +15,13 @@ KEYS = [f"chaos/{number}" for number in range(6)]
 SERVICES = ["chaos-a", "chaos-b"]
 # Dead servers come back here, so that they must keep their places.
 STAY = {"autopilot": {"cleanup_dead_servers": False}}
+
+
+def _until(condition: Callable[[], bool], failure: str, seconds: float = 60) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, failure
+        time.sleep(0.02)
 
 
 class Load:
@@ -43,6 +50,17 @@ class Load:
     def start(self) -> None:
         for client in (*self.kv, *self.health, *self.locks):
             client.start()
+        # A client whose first request meets the fault would otherwise test nothing.
+        self.each_client_succeeds()
+        _until(lambda: any(client.held for client in self.locks), "no lock was taken")
+
+    def each_client_succeeds(self) -> None:
+        """Wait for one more success of each KV and health client of a running node."""
+        before = {c: c.done for c in (*self.kv, *self.health) if c.node.running}
+        _until(
+            lambda: all(client.done > done for client, done in before.items()),
+            "a client makes no progress",
+        )
 
     def writes(self) -> int:
         """Operations that succeeded so far."""
@@ -50,10 +68,8 @@ class Load:
 
     def works(self, count: int, seconds: float = 60) -> None:
         """Wait until so many more operations have succeeded."""
-        wanted, deadline = self.writes() + count, time.monotonic() + seconds
-        while self.writes() < wanted:
-            assert time.monotonic() < deadline, "the clients make no progress"
-            time.sleep(0.02)
+        wanted = self.writes() + count
+        _until(lambda: self.writes() >= wanted, "the clients make no progress", seconds)
 
     def resumes(self, nodes: list[Node], seconds: float) -> float:
         """Wait until each of ``nodes`` takes a write; return how long it took."""
@@ -72,6 +88,7 @@ class Load:
 
     def judge(self, minimum: int) -> None:
         """Stop, read everything once more, and check it all."""
+        self.each_client_succeeds()
         history = histories([*self.kv, *self.health, *self.locks])
         reader = KvClient(self.cluster.leader(), "final", KEYS, 1)
         reader.read_all()
@@ -80,8 +97,6 @@ class Load:
         done = self.writes()
         print(f"seed {self.seed}: {done} done, {unknown(history)} unknown")
         assert done > minimum, f"only {done} operations succeeded"
-        assert sum(client.held for client in self.locks) > 0
-        assert all(client.done for client in self.health)
         verdict = check(history)
         assert verdict.ok, f"seed {self.seed}: {verdict}"
 
