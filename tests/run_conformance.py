@@ -15,6 +15,7 @@ The areas are listed in ``conformance_areas.txt``, and where we differ on purpos
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import shutil
 import subprocess
@@ -28,6 +29,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent
 CASES = HERE / "conformance" / "cases"
 NEWER = ROOT.parent / "shared" / "conformance" / "cases-1.20"
+SUBNET = "127.0.16."
 PORTS = (
     " -http-port={http} -dns-port={dns} -serf-lan-port={serf}"
     " -serf-wan-port={serf_wan} -server-port={server} -grpc-port={grpc}"
@@ -128,6 +130,16 @@ def shown(
     yield f"{passed} passed, {failed} failed"
 
 
+def copy_with_own_addresses(folder: Path, names: list[str], target: Path) -> None:
+    """Copy cases, and give each that starts agents on fixed ports its own subnet."""
+    subnets = itertools.count(100)
+    for name in names:
+        text = (folder / f"{name}.json").read_text()
+        if SUBNET in text:
+            text = text.replace(SUBNET, f"127.0.{next(subnets)}.")
+        (target / f"{name}.json").write_text(text)
+
+
 def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     """Run the kit on some cases; tell whether all is as it should be."""
     start, cli, listings = f"{PYCONSUL} {START}", str(PYCONSUL), ["differences"]
@@ -147,15 +159,15 @@ def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
         for step in expected_differences((HERE / f"conformance_{name}.txt").read_text())
     }
     command = [*KIT, "--start", start, "--cli", cli]
-    command += ["--cases", str(folder), "--jobs", str(options.jobs)]
-    for name in names:
-        command += ["--only", name]
     last = ""
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
-        assert kit.stdout is not None
-        for line in shown(kit.stdout, len(names), expected):
-            print(line, flush=True)
-            last = line
+    with tempfile.TemporaryDirectory() as cases:
+        copy_with_own_addresses(folder, names, Path(cases))
+        command += ["--cases", cases, "--jobs", str(options.jobs)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
+            assert kit.stdout is not None
+            for line in shown(kit.stdout, len(names), expected):
+                print(line, flush=True)
+                last = line
     return last.endswith(" 0 failed")
 
 
@@ -194,7 +206,6 @@ def main() -> int:
             if any(fnmatch(name, pattern) for pattern in options.only or ["*"])
         ]
 
-    # With nothing chosen the kit would run every case there is.
     if not (names := wanted(CASES)):
         parser.error("no case matches")
     passed = run(CASES, names, options)
