@@ -10,6 +10,7 @@
 #   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   end-to-end, interop and cluster conformance tests
 #   make lowest     the unit tests with the lowest supported dependency versions
+#   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make lint       ruff and pyright
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
@@ -26,12 +27,11 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 # Many tests wait for other processes, so more workers than cores are faster.
 WORKERS ?= 3
-PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
-	--durations-min 2 $(ARGS)
+RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit conformance conformance-cluster \
-	conformance-security e2e lowest lint format docs docs-site \
+	conformance-security e2e lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -77,10 +77,10 @@ test: unit conformance
 test-all: e2e conformance-cluster conformance-security
 
 unit: $(VENV)/.dev
-	$(PYTEST) tests/unit tests/simulation
+	$(BIN)/python $(RUN_TESTS) --path tests/unit --path tests/simulation
 
 e2e: $(VENV)/.dev
-	$(PYTEST) tests/e2e tests/interop
+	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
 
 conformance: $(VENV)/.dev
 	$(BIN)/python tests/run_conformance.py
@@ -90,14 +90,11 @@ conformance-cluster: $(VENV)/.dev
 	$(BIN)/python tests/run_conformance.py --agent follower
 
 conformance-security: $(VENV)/.dev
-	$(BIN)/python tests/run_conformance.py --area acl-enforce
-	# These cases use fixed addresses, so they cannot run concurrently.
-	$(BIN)/python tests/run_conformance.py --area acl --area tls --jobs 1
+	$(BIN)/python tests/run_conformance.py --area acl-enforce --area acl --area tls
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev
-	$(LOWEST)/bin/python -m pytest -n $(WORKERS) --dist loadfile \
-	  -m 'not slow and not own_logic' $(ARGS) tests/unit
+	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not slow and not own_logic'
 
 $(LOWEST)/.dev: pyproject.toml
 	test -x $(LOWEST)/bin/uv || { $(PYTHON) -m venv $(LOWEST) && \
@@ -125,9 +122,12 @@ docs-site: $(VENV)/.dev
 bench: $(VENV)/.dev
 	$(BIN)/python tests/bench/run.py $(ARGS)
 
-$(VENV)/.fuzz: $(VENV)/.dev
-	$(BIN)/python -m pip install --quiet --group fuzz
+$(VENV)/.fuzz $(VENV)/.mutate: $(VENV)/.%: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet --group $*
 	touch $@
+
+mutate: $(VENV)/.mutate
+	$(BIN)/python tests/mutate.py $(MODULE) $(ARGS)
 
 soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/soak_doors.py

@@ -26,7 +26,7 @@ def _candidates() -> Iterator[int]:
     They are below those the kernel gives to clients: a port of these could be
     some client's before the server that it was picked for is up.
     """
-    worker = os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")
+    worker = os.environ.get("PYCONSUL_TEST_WORKER", "0")
     share = 2500
     first = 10_000 + int(worker) % 8 * share
     # Two runs at a time on one machine should not begin at the same one.
