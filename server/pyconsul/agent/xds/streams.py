@@ -187,6 +187,8 @@ class Proxies:
             else:
                 loop = asyncio.get_running_loop()
                 self._idle[proxy] = loop.call_later(IDLE_S, self._expire, proxy)
+        if not proxy.streams:  # The last stream might just have been denied.
+            keys.clear()
         self._set_inputs(proxy, keys | proxy.configuration_keys)
         if not proxy.streams and proxy.configuration is None:
             del self._states[proxy.key]
