@@ -14,12 +14,15 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from pyconsul.testing.forkserver import ForkServer
 from pyconsul_client.commandline import exit_process
+
+# The server is started with -P, which keeps this directory off the path.
+sys.path.append(os.path.dirname(__file__))
+import log_tap
 
 SIZE_BYTES = 4
 MAX_FILES = 100
@@ -77,7 +80,7 @@ def _settle(order: dict[str, Any], files: list[int]) -> None:
 def _stream(number: int, mode: str) -> io.TextIOWrapper:
     """Return a standard stream as the interpreter makes it."""
     usual = (sys.stdin, sys.stdout, sys.stderr)[number]
-    return io.TextIOWrapper(
+    return (log_tap.Stderr if number == 2 else io.TextIOWrapper)(
         open(number, f"{mode}b", closefd=False),
         encoding=usual.encoding,
         errors=usual.errors,
@@ -94,6 +97,7 @@ def _status(order: dict[str, Any]) -> int:
         main.__package__, main.__spec__ = module.__package__, module.__spec__
     sys.modules["__main__"] = main
     sys.argv = [order["program"] or module.__file__, *order["words"]]
+    log_tap.note_arguments()
     try:
         sys.exit(module.main())
     except SystemExit as ended:
@@ -110,5 +114,5 @@ def _status(order: dict[str, Any]) -> int:
 
 
 if __name__ == "__main__":
-    sys.path.append(str(Path(__file__).parent))
+    log_tap.install()
     ForkServer(socket.socket(fileno=int(sys.argv[1])), run, modules()).serve()

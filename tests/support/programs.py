@@ -23,6 +23,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import log_tap
+
 from pyconsul.testing.forks import Forked, Forks
 
 _DISTRIBUTION = "pyconsul-suite"
@@ -105,7 +107,13 @@ class Popen(_real):
         env = {os.fsdecode(k): os.fsdecode(v) for k, v in env.items()}
         module, at = _module(words)
         if not module or not _can_be_forked(given, env):
-            super()._execute_child(*values)
+            log = _files(given)[1 if words[at : at + 1] == ["agent"] else 2]
+            file = log_tap.open_log(log) if module else None
+            try:
+                super()._execute_child(*values)
+            finally:
+                if file is not None:
+                    log_tap.followed.append((self.pid or os.getpid(), file))
             return
         order = {
             "module": module,
