@@ -25,7 +25,20 @@ Usage: envconsul [options] [command...]
 
   Runs a command with Consul keys and services as environment variables, and
   restarts it when they change. The status subcommand shows the state of a
-  running envconsul process, which it contacts at -http-addr."""
+  running envconsul process, which it contacts at -http-addr.
+
+      $ envconsul -prefix=app/prod -sanitize -upcase gunicorn shop:app
+      $ envconsul -prefix=app/prod -format=dotenv
+      $ envconsul -config=/etc/envconsul.d"""
+COMMON = {
+    "-prefix=PATH": "Set a variable for each key under a KV prefix.",
+    "-secret=PATH": "Set a variable for each field of a Vault secret.",
+    "-sanitize": "Replace invalid characters in names with underscores.",
+    "-upcase": "Convert names to upper case.",
+    "-once": "Do not watch for changes.",
+    "-config=PATH": "Read a configuration file or directory.",
+    "-consul-addr=ADDR": "Use this agent instead of 127.0.0.1:8500.",
+}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -94,6 +107,7 @@ ENVCONSUL = Tool(
     version="envconsul (pyconsul) {}",
     verbs={"status": "Show the status of a running instance."},
     runs_command=True,
+    common=COMMON,
 )
 
 

@@ -30,7 +30,20 @@ Usage: pyconsul-replicate [options]
   Replicates KV trees from one datacenter or cluster to others, and keeps them
   in sync. Keys outside the trees are never touched. The status subcommand
   shows the state of a running replicator, which it contacts at -status-addr.
+
+      $ pyconsul-replicate -prefix=app@dc1
+      $ pyconsul-replicate -prefix=app@dc1:backup/app -once
+      $ pyconsul-replicate -prefix=app -source-addr=10.1.0.5:8500 -dry-run
 """
+COMMON = {
+    "-prefix=SRC@DC[:DST]": "Replicate the tree SRC of datacenter DC to DST.",
+    "-source-addr=ADDR": "Read from an agent of another cluster.",
+    "-exclude=PREFIX": "Do not replicate the keys with this prefix.",
+    "-once": "Replicate once and exit.",
+    "-dry-run": "Print the changes without applying them.",
+    "-config=PATH": "Read a configuration file or directory.",
+    "-consul-addr=ADDR": "Use this agent instead of 127.0.0.1:8500.",
+}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -77,6 +90,7 @@ REPLICATE = Tool(
     _run,
     FLAGS,
     version=f"{NAME} v{{}}",
+    common=COMMON,
     verbs={"status": "Show the status of a running instance."},
 )
 

@@ -43,7 +43,19 @@ Usage: pyconsul-template [check|status] [options]
 
   check    Validate the configuration and templates without a server.
   status   Print the state of the instance that serves -status-addr.
+
+      $ pyconsul-template -template="lb.j2:lb.cfg:systemctl reload haproxy"
+      $ pyconsul-template -once -dry -template=lb.j2
+      $ pyconsul-template check -config=/etc/pyconsul-template.hcl
 """
+COMMON = {
+    "-template=IN:OUT[:CMD]": "Render IN to OUT, and run CMD after a change.",
+    "-once": "Render once and exit.",
+    "-dry": "Print the output instead of writing it.",
+    "-exec=CMD": "Run and supervise a child process.",
+    "-config=PATH": "Read a configuration file or directory.",
+    "-consul-addr=ADDR": "Use this agent instead of 127.0.0.1:8500.",
+}
 
 
 def main() -> None:
@@ -157,6 +169,7 @@ TEMPLATE = _Template(
     _run,
     FLAGS,
     version="pyconsul-template v{}",
+    common=COMMON,
     verbs={
         "check": "Validate the configuration and templates without a server.",
         "status": "Show the status of a running instance.",

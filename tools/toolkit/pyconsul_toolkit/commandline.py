@@ -10,10 +10,20 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from pyconsul_client.commandline import BOOL, FILE, Command, Flag, Flags, Kind, one_of
+from pyconsul_client import go_syntax
+from pyconsul_client.commandline import (
+    BOOL,
+    FILE,
+    HELP,
+    Command,
+    Flag,
+    Flags,
+    Kind,
+    one_of,
+)
 from pyconsul_client.errors import ClientError, FlagError, OptionsError, SettingsError
 
-from . import exits, schema
+from . import exits, help_pages, schema
 from .common import AGENT, basic_auth
 from .logger import ToolLogger
 from .values import duration, integer, number
@@ -138,7 +148,8 @@ class Tool(Command):
     The constructor's argument ``run`` is the tool's main function, which returns the
     exit status or raises ClientError. The argument ``verbs`` maps each subcommand to
     its description. If the argument ``runs_command`` is true, the words after the flags
-    are a command to run as a child process.
+    are a command to run as a child process. ``common`` maps the flags for the first
+    screen of the help, such as ``-config=PATH``, to their summaries.
     """
 
     context_class = ToolArguments
@@ -152,11 +163,13 @@ class Tool(Command):
         version: str,
         verbs: Mapping[str, str],
         runs_command: bool = False,
+        common: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(usage, run, flags)  # pyright: ignore[reportArgumentType]
         self.version = version
         self.verbs = verbs
         self.runs_command = runs_command
+        self.common = common or {}
         self.helps_anywhere = not runs_command
 
     def read(self, argv: Sequence[str]) -> ToolArguments:
@@ -170,11 +183,29 @@ class Tool(Command):
         assert isinstance(ctx, ToolArguments)
         if args and args[0] in self.verbs:
             ctx.verb, *args = args
+        if not ctx.resilient_parsing:
+            self._show_topic(ctx, args)
         operands = super().parse_args(ctx, args)
         takes_operands = self.runs_command and not ctx.verb
         if operands and not takes_operands and not ctx.resilient_parsing:
             self.refuse(ctx, f"unexpected argument: {operands[0]}")
         return operands
+
+    def get_help(self, ctx: click.Context) -> str:
+        """Return the help's overview."""
+        return help_pages.overview(self.usage, self.flags(), self.common)
+
+    def _show_topic(self, ctx: click.Context, args: list[str]) -> None:
+        """Print a help page and exit, for ``-help=TOPIC`` or ``-h TOPIC``."""
+        if not any(word.partition("=")[0] in HELP for word in args):
+            return
+        flags = self.flags()
+        takes_value = {flag.label: flag.takes_value for flag in flags}
+        given = go_syntax.split(args, takes_value | {"h": True, "help": True}).flags
+        for topic in (value for name, value in given if f"-{name}" in HELP):
+            if text := help_pages.page(topic, self.usage, flags):
+                print(text)
+                ctx.exit()
 
     def unknown(self, name: str) -> tuple[str, str]:
         """Return the error message and hint for an unknown flag.
