@@ -1,18 +1,24 @@
 """`pyconsul kv sync` with the documented ACL policy, on pyconsul and on Consul."""
 
+import asyncio
 import base64
 import json
 import os
+import signal
+import socket
 import subprocess
 import sys
 
 import pytest
 from acl_agent import KINDS, AclAgent, example
-from foreign import eventually
+from foreign import eventually, needs
+from git_repositories import commit, git, git_home, write  # noqa: F401
+from running_agent import RunningAgent
 from typed_docs import ROOT, blocks, script
 
 from pyconsul.cli.main import main
 from pyconsul_replicate.store import Store
+from pyconsul_replicate.sync import terminal
 
 PAGE = ROOT / "docs/how-to/tools/kv-sync.md"
 
@@ -179,3 +185,174 @@ def test_watch_follows_files_and_repairs_keys(cluster, source, tmp_path):
         wait_for({"sub/b": b"3"})
         process.terminate()
         assert process.wait(30) == 0
+
+
+def test_unknown_paths_keep_their_keys(cluster, source, sync):
+    write(source, {"web.yaml": "port: 80", "secrets.yaml": "key: k", "a": "", "b": ""})
+    sync("-expand")
+    before = cluster.values()
+    write(source, {"web.yaml": "# Generated.\n", "a": None})
+    assert "d/web.yaml has no data" in sync("-expand", "-prune", status=1)
+    assert cluster.values() == before
+    write(source, {"web.yaml": "{}", "later.yaml": "# Nothing yet.\n", "b.orig": ""})
+    output = sync("-expand", "-prune", "-exclude=secrets.yaml")
+    assert "Warning: b.orig looks like a backup" in output
+    assert cluster.values() == {"secrets/key": b"k", "b": b""}
+
+
+def test_properties_are_expanded_only_on_request(cluster, source, sync):
+    write(source, {"a.properties": "db.host=h"})
+    sync("-expand")
+    assert cluster.values() == {"a.properties": b"db.host=h"}
+    sync("-expand-properties", "-keep-suffix", "-prune")
+    assert cluster.values() == {"a.properties/db.host": b"h"}
+
+
+def test_deleting_most_of_a_prefix_needs_consent(cluster, source, sync, monkeypatch):
+    def on_terminal(answer, *flags, status=0):
+        keyboard, device = os.openpty()
+        with (
+            open(keyboard, "w") as keys,
+            open(device) as stdin,
+            monkeypatch.context() as patch,
+        ):
+            patch.setattr(sys, "stdin", stdin)
+            patch.setattr(sys.stderr, "isatty", lambda: True)
+            print(answer, end="", file=keys, flush=True)
+            return sync("-prune", *flags, status=status)
+
+    write(source, {"a.json": json.dumps(dict.fromkeys(range(90), "v"))})
+    sync("-expand")
+    entries = cluster.entries()
+    write(source, {"a.json": None, "README": "Wrong directory."})
+    warning = "DELETES MOST OF THE PREFIX: 90 of 90"
+    assert warning in on_terminal("", "-check", status=2)
+    assert "Delete 90 keys? [y/N]" in on_terminal("\n", status=1)
+    monkeypatch.setattr(terminal, "ANSWER_TIMEOUT_S", 0.5)
+    assert "not confirmed" in on_terminal("", status=1)
+    assert cluster.entries() == entries
+    assert warning in on_terminal("y\n")
+    assert list(cluster.values()) == ["README"]
+    assert "MOST" not in sync("-undo")
+    assert "MOST" not in on_terminal("", "-allow-mass-delete")
+    sync("-undo")
+    assert warning in sync("-prune")
+    assert list(cluster.values()) == ["README"]
+
+
+def recorded(cluster, key="service/kv-sync/apps/commit"):
+    entries = cluster.call("GET", f"kv/{key}")
+    return entries and base64.b64decode(entries[0]["Value"]).decode()
+
+
+@needs("git")
+@pytest.mark.usefixtures("git_home")
+def test_a_tag_or_branch_is_synced_and_recorded(cluster, source, sync, tmp_path):
+    commit(tmp_path / "common", {"db": "db1"})
+    commit(source, {"prod/port": "80", "README": ""})
+    git(source, "submodule", "add", "../common", "prod/common")
+    first = commit(source, {})
+    git(source, "tag", "-am", "release", "v1")
+    (source / "outside").symlink_to(tmp_path)
+    second = commit(source, {"prod/port": "81"})
+    write(source, {"prod/port": "uncommitted"})
+
+    sync("-ref=v1", "-path=prod", "-check", status=2)
+    assert (cluster.values(), recorded(cluster)) == ({}, None)
+    sync("-ref=v1", "-path=./prod/")
+    values = {"port": b"80", "common/db": b"db1"}
+    assert (cluster.values(), recorded(cluster)) == (values, first)
+    sync("-ref=main", "-path=prod")
+    assert (cluster.values()["port"], recorded(cluster)) == (b"81", second)
+    sync("-undo")
+    assert 'no branch or tag is named "v2"' in sync("-ref=v2", "-prune", status=1)
+    assert "no such file" in sync("-ref=main", "-path=dev", "-prune", status=1)
+    assert "leads out" in sync("-ref=main", "-path=outside", status=1)
+    assert "-ref must be" in sync("-ref=--help", status=1)
+    denied = sync("-ref=main", "-path=prod", "-commit-key=other", status=1)
+    assert 'key:write on "other"' in denied
+    assert (cluster.values(), recorded(cluster)) == (values, first)
+
+    for _ in range(2):
+        sync("-exclude=outside", "-commit-key=apps/commit", "-prune", "-max-deletes=2")
+        assert recorded(cluster, "apps/commit") == f"{second}-dirty"
+
+
+@needs("git")
+def test_an_error_hides_the_password_of_a_url(cluster, capfd):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert main(["kv", "sync", f"http://u:hunter2@{address}/r.git", "apps"]) == 1
+    error = capfd.readouterr().err
+    assert f"http://{address}/r.git: git fetch" in error
+    assert "hunter2" not in error
+
+
+@needs("git")
+@pytest.mark.usefixtures("git_home")
+def test_watch_follows_a_url(cluster, source, tmp_path, monkeypatch):
+    def wait_for(values, commit_id):
+        eventually(lambda: recorded(cluster) == commit_id)
+        assert cluster.values() == values
+
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
+    first = commit(source, {"a": "1", "b": "1"})
+    flags = "-watch", "-prune", "-interval=1s"
+    with cluster.running("kv sync", *flags, source.as_uri(), "apps") as process:
+        wait_for({"a": b"1", "b": b"1"}, first)
+        wait_for({"a": b"2"}, commit(source, {"a": "2", "b": None}))
+        source.rename(tmp_path / "away")
+        eventually(lambda: "git fetch" in process.log())
+        assert cluster.values() == {"a": b"2"}
+        git(tmp_path / "away", "reset", "--hard", first)
+        (tmp_path / "away").rename(source)
+        process.send_signal(signal.SIGHUP)
+        wait_for({"a": b"1", "b": b"1"}, first)
+        process.terminate()
+        assert process.wait(30) == 0
+    assert list((tmp_path / "tmp").iterdir()) == []
+
+
+@pytest.mark.parametrize("signals", [1, 2])
+def test_a_stop_signal_lets_the_writes_finish(
+    cluster, source, sync, monkeypatch, signals
+):
+    commit_batch = Store.commit
+
+    async def commit_late(store, batch):
+        for _ in range(signals):
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.sleep(0.2)
+        await asyncio.sleep(30 * (signals - 1))
+        return await commit_batch(store, batch)
+
+    monkeypatch.setattr(Store, "commit", commit_late)
+    write(source, {"a": "1"})
+    output = sync("-watch", status=signals - 1)
+    assert ("Applied 1 change" if signals == 1 else "interrupted the run") in output
+    assert cluster.values() == ({"a": b"1"} if signals == 1 else {})
+
+
+def test_an_import_keeps_folders_and_ttls_or_warns(cluster, capfd):
+    cluster.put("a/", b"")
+    cluster.put("a/freeze?ttl=30m", b"yes")
+    has_ttls = "TTL" in cluster.entries()[1]
+    assert has_ttls == (type(cluster.agent) is RunningAgent)
+    assert main(["kv", "export", "apps/"]) == 0
+    exported = json.loads(capfd.readouterr().out)
+    assert [entry.get("ttl") for entry in exported] == [
+        None,
+        "30m0s" if has_ttls else None,
+    ]
+    exported[1]["ttl"] = "30m0s"
+    assert main(["kv", "import", "-prefix=apps/copy", json.dumps(exported)]) == 0
+    assert ("will not expire" in capfd.readouterr().err) != has_ttls
+    assert {entry["Key"]: entry.get("TTL") for entry in cluster.entries()[2:]} == {
+        "apps/copy/apps/a/": None,
+        "apps/copy/apps/a/freeze": "30m0s" if has_ttls else None,
+    }
+    assert main(["kv", "import", "-prefix=apps", '{"x//y": 1, "x/y": 2}']) == 1
+    assert "both become apps/x/y" in capfd.readouterr().err
+    assert "x/y" not in cluster.values()
