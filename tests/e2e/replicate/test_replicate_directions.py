@@ -360,3 +360,16 @@ def test_marks_of_origin(world: World, tmp_path: Path) -> None:
     assert not flags["mesh/c"]
     status = world.two.pairs("service/consul-replicate/statuses/")
     assert any(json.loads(text).get("Origin") for text in status.values())
+
+
+@pytest.mark.parametrize(
+    "mode", [(), ("-conflict=source",)], ids=["one-way", "two-way"]
+)
+def test_a_dropped_ttl_is_reported(world: World, mode: tuple[str, ...]) -> None:
+    tree = f"ttl{len(mode)}/"
+    world.one.put(f"{tree}freeze?ttl=30m")
+    world.one.put(f"{tree}permanent")
+    log = good(*world.both, f"-prefix={tree}", "-once", *mode)
+    assert log.count("has a TTL, which is not copied") == 1
+    assert f'"{tree}freeze" has a TTL' in log
+    assert [row.get("TTL") for row in world.two.rows(tree)] == [None, None]

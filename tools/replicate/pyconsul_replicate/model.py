@@ -34,6 +34,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
     flags: int = 0
     value: str | None = None
     session: str = ""
+    ttl: str = msgspec.field(default="", name="TTL")
+    """The key's TTL, which is not replicated."""
 
     @property
     def is_lock(self) -> bool:

@@ -73,6 +73,8 @@ class Plan(msgspec.Struct, kw_only=True):
     """Destination keys that differ but are skipped because they lack the origin tag."""
     copies: list[str] = []
     """Source keys that are skipped because they are already tagged as copies."""
+    expiring: list[str] = []
+    """Source keys whose copies lack their TTL."""
     unchanged: int = 0
 
     @property
@@ -307,4 +309,6 @@ def _prepare_entry(entry: Entry, accept: KeyFilter, planned: Plan) -> Entry | No
             planned.copies.append(entry.key)
             return None
         entry = msgspec.structs.replace(entry, flags=marked)
+    if entry.ttl:
+        planned.expiring.append(entry.key)
     return accept.content.rewritten(entry)

@@ -14,6 +14,7 @@ from .plan import Plan
 
 LISTED_KEYS_MAX = 5
 """Maximum number of keys that are listed individually in warnings."""
+TTL_DROPPED = "has a TTL, which is not copied: the copy never expires by itself"
 
 
 class Counters(msgspec.Struct, kw_only=True):
@@ -122,6 +123,7 @@ class Warner:
             (found.locks, f"belongs to a lock or semaphore: {self._copied}"),
             (found.foreign, "differs, but belongs to the destination: skipped"),
             (found.copies, "is tagged as a copy in its flags: not replicated further"),
+            (found.expiring, TTL_DROPPED),
         ):
             fresh = [key for key in keys if key not in self._warned]
             self._warned.update(fresh)

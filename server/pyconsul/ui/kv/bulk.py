@@ -29,6 +29,7 @@ from pyconsul.ui.kv.edits import (
 from pyconsul.ui.kv.reads import entries_under, get, holders, in_thread, layout_context
 from pyconsul.ui.kv.undo import UNDO_BYTES, UNDO_STORE
 from pyconsul.ui.page import Download, Outcome, PageRequest, Redirect, TemplateResponse
+from pyconsul_support.formats.durations import format_duration, parse_duration
 from pyconsul_support.limits import Limit
 
 MAX_BULK_KEYS = Limit(20_000, "ui_tree_keys")
@@ -235,7 +236,10 @@ def encode_export(entries: Sequence[DirEntry]) -> bytes:
     for entry in entries:
         key = json.dumps(entry.key, ensure_ascii=False)
         lines = f'\t\t"key": {key},\n\t\t"flags": {entry.flags},\n\t\t"value": '
-        items.append(f'\t{{\n{lines}"{b64encode(entry.value).decode()}"\n\t}}')
+        lines += f'"{b64encode(entry.value).decode()}"'
+        if entry.ttl:
+            lines += f',\n\t\t"ttl": "{format_duration(entry.ttl)}"'
+        items.append(f"\t{{\n{lines}\n\t}}")
     text = "[\n" + ",\n".join(items) + "\n]\n" if items else "[]\n"
     return text.encode("utf-8", "surrogateescape")
 
@@ -291,7 +295,14 @@ async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome
     known = {entry.key: entry for entry in await entries_under(visit, common)}
     edits = [
         Edit(
-            key, known.get(key), DirEntry(key=key, value=entry.value, flags=entry.flags)
+            key,
+            known.get(key),
+            DirEntry(
+                key=key,
+                value=entry.value,
+                flags=entry.flags,
+                ttl=parse_duration(entry.ttl or "0"),
+            ),
         )
         for key, entry in wanted.items()
     ]
@@ -300,8 +311,8 @@ async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome
         for edit in edits
         if edit.before is None
         or edit.after is None
-        or (edit.before.value, edit.before.flags)
-        != (edit.after.value, edit.after.flags)
+        or (edit.before.value, edit.before.flags, edit.before.ttl)
+        != (edit.after.value, edit.after.flags, edit.after.ttl)
     ]
     locked = [edit.before for edit in changed if edit.before and edit.before.session]
     context = await layout_context(visit, folder)

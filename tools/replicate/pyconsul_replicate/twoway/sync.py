@@ -23,7 +23,7 @@ from pyconsul_replicate.errors import ConcurrentWriterError, IncompletePassError
 from pyconsul_replicate.model import CONFLICT_DIR
 from pyconsul_replicate.plan import Delete
 from pyconsul_replicate.preflight import check_loop, check_sides
-from pyconsul_replicate.report import LISTED_KEYS_MAX, size
+from pyconsul_replicate.report import LISTED_KEYS_MAX, TTL_DROPPED, size
 from pyconsul_replicate.store import Listing, Status, listing
 from pyconsul_support.limits import Limit
 
@@ -319,15 +319,17 @@ class TwoWayJob(BaseJob):
         self._guards[side].record_deletes(deleted)
 
     def _warn(self, merged: Merge) -> None:
-        """Log a warning for each key that the merge result ``merged`` skips."""
+        """Log a warning for each key that is skipped, or copied without its TTL."""
         skipped = {(key, _HELD) for key in merged.held}
         skipped |= {(key, _OPEN) for key in merged.open}
+        copies = (copy for side in merged.copies for copy in side)
+        skipped |= {(copy.key, TTL_DROPPED) for copy in copies if copy.entry.ttl}
         fresh = sorted(skipped - self._warned)
         for key, text in fresh[:LISTED_KEYS_MAX]:
             self.logger.warn(f'"{key}" {text}')
         if len(fresh) > LISTED_KEYS_MAX:
             self.logger.warn(
-                f"and {len(fresh) - LISTED_KEYS_MAX} more keys are skipped"
+                f"and {len(fresh) - LISTED_KEYS_MAX} more keys have such warnings"
             )
         self._warned = skipped
 
