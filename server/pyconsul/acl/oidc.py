@@ -2,7 +2,8 @@
 
 Servers store nothing for a pending login. Its ``state`` parameter is the login's
 encrypted data, so any leader can finish it, and anonymous callers cannot fill a table.
-The provider accepts each authorization code only once, which prevents replays.
+A finished login's token has an accessor ID that is derived from the ``state``, by which
+any leader recognizes a replay.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -101,6 +103,11 @@ class LoginSecrets:
         """The PKCE secret (RFC 7636), which only the provider receives."""
         return _encode(self._derive(b"verifier"))
 
+    @property
+    def accessor_id(self) -> str:
+        """The accessor ID of the ACL token that this login creates."""
+        return str(uuid.UUID(bytes=self._derive(b"accessor")[:16], version=4))
+
     def seal(
         self, login: PendingLogin, method: ACLAuthMethod, client_nonce: str
     ) -> str:
@@ -175,6 +182,23 @@ def authorization_url(
     return endpoint + ("&" if urlsplit(endpoint).query else "?") + urlencode(parameters)
 
 
+def check_response_issuer(
+    named: str | None, config: OidcConfig, *, is_required: bool
+) -> None:
+    """Raise ``BadRequestError`` unless the method's provider sent the response.
+
+    All methods share the redirect URIs, so one provider could get another's code
+    (RFC 9207). ``named`` is the response's ``iss``, or ``None`` if the client does not
+    pass it on.
+    """
+    if named is None or named == config.discovery_url or not (named or is_required):
+        return
+    raise BadRequestError(
+        f'Invalid OIDC state: the response has the issuer (iss) "{named[:256]}", but '
+        f"the login started at {config.discovery_url}"
+    )
+
+
 def check_id_token(claims: Mapping[str, Any], config: OidcConfig, nonce: str) -> None:
     """Raise ``ConsulError`` unless an ID token was issued for this client and login.
 
@@ -186,6 +210,15 @@ def check_id_token(claims: Mapping[str, Any], config: OidcConfig, nonce: str) ->
     )
     if not is_for_client or claims.get("azp", config.client_id) != config.client_id:
         raise ConsulError("the ID token was not issued for OIDCClientID")
+    if audience not in (config.client_id, [config.client_id]) and "azp" not in claims:
+        raise ConsulError(
+            "the ID token has several audiences, but no authorized party (azp)"
+        )
+    classes = " ".join(config.acr_values).split()
+    if classes and claims.get("acr") not in classes:
+        raise ConsulError(
+            "the ID token's authentication class (acr) is not in OIDCACRValues"
+        )
     if claims.get("nonce") != nonce:
         raise ConsulError("the ID token belongs to another login (nonce)")
     if not claims.get("sub"):

@@ -402,6 +402,8 @@ class ACLOIDCCallbackRequest(WriteOptions, frozen=True, kw_only=True):
     state: str = ""
     code: str = ""
     client_nonce: str = ""
+    iss: str | None = None
+    """The response's ``iss``: empty if it has none, ``None`` if the client omits it."""
 
 
 class ACLLogoutRequest(WriteOptions, frozen=True, kw_only=True):

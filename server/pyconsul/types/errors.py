@@ -50,6 +50,13 @@ class ConsulError(Exception):
     Each of them adds ``RELAY_PREFIX`` to the message.
     """
 
+    def __str__(self) -> str:
+        """Return the message as valid Unicode, so that every protocol can send it."""
+        text = super().__str__()
+        if text.isascii():
+            return text
+        return text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+
 
 class BadRequestError(ConsulError):
     """The request has an invalid parameter or body, or lacks an argument."""

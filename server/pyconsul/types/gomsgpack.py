@@ -218,7 +218,7 @@ def raw_bytes(text: str | bytes | None) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-_NOT_UTF8 = re.compile("[\udc80-\udcff]")
+_NOT_UTF8 = re.compile("[\ud800-\udfff]")
 
 
 def replace_invalid_utf8(text: str) -> str:

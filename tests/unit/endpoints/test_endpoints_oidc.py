@@ -9,7 +9,7 @@ from test_endpoints_authmethod import DISCOVERY, NEW, ROOT, cluster_with, login
 from test_features import CONSUL, EARLIER, server
 
 from pyconsul.acl import oidc
-from pyconsul.endpoints.authmethod.oidc_provider import EXCHANGES_MAX
+from pyconsul.endpoints.authmethod.oidc_provider import EXCHANGES_MAX, OidcProviders
 from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.serf.member import MemberEvent
@@ -18,6 +18,7 @@ from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
     ACLAuthMethodSetRequest,
+    ACLLogoutRequest,
     ACLOIDCAuthURLRequest,
     ACLOIDCCallbackRequest,
 )
@@ -41,9 +42,9 @@ class Logins:
         args = ACLOIDCAuthURLRequest(auth_method="m", **fields)
         return (await self.cluster.ask("ACL.OIDCAuthURL", args)).value
 
-    async def finish(self, state, code, client_nonce="mine"):
+    async def finish(self, state, code, client_nonce="mine", iss=None):
         args = ACLOIDCCallbackRequest(
-            auth_method="m", state=state, code=code, client_nonce=client_nonce
+            auth_method="m", state=state, code=code, client_nonce=client_nonce, iss=iss
         )
         return (await self.cluster.ask("ACL.OIDCCallback", args)).value
 
@@ -67,12 +68,12 @@ def test_a_login_uses_pkce_and_its_code_works_once(logins):
             ("acr_values", "mfa"),
             ("code_challenge_method", "S256"),
         }
-        response = logins.provider.approve(url, user="web")
+        response = logins.provider.approve(url, user="web", acr="mfa")
         token = await logins.finish(*response)
         assert token.service_identities[0].service_name == "web"
         assert token.description == 'token created via login: {"laptop":"seven"}'
         assert logins.provider.token_requests[0][1]["code_verifier"] not in url
-        with pytest.raises(ConsulError, match="status 400: invalid_grant"):
+        with pytest.raises(ConsulError, match="already been used"):
             await logins.finish(*response)
 
     logins.run(test, OIDCScopes=["email"], OIDCACRValues=["mfa"])
@@ -96,6 +97,7 @@ def test_pending_logins_are_not_stored(logins, monkeypatch):
     [
         ({"aud": "another-client"}, "not issued for OIDCClientID"),
         ({"aud": [CLIENT_ID, "b"], "azp": "b"}, "not issued for OIDCClientID"),
+        ({"aud": [CLIENT_ID, "b"]}, "no authorized party"),
         ({"nonce": "another-login"}, "another login"),
         ({"iss": "http://127.0.0.1:1"}, "invalid issuer"),
         ({"exp": 1}, "expired"),
@@ -152,7 +154,7 @@ def test_invalid_requests_are_rejected(logins):
 def test_concurrent_exchanges_are_limited(logins):
     async def test():
         response = await logins.approved()
-        logins.cluster.server.oidc_providers._running = EXCHANGES_MAX
+        logins.cluster.server.oidc_providers._running = set(range(EXCHANGES_MAX))
         with pytest.raises(TooManyRequestsError):
             await logins.finish(*response)
 
@@ -212,3 +214,53 @@ def test_a_rollback_is_possible_after_the_methods_are_deleted(logins):
         assert stored_features(state) == []
 
     logins.run(test)
+
+
+def test_a_state_works_once_even_with_a_new_code(logins):
+    async def test():
+        async def again(url):
+            return await logins.finish(*logins.provider.approve(url, user="web"))
+
+        url = await logins.start()
+        results = await asyncio.gather(again(url), again(url), return_exceptions=True)
+        assert "already been used" in str(results[1])
+        await logins.cluster.ask(
+            "ACL.Logout", ACLLogoutRequest(token=results[0].secret_id)
+        )
+        with pytest.raises(ConsulError, match="already been used"):
+            await again(url)
+
+        await again(url := await logins.start())
+        logins.cluster.server.oidc_providers = OidcProviders()  # as on a new leader
+        with pytest.raises(ConsulError, match="already been used"):
+            await again(url)
+        assert len(logins.provider.token_requests) == 2
+
+    logins.run(test)
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_code_goes_only_to_the_provider_that_issued_it(logins, is_announced):
+    async def test():
+        url = logins.provider.url
+        for wrong in ["https://other.example", f"{url}/"] + [""] * is_announced:
+            with pytest.raises(ConsulError, match=r"has the issuer \(iss\)"):
+                await logins.finish(*await logins.approved(), iss=wrong)
+        assert logins.provider.token_requests == []
+        for right in [url, None] + [""] * (not is_announced):
+            assert await logins.finish(*await logins.approved(), iss=right)
+
+    discovery = logins.provider.pages[DISCOVERY]
+    discovery["authorization_response_iss_parameter_supported"] = is_announced
+    logins.run(test)
+
+
+def test_the_authentication_class_must_be_a_configured_one(logins):
+    async def test():
+        for claims in ({}, {"acr": "password"}, {"acr": ["mfa"]}, {"acr": "mf"}):
+            with pytest.raises(ConsulError, match="not in OIDCACRValues"):
+                await logins.finish(*await logins.approved(**claims))
+        claims = {"acr": "key", "aud": [CLIENT_ID, "b"], "azp": CLIENT_ID}
+        assert await logins.finish(*await logins.approved(**claims))
+
+    logins.run(test, OIDCACRValues=["mfa", "key"])

@@ -97,7 +97,8 @@ def log_in(flags: Flags) -> dict[str, Any]:
     if error := result.get("error"):
         detail = result.get("error_description") or error
         raise CommandError(f"Error logging in: the provider reports {detail!r}")
-    return post("callback", State=listener.state, Code=result.get("code", ""))
+    code, issuer = result.get("code", ""), result.get("iss", "")
+    return post("callback", State=listener.state, Code=code, Iss=issuer)
 
 
 def _listen(address: str) -> _Listener:

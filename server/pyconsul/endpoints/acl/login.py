@@ -87,6 +87,7 @@ def issue_token(
     meta: dict[str, str] | None,
     facts: IdentityAttributes,
     authz: Authorizer,
+    accessor_id: str = "",
 ) -> Future[Reply]:
     """Create and store the ACL token for a client that an auth method has verified.
 
@@ -103,7 +104,7 @@ def issue_token(
     ttl = method.max_token_ttl
     token = replace(
         token,
-        accessor_id=str(uuid.uuid4()),
+        accessor_id=accessor_id or str(uuid.uuid4()),
         secret_id=str(uuid.uuid4()),
         description=_description(meta),
         auth_method=method.name,

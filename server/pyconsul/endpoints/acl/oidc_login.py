@@ -12,9 +12,10 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.acl.common import check_enabled
 from pyconsul.endpoints.acl.login import issue_token, login_method
 from pyconsul.endpoints.acl.oidc_key import ensure_key, stored_key
+from pyconsul.endpoints.authmethod.oidc_provider import USED_STATE
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then
-from pyconsul.state.tables.declared import AUTH_METHODS
+from pyconsul.state.tables.declared import AUTH_METHODS, TOKENS
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodListStub,
@@ -76,12 +77,20 @@ def callback(
     login_secrets, login = oidc.LoginSecrets.unseal(
         stored_key(server), args.state, method, args.client_nonce, time.time()
     )
+    accessor = login_secrets.accessor_id
+    if server.state.table(TOKENS).find(accessor) is not None:
+        raise BadRequestError(USED_STATE)
     identity = server.oidc_providers.identify(
-        config, server.jwks_cache, login_secrets, args.code, login.redirect_uri
+        config,
+        server.jwks_cache,
+        login_secrets,
+        args.code,
+        login.redirect_uri,
+        args.iss,
     )
     return then(
         asyncio.ensure_future(identity),
-        lambda facts: issue_token(server, method, login.meta, facts, authz),
+        lambda facts: issue_token(server, method, login.meta, facts, authz, accessor),
     )
 
 

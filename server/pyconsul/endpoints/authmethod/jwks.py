@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from asyncio import Task
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -19,6 +21,7 @@ from pyconsul_support.limits import Limit
 if TYPE_CHECKING:
     from jwt.algorithms import AllowedPublicKeys
 
+_log = logging.getLogger("agent.server.acl")
 CACHE_BYTES = Limit(16 << 20, "jwks_cache_bytes")
 """Estimated memory of the JWT issuers' public keys that a server caches; the cache is
 emptied and fills again.
@@ -33,7 +36,13 @@ RETRY_S: Final = 10
 This interval applies when the keys are fetched again because no cached key verifies a
 JWT.
 """
+STALE_S: Final = 6 * 3600
+"""How long after their last successful fetch keys are used while the issuer fails.
 
+The time is limited because the issuer might have withdrawn a key.
+"""
+BACKOFF_MAX_S: Final = 60
+"""The longest delay after a failed fetch. The delay starts at 1 s and doubles."""
 
 _ENDPOINTS = (
     "jwks_uri",
@@ -50,6 +59,8 @@ class Issuer:
     discovery_url: str = ""
     urls: dict[str, str] = field(default_factory=dict[str, str])
     accepts_basic_auth: bool = True
+    names_itself: bool = False
+    """Whether authorization responses have the ``iss`` parameter of RFC 9207."""
     keys: list[AllowedPublicKeys] = field(default_factory=list["AllowedPublicKeys"])
 
     def endpoint(self, name: str) -> str:
@@ -63,6 +74,20 @@ class Issuer:
         return url
 
 
+@dataclass(slots=True)
+class _Entry:
+    """An issuer's last good keys, and the state of the fetches since then."""
+
+    issuer: Issuer | None = None
+    fetched_at: float = -inf
+    fetch: Task[None] | None = None
+    error: str = ""
+    """Why the last fetch failed, or ``""`` if it did not."""
+    backoff_s: float = 0.0
+    retry_at: float = -inf
+    size: int = 0
+
+
 class JwksCache:
     """Caches the public keys of each JWT issuer.
 
@@ -70,13 +95,16 @@ class JwksCache:
     """
 
     def __init__(self) -> None:
-        self._cache = BoundedDict[tuple[str, ...], tuple[float, Task[Any]]](CACHE_BYTES)
+        self._cache = BoundedDict[tuple[str, ...], _Entry](CACHE_BYTES)
 
-    async def find(self, config: JwtConfig, max_age_s: float = CACHE_TTL_S) -> Issuer:
+    async def find(
+        self, config: JwtConfig, max_age_s: float = inf, *, is_probe: bool = False
+    ) -> Issuer:
         """Return a JWT issuer with its keys, from the cache or by fetching them.
 
-        Cached keys older than ``max_age_s`` are fetched again. Raises ``ConsulError``
-        if the fetch fails.
+        Keys that are older than ``max_age_s`` or the cache's TTL are fetched again. If
+        that fails, the last good keys are returned for up to ``STALE_S``. Otherwise,
+        this raises ``ConsulError``. A probe has no backoff and accepts no old keys.
         """
         source = (
             config.jwks_url,
@@ -85,24 +113,48 @@ class JwksCache:
             config.discovery_ca_cert,
         )
         loop = asyncio.get_running_loop()
-        now = loop.time()
-        fetched_at, task = self._cache.get(source, (now, None))
-        if task is None or (
-            task.done()
-            and (now - fetched_at >= max_age_s or task.cancelled() or task.exception())
-        ):
-            task = loop.create_task(_fetch_issuer(config))
-            self._cache.put(source, (now, task))
+        entry = self._cache.get(source) or _Entry()
+        age_s = loop.time() - entry.fetched_at
+        if entry.issuer is not None and age_s < min(max_age_s, CACHE_TTL_S):
+            return entry.issuer
+        if source not in self._cache:
+            self._cache.put(source, entry)
+        if entry.fetch is None and (is_probe or loop.time() >= entry.retry_at):
+            entry.fetch = loop.create_task(self._refresh(source, entry, config))
+        # During an outage, logins must not wait for the timeout of each retry.
+        can_skip = entry.error and age_s < STALE_S and not is_probe
+        if entry.fetch is not None and not can_skip:
+            await asyncio.shield(entry.fetch)
+        is_usable = not is_probe and loop.time() - entry.fetched_at < STALE_S
+        if entry.issuer is None or (entry.error and not is_usable):
+            raise ConsulError(entry.error)
+        return entry.issuer
 
-            def count_keys(done: Task[Issuer]) -> None:
-                if not (done.cancelled() or done.exception()):
-                    issuer = done.result()
-                    size = estimate_bytes((*source, *issuer.urls.values()))
-                    size += sum(map(_key_bytes, issuer.keys))
-                    self._cache.put(source, (now, done), size)
-
-            task.add_done_callback(count_keys)
-        return await asyncio.shield(task)
+    async def _refresh(
+        self, source: tuple[str, ...], entry: _Entry, config: JwtConfig
+    ) -> None:
+        now = asyncio.get_running_loop().time
+        try:
+            issuer = await _fetch_issuer(config)
+        except ConsulError as error:
+            if entry.issuer is not None and not entry.error:
+                _log.warning(
+                    'cannot refresh the keys of a JWT issuer: error="%s"', error
+                )
+            entry.error = str(error)
+            entry.backoff_s = min(2 * entry.backoff_s or 1, BACKOFF_MAX_S)
+            entry.retry_at = now() + entry.backoff_s
+            return
+        finally:
+            entry.fetch = None
+        entry.issuer, entry.fetched_at = issuer, now()
+        entry.error, entry.backoff_s, entry.retry_at = "", 0, -inf
+        size = estimate_bytes((*source, *issuer.urls.values()))
+        size += sum(map(_key_bytes, issuer.keys))
+        # Counting every refresh would empty the cache, and lose other issuers' keys.
+        if size > entry.size:
+            entry.size = size
+            self._cache.put(source, entry, size)
 
     async def verify(self, config: JwtConfig, token: str) -> dict[str, Any]:
         """Return the claims of a JWT of the issuer; raises ``ConsulError``."""
@@ -140,6 +192,8 @@ async def _fetch_issuer(config: JwtConfig) -> Issuer:
         methods = discovery.get("token_endpoint_auth_methods_supported")
         if isinstance(methods, list):
             issuer.accepts_basic_auth = "client_secret_basic" in methods
+        announced = discovery.get("authorization_response_iss_parameter_supported")
+        issuer.names_itself = announced is True
         url = issuer.endpoint("jwks_uri")
     document = await fetch_json(url, ca_pem)
     try:

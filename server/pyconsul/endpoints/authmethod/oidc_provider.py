@@ -12,7 +12,8 @@ from pyconsul.acl import jwts, oidc
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import fetch_json
 from pyconsul.endpoints.authmethod.jwks import Issuer, JwksCache
-from pyconsul.types.errors import ConsulError, TooManyRequestsError
+from pyconsul.types.errors import BadRequestError, ConsulError, TooManyRequestsError
+from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.limits import Limit
 
 log = logging.getLogger("agent.server.acl")
@@ -21,13 +22,16 @@ EXCHANGES_MAX = Limit(32, "oidc_exchanges")
 
 A caller needs no token to make the leader send these requests.
 """
+USED_STATE = "Invalid OIDC state: it has already been used; start the login again"
 
 
 class OidcProviders:
     """The requests that a server sends to OIDC providers to finish logins."""
 
     def __init__(self) -> None:
-        self._running = 0
+        self._running: set[bytes] = set()
+        self._finished = BoundedDict[bytes, None]()
+        """The seeds of recent logins, whose tokens might not exist yet or anymore."""
         self.key_lock = asyncio.Lock()
         """Keeps concurrent first logins from creating different state keys."""
 
@@ -38,9 +42,12 @@ class OidcProviders:
         secrets: oidc.LoginSecrets,
         code: str,
         redirect_uri: str,
+        response_issuer: str | None = None,
     ) -> IdentityAttributes:
         """Return the user that ``code`` was issued to; raises ``ConsulError``."""
-        if EXCHANGES_MAX.is_full(self._running):
+        if secrets.seed in self._running or secrets.seed in self._finished:
+            raise BadRequestError(USED_STATE)
+        if EXCHANGES_MAX.is_full(len(self._running)):
             raise TooManyRequestsError(
                 "too many OIDC logins are in progress; try again"
             )
@@ -50,9 +57,12 @@ class OidcProviders:
             "redirect_uri": redirect_uri,
             "code_verifier": secrets.code_verifier,
         }
-        self._running += 1
+        self._running.add(secrets.seed)
         try:
             issuer = await issuers.find(config)
+            oidc.check_response_issuer(
+                response_issuer, config, is_required=issuer.names_itself
+            )
             tokens = await _request_tokens(config, issuer, form)
             if not isinstance(id_token := tokens.get("id_token"), str):
                 raise ConsulError("the provider's response has no ID token")
@@ -61,7 +71,9 @@ class OidcProviders:
             if not jwts.has_mapped_claims(claims, config):
                 claims = await _user_info(config, issuer, tokens, claims) | claims
         finally:
-            self._running -= 1
+            self._running.remove(secrets.seed)
+        # Only a verified user gets here, so anonymous callers cannot empty the table.
+        self._finished.put(secrets.seed, None)
         if config.verbose_logging:
             log.debug("OIDC provider response: claims=%r", claims)
         return jwts.map_claims(claims, config)

@@ -63,7 +63,7 @@ def check_issuer(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | N
 
 async def _fetch_issuer_keys(config: jwts.JwtConfig, key_sets: JwksCache) -> None:
     try:
-        issuer = await key_sets.find(config)
+        issuer = await key_sets.find(config, is_probe=True)
         if isinstance(config, oidc.OidcConfig):
             issuer.endpoint("authorization_endpoint")
             issuer.endpoint("token_endpoint")

@@ -78,7 +78,13 @@ _OIDC_AUTH_URL = Shape(
     }
 )
 _OIDC_CALLBACK = Shape(
-    {"AuthMethod": STRING, "State": STRING, "Code": STRING, "ClientNonce": STRING}
+    {
+        "AuthMethod": STRING,
+        "State": STRING,
+        "Code": STRING,
+        "ClientNonce": STRING,
+        "Iss": STRING,
+    }
 )
 
 
@@ -200,7 +206,8 @@ def add_routes(routes: Routes) -> None:
     """
     POST /v1/acl/oidc/callback
     Exchanges the `state` and `code` that the provider sent to the `RedirectURI` for a
-    new ACL token. At least one binding rule must match.
+    new ACL token. At least one binding rule must match. Pass the response's `iss`
+    parameter as `Iss`, or an empty string if it has none.
     Shared: dc
     Body: _OIDC_CALLBACK
     Example: /v1/acl/oidc/callback {"AuthMethod": "$OIDC_METHOD", "State": "$STATE",

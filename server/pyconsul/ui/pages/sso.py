@@ -20,7 +20,7 @@ from pyconsul.ui.pages.log_in import login_page, next_address
 from pyconsul.ui.urls import SSO_CALLBACK, query
 
 _ROOT = re.compile(r"\./|(\.\./)+")
-_RESULT = ("code", "state", "error", "error_description")
+_RESULT = ("code", "state", "iss", "error", "error_description")
 
 
 async def sso(visit: PageRequest) -> Outcome:
@@ -72,6 +72,7 @@ async def _finish(visit: PageRequest, pending: dict[str, str]) -> Outcome:
         auth_method=pending.get("method", ""),
         state=visit.query.get("state"),
         code=visit.query.get("code"),
+        iss=visit.query.get("iss"),
         client_nonce=pending["nonce"],
     )
     cookies = {TOKEN: token.secret_id, SSO_SESSION: token.accessor_id, SSO_PENDING: ""}
