@@ -4,6 +4,7 @@ import asyncio
 import gc
 import shutil
 import time
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -14,6 +15,7 @@ from endpoints_fakes import Cluster
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import parse
 from pyconsul.agent.cluster.history_file import FILE, HistoryFile
+from pyconsul.endpoints.history.reads import changes as recent_changes
 from pyconsul.endpoints.history.reads import timeline
 from pyconsul.lib.timeslice import LazyValue, run_to_end
 from pyconsul.state import commands
@@ -219,6 +221,21 @@ def test_a_token_sees_only_its_instances_and_keys(world):
         'key_prefix "app/" { policy = "read" } key "app/59" { policy = "deny" }'
     )
     assert sum(world.read(authz=authz).marks["kv"]) == 25
+
+
+def test_key_names_need_the_list_permission_if_listings_do(world):
+    options = world.server.options
+    world.server.options = replace(
+        options, acl=replace(options.acl, key_list_policy=True)
+    )
+    for number in range(60):
+        world.put(f"app/{number}")
+    for policy, count in (("read", 0), ("list", 60), ("write", 60)):
+        authz = token(f'key_prefix "app/" {{ policy = "{policy}" }}')
+        result = world.read(authz=authz, limit=1000)
+        assert sum(result.marks["kv"]) == count
+        for shown in (result, recent_changes(world.server, None, authz).value):
+            assert ("app/" in repr(shown)) == bool(count)
 
 
 def test_pages_list_every_change_once(world):

@@ -45,9 +45,8 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
     history = server.history
     recent, since = history.recent(), history.since
     if not authz.allows_all:
-        recent = [
-            _redacted(authz, change) for change in recent if _can_read(authz, change)
-        ]
+        can_read = _change_filter(server, authz)
+        recent = [_redacted(authz, change) for change in recent if can_read(change)]
         since = {
             path: at
             for path, at in since.items()
@@ -67,7 +66,8 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
     gaps, health = history.missing(), None
     if slots is not None:
         health = Health(catalog, gaps, partial(_can_read_instance, authz))
-    work = _timeline(logs, gaps, catalog, args, slots, health, authz)
+    can_read = _change_filter(server, authz)
+    work = _timeline(logs, gaps, catalog, args, slots, health, authz, can_read)
     is_small = sum(map(len, logs.values())) + len(catalog.nodes) <= _SMALL
     value = run_to_end(work) if is_small else LazyValue(work)
     read = catalog.table_read(value, "nodes", "services", "checks")
@@ -75,8 +75,12 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
     read.cells += (history.cell,)
     # The filter of a large history runs after the reply's metadata is built.
     read.filtered = not is_small and any(
-        authz.decide_prefix(resource, "").level < Level.READ
-        for resource in ("key", "node", "service")
+        authz.decide_prefix(resource, "").level < needed
+        for resource, needed in (
+            ("key", _key_level(server)),
+            ("node", Level.READ),
+            ("service", Level.READ),
+        )
     )
     # The same HTTP request, such as "?since=1h", means another period each time.
     read.cacheable = False
@@ -100,10 +104,11 @@ def _timeline(
     slots: Slots | None,
     health: Health | None,
     authz: Authorizer,
+    can_read: Callable[[Change], bool],
 ) -> SlicedWork[Timeline]:
     if not authz.allows_all:
         for name, log in logs.items():
-            logs[name] = yield from _select(log, partial(_can_read, authz))
+            logs[name] = yield from _select(log, can_read)
     if args.service:
         is_related = _related_to(args.service, catalog, logs["deployments"], authz)
         for name in ("health", "deployments"):
@@ -220,11 +225,21 @@ def _redacted(authz: Authorizer, change: Change) -> Change:
     return change
 
 
-def _can_read(authz: Authorizer, change: Change) -> bool:
+def _key_level(server: Context) -> Level:
+    """Return the access that a token needs to learn the name of a key."""
+    return Level.LIST if server.options.acl.key_list_policy else Level.READ
+
+
+def _change_filter(server: Context, authz: Authorizer) -> Callable[[Change], bool]:
+    return partial(_can_read, authz, _key_level(server))
+
+
+def _can_read(authz: Authorizer, key_level: Level, change: Change) -> bool:
     if change.is_prefix:
-        return authz.decide_prefix("key", change.name).level >= Level.READ
+        return authz.decide_prefix("key", change.name).level >= key_level
     if change.kind in ("key", "lock"):
-        return authz.key_read(change.name)
+        is_allowed = authz.key_list if key_level is Level.LIST else authz.key_read
+        return is_allowed(change.name)
     if change.kind == "leader":
         return True
     if change.kind == "node":
