@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct, ValidationError, convert
 
 from pyconsul_client import settings
 from pyconsul_client.errors import SettingsError, reason_of
+from pyconsul_support.system.secret_sources import find_reference
 from pyconsul_support.system.text_file import read_text
 from pyconsul_toolkit import schema
 from pyconsul_toolkit.schema import (
@@ -291,11 +292,15 @@ class Config(Block):
     azure_blob_storage = nested(AzureSettings)
     google_storage = nested(GoogleSettings)
 
+    secret_files: tuple[str, ...] = ()
+    """The configuration files that contain a secret, and the files that they name."""
+
     def key_files(self) -> list[str]:
         """Return the paths of the configured files that hold a key or a token."""
         google = self.google_storage, *self.backup_destinations.google_storage
         paths = [self.snapshot.encryption_key_file, self.key_file, self.token_file]
-        return [*filter(None, paths + [bucket.credentials_file for bucket in google])]
+        paths += [bucket.credentials_file for bucket in google]
+        return [*dict.fromkeys(filter(None, [*paths, *self.secret_files]))]
 
     def destinations(self) -> list[Destination]:
         """Return the destinations; raise SettingsError if one is invalid."""
@@ -326,6 +331,16 @@ class Config(Block):
         return targets
 
 
+_SECRETS = (
+    "account_key",
+    "bearer_token",
+    "secret_access_key",
+    "service_principal_secret",
+    "session_token",
+    "token",
+)
+
+
 class _File(Struct):
     snapshot_agent: dict[str, Any] | None = None
 
@@ -338,11 +353,13 @@ def load(paths: Iterable[str], overrides: Mapping[str, object]) -> Config:
     """
     paths = list(paths)
     layers: list[dict[str, Any]] = []
+    secret_files: list[str] = []
     for path in _files(paths):
         source = read_text(path)
         block = settings.parse(source.encode(), _File, path).snapshot_agent
         if block is not None:
             layers.append(schema.check(block, Config.keys, path, text=source))
+            secret_files += _secret_files(path, block)
     if paths and not layers:
         raise SettingsError(
             f'no JSON file in {", ".join(paths)} has a "snapshot_agent" object'
@@ -358,8 +375,24 @@ def load(paths: Iterable[str], overrides: Mapping[str, object]) -> Config:
         if meta:  # Later metadata adds to earlier metadata.
             merged["login"]["meta"] = meta | merged["login"]["meta"]
     config = Config(merged)
+    config.secret_files = tuple(secret_files)
     _validate(config)
     return config
+
+
+def _secret_files(path: str, value: Any, key: str = "") -> Iterator[str]:
+    """Yield the files that hold the secrets in a value of the file at ``path``."""
+    if key.lower() in _SECRETS:
+        if reference := find_reference(value):
+            yield from filter(None, [reference.get("from_file")])
+        elif value:
+            yield path
+    elif isinstance(value, dict):
+        for name, member in cast("dict[str, Any]", value).items():
+            yield from _secret_files(path, member, name)
+    elif isinstance(value, list):
+        for item in cast("list[Any]", value):
+            yield from _secret_files(path, item)
 
 
 def _files(paths: Iterable[str]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import base64
 import gzip
+import json
 import os
 import re
 import ssl
@@ -261,6 +262,21 @@ def test_a_readable_key_file_is_reported(cli, tmp_path):
     assert "world-readable" not in cli(*ONCE, "-encryption-key-file=key")
     (tmp_path / "key").chmod(0o644)
     assert "run: chmod o= key" in cli(*ONCE, "-encryption-key-file=key")
+
+
+def test_a_readable_configuration_with_a_secret_is_reported(cli, tmp_path):
+    (tmp_path / "token").write_text("secret")
+    (tmp_path / "token").chmod(0o644)
+    for block, mode, reported in (
+        ({"token": "secret"}, 0o644, ["backup.json"]),
+        ({"token": "secret"}, 0o640, []),
+        ({"token": ""}, 0o644, []),
+        ({"token": {"from_file": "token"}}, 0o644, ["token"]),
+    ):
+        (tmp_path / "backup.json").write_text(json.dumps({"snapshot_agent": block}))
+        (tmp_path / "backup.json").chmod(mode)
+        output = cli(*ONCE, "-config-file=backup.json")
+        assert re.findall(r"chmod o= (\S+)", output) == reported
 
 
 def test_a_large_encrypted_archive(cli, config, gcs, tmp_path):
