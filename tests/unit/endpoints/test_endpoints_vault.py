@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -277,4 +278,48 @@ def test_the_token_is_renewed_from_the_start_and_soon_after_a_failure(
 
     monkeypatch.setattr(vault_provider.Vault, "renew_token", renew_token)
     monkeypatch.setattr(ca_token_renewal, "RETRY_S", 0.001)
+    asyncio.run(main())
+
+
+def test_an_error_reveals_nothing_about_a_file(address, tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "text").write_text("secret")
+    (tmp_path / "directory").mkdir()
+    for key in ("CAFile", "CAPath"):
+        errors = set()
+        for name in ("pipe", "text", "directory", "missing"):
+            path = str(tmp_path / name)
+            vault = provider(address.replace("http:", "https:"), **{key: path})
+            with pytest.raises(ValueError, match="cannot load the TLS files") as raised:
+                vault.root(DOMAIN, Settings())
+            errors.add(str(raised.value).replace(path, ""))
+        assert len(errors) == 1
+
+
+def test_the_api_cannot_choose_a_client_key(address):
+    async def main():
+        files = {"CertFile": "vault.pem", "KeyFile": "vault-key.pem"}
+        listed = {"cert_file": "vault.pem", "key_file": "vault-key.pem"}
+        listed["cluster_id"] = DOMAIN[:36]
+        cluster = Cluster(connect=ConnectOptions(enabled=True, ca_config=listed))
+        cluster.log.lead(True)
+        await cluster.server.call(
+            "ConnectCA.Roots", DCSpecificRequest(min_query_index=1)
+        )
+
+        async def configure(provider="vault", **settings):
+            given = {"Address": address, "Token": "right", "RootPKIPath": "pki"}
+            config = CAConfiguration(provider=provider, config=given | settings)
+            await cluster.server.ca.configure(config)
+
+        await configure("consul", KeyFile="server-key.pem")
+        for key in ("KeyFile", "key_file", "CertFile"):
+            with pytest.raises(ConsulError, match="is not permitted"):
+                await configure(**{key: "server-key.pem"})
+        await configure(**files)
+        listed.clear()  # A stored configuration needs no permission.
+        await configure(**files, LeafCertTTL="48h")
+        assert cluster.server.ca.config().config["LeafCertTTL"] == "48h"
+        cluster.log.lead(False)
+
     asyncio.run(main())

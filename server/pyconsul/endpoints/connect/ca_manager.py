@@ -20,7 +20,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from pyconsul.endpoints.connect.ca_token_renewal import TokenRenewal
-from pyconsul.endpoints.connect.ca_vault import VAULT, Vault, provider_of
+from pyconsul.endpoints.connect.ca_vault import (
+    VAULT,
+    Vault,
+    check_client_files,
+    provider_of,
+)
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
 from pyconsul.lib.tasks import Tasks
@@ -319,6 +324,10 @@ class CAManager:
                 modify_index=stored.modify_index,
             )
             settings = settings_of(wanted)
+            # The built-in provider stores any setting, without checking it.
+            in_use = stored.config if stored.provider == VAULT else None
+            configured = self._server.options.connect.ca_config
+            check_client_files(wanted, in_use or {}, configured)
             _warn(given.config)
             if _is_same(wanted, stored):
                 wanted = await self._with_agreed_index(wanted)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from collections.abc import Mapping
 from math import inf
 from secrets import token_hex
@@ -20,6 +21,7 @@ from urllib.parse import quote
 
 from pyconsul.mesh.settings import Settings, SettingsError, plain_names
 from pyconsul.types.durations import SECOND
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CAConfiguration
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request
@@ -54,7 +56,26 @@ _REQUIRED = {
     "address": "a Vault address",
     "rootpkipath": "a valid path to a root PKI backend",
 }
-_FILES = ("cafile", "capath", "certfile", "keyfile")
+_CLIENT_FILES = {"certfile": "CertFile", "keyfile": "KeyFile"}
+_FILES = {"cafile": "CAFile", "capath": "CAPath", **_CLIENT_FILES}
+
+
+def check_client_files(wanted: CAConfiguration, *trusted: Mapping[str, Any]) -> None:
+    """Reject a client certificate or key that no ``trusted`` configuration names.
+
+    Otherwise, ``operator:write`` could make the leader authenticate to any address with
+    any key on its disk, such as that of its own server certificate.
+    """
+    if wanted.provider != VAULT:
+        return
+    given = plain_names(wanted.config or {})
+    for key, name in _CLIENT_FILES.items():
+        path = given.get(key)
+        if path and all(plain_names(other).get(key) != path for other in trusted):
+            raise ConsulError(
+                f"{name} {path!r} is not permitted: first set the same {name} in "
+                "connect.ca_config on every server, and restart them"
+            )
 
 
 class Vault:
@@ -74,6 +95,7 @@ class Vault:
         skip_verify = str(given.get("tlsskipverify") or False).lower() in ("true", "1")
         self.identity = texts, skip_verify
         """The address and credentials, only for comparisons. Never log them."""
+        self._files = {key: texts[key] for key in _FILES if texts[key]}
         self._path = texts["rootpkipath"].strip("/")
         self._headers = {"X-Vault-Token": texts["token"]}
         if texts["namespace"]:
@@ -197,7 +219,29 @@ class Vault:
             raise ValueError(f"Vault's response for {path} has no JSON object {part!r}")
         return cast("dict[str, Any]", section)
 
+    def _check_files(self) -> None:
+        """Raise ``ValueError`` unless the TLS files load.
+
+        A pipe or a device could block the thread. The error is the same for every
+        cause, so that it reveals nothing about the server's other files.
+        """
+        if not (self._files and self._options.scheme == "https"):
+            return
+        with contextlib.suppress(ClientError):
+            if all(
+                os.path.isdir(path) if key == "capath" else os.path.isfile(path)
+                for key, path in self._files.items()
+            ):
+                self._options.ssl_context()
+                return
+        named = ", ".join(f"{_FILES[key]} {path}" for key, path in self._files.items())
+        raise ValueError(
+            f"cannot load the TLS files for Vault ({named}): they must be regular PEM "
+            "files that the server can read, and CertFile needs its KeyFile"
+        )
+
     def _call(self, method: str, path: str, **body: Any) -> tuple[int, bytes]:
+        self._check_files()
         try:
             status, headers, content = request(
                 method,
