@@ -26,6 +26,8 @@ def _harden(value: Any, denies: bool = False) -> None:
         for item in value:
             _harden(item, denies)
     elif isinstance(value, dict):
+        if value.get("@type", "").endswith(".HttpConnectionManager"):
+            value["normalize_path"] = True
         # A wildcard that denies also covers the certificates of agents and gateways.
         if denies and value.get("regex") == _ANY_SERVICE:
             value["regex"] = "^spiffe://[^/]+/.*$"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterator
 from dataclasses import replace
 from datetime import datetime
 
-from pyconsul.doctor import anti_entropy, network, peerings, self_tests, servers
+from pyconsul.doctor import anti_entropy, guards, network, peerings, self_tests, servers
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import (
     NAMES_SHOWN,
@@ -272,6 +272,7 @@ CHECKS: dict[str, Check] = {
     "gossip-encryption": _gossip_encryption,
     "anti-entropy": anti_entropy.compare,
     "peerings": peerings.check,
+    "mesh-guards": guards.check,
     "wan-gateways": self_tests.wan_gateways,
     "backup": _backup,
     "limits": _limits,

@@ -283,6 +283,16 @@ class Cluster:
             return []
         return self._read("peerings", list[Peering], "peering:read")
 
+    def config_entries(self, kind: str) -> tuple[list[dict[str, Any]], bool]:
+        """Return the config entries of a kind, and whether ACLs hid any."""
+        self._require_leader()
+        path = f"config/{kind}"
+        if self._is_off(path, b"invalid config entry kind"):
+            return [], False
+        entries: list[dict[str, Any]] | None
+        entries = self._read(path, list[dict[str, Any]] | None, "service:read")
+        return entries or [], _FILTERED in self._get(path)[1]
+
     @cached_property
     def mesh_root(self) -> Root | None:
         """The active root of the mesh CA, or ``None`` if the mesh is disabled."""

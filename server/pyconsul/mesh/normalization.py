@@ -19,17 +19,20 @@ from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.types.wire_fields import Plain
 
 
-def connection_manager_fields(mesh: Mesh) -> Plain:
-    """Return the request normalization fields for an inbound HTTP connection manager.
+def connection_manager_fields(mesh: Mesh, *, outbound: bool = False) -> Plain:
+    """Return the request normalization fields for an HTTP connection manager.
 
-    The result is empty if the ``mesh`` config entry has no normalization settings. In
-    that case, Envoy still resolves ``.`` and ``..`` path segments, because of a runtime
-    flag in its bootstrap configuration.
+    Envoy normalizes nothing by default, and its bootstrap can come from any program.
+    Gateways follow the same rules as sidecars. Otherwise, a sidecar could turn a path
+    that a gateway's route matched into one that the route does not publish.
+
+    An ``outbound`` listener serves the local application, whose requests can go to
+    other clusters. It only resolves dot segments, so that its routes match.
     """
-    rules = mesh.normalization
-    if rules is None:
-        return {}
+    rules = mesh.normalization or RequestNormalization()
     fields: Plain = {"normalize_path": not rules.insecure_disable_path_normalization}
+    if outbound:
+        return fields
     if rules.merge_slashes:
         fields["merge_slashes"] = True
     if action := _known(rules.slash_action, SLASH_ACTIONS):

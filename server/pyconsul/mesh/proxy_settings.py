@@ -76,6 +76,8 @@ def configured(service: NodeService, config: ServiceConfig) -> NodeService:
     proxy["MutualTLSMode"] = proxy.get("MutualTLSMode") or config.mutual_tls_mode
     if config.access_logs is not None and is_zero(proxy.get("AccessLogs")):
         proxy["AccessLogs"] = to_plain(config.access_logs)
+    if config.envoy_extensions:
+        proxy["EnvoyExtensions"] = config.envoy_extensions
     for name, central in (
         ("MeshGateway", config.mesh_gateway),
         ("Expose", config.expose),

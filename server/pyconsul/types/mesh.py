@@ -281,6 +281,7 @@ class ServiceConfig(Record, frozen=True, kw_only=True):
     access_logs: Annotated[AccessLogsConfig | None, Trait.NEWER] = None
     destination: Annotated[dict[str, Any] | None, Trait.NEWER] = None
     """The ``Destination`` of ``service-defaults``, which Consul's gateways read."""
+    envoy_extensions: Annotated[list[dict[str, Any]] | None, Trait.NEWER] = None
 
 
 class ManualIPsRequest(WriteOptions, frozen=True, kw_only=True):

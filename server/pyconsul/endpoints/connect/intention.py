@@ -9,13 +9,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect.service_config import central_extensions
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import INTENTION
 from pyconsul.lib.timeslice import mapped, value_or_lazy
+from pyconsul.mesh import guards
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import INTENTIONS
+from pyconsul.state.tables.peerings import PEERINGS
 from pyconsul.types.catalog_keys import ServiceKey, service_key
 from pyconsul.types.errors import (
     ConnectDisabledError,
@@ -30,6 +33,7 @@ from pyconsul.types.intentions import (
     IntentionListRequest,
     IntentionQueryRequest,
     Intentions,
+    precedence,
 )
 from pyconsul_client.mesh.intentions import decide
 
@@ -108,9 +112,35 @@ def match(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
             )
         else:
             applying = _with_destination(intentions, {service_key(entry.name)})
+            applying = _denials(server, entry.name, read) or applying
             matches.append(applying if entry.partition else _for_old_agent(applying))
     read.value = matches
     return read
+
+
+def _denials(server: Context, service: str, read: Read) -> list[Intention]:
+    """Return intentions that deny every caller if a service's guard cannot be applied.
+
+    All proxies and native applications, of any version, enforce the result of a match.
+    """
+    extensions = central_extensions(server, service)
+    if not (name := guards.blocking_extension(extensions, guards.INBOUND)):
+        return []
+    peerings = read.depend_on(server.state.table(PEERINGS).list())
+    return [
+        Intention(
+            description=f"All callers are denied, because {guards.denial(name)}",
+            source_ns=NAMESPACE,
+            source_name=WILDCARD,
+            source_peer=peer,
+            source_type="consul",
+            destination_ns=NAMESPACE,
+            destination_name=service,
+            action="deny",
+            precedence=precedence(WILDCARD, service),
+        )
+        for peer in ("", *(peering.name for peering in peerings))
+    ]
 
 
 def _for_old_agent(intentions: list[Intention]) -> list[Intention]:
@@ -178,7 +208,8 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
         raise PermissionDeniedError
     read = server.state.intentions([service_key(wanted.destination_name), _ANY])
     default = server.options.acl.intention_policy()
-    read.value = decide(read.value, wanted.source_name, default).allowed
+    intentions = _denials(server, wanted.destination_name, read) or read.value
+    read.value = decide(intentions, wanted.source_name, default).allowed
     return read
 
 

@@ -91,10 +91,25 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
         mode=mode,
         mutual_tls_mode=own.mutual_tls_mode or shared.mutual_tls_mode,
         access_logs=logs if logs and logs.enabled else None,
+        envoy_extensions=central_extensions(server, args.name) or None,
     )
     if by_upstream:
         result = _with_upstreams(result, by_upstream, args)
     return server.state.config_read(result, {args.name, _PROXIES, *upstreams.names})
+
+
+def central_extensions(server: Context, service: str) -> list[Plain]:
+    """Return the Envoy extensions that restored config entries give a service."""
+    entries = (
+        find_entry(server, ProxyDefaults, _PROXIES),
+        find_entry(server, ServiceDefaults, service),
+    )
+    return [
+        to_plain(extension)
+        for entry in entries
+        if entry is not None
+        for extension in entry.envoy_extensions or ()
+    ]
 
 
 def _with_upstreams(

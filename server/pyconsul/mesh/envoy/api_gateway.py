@@ -9,11 +9,12 @@ from pyconsul.entry_kinds.file_system_certificate import FileSystemCertificate
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.inline_certificate import InlineCertificate
 from pyconsul.entry_kinds.tcp_route import TCPRoute
+from pyconsul.mesh import guards
 from pyconsul.mesh.envoy import clusters, endpoints, routes, tls
 from pyconsul.mesh.envoy.api_routes import virtual_hosts
 from pyconsul.mesh.envoy.chains import cluster_name, resolvers, targets, upstream_chain
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.gateways import bind_addresses
+from pyconsul.mesh.envoy.gateways import bind_hosts
 from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     TLS_INSPECTOR,
@@ -22,7 +23,7 @@ from pyconsul.mesh.envoy.listeners import (
     tcp,
     tcp_listener,
 )
-from pyconsul.mesh.envoy.settings import Upstream, text
+from pyconsul.mesh.envoy.settings import Upstream
 from pyconsul.types.catalog_keys import ScopedName
 
 
@@ -56,8 +57,11 @@ class _Port:
 
 def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return the fragments that build an API gateway's xDS resources."""
-    gateway, bound_to = proxy.service.service, text(proxy.config, "bind_address")
-    hosts = {bound_to} if bound_to else {host for _, host, _ in bind_addresses(proxy)}
+    gateway, hosts = proxy.service.service, bind_hosts(proxy)
+    extensions = proxy.settings.envoy_extensions
+    if extension := guards.blocking_extension(extensions, kind=proxy.service.kind):
+        inputs.report(f"gateway {gateway} has no listeners: {guards.denial(extension)}")
+        return []
     fragments: list[Fragment] = []
     for number, port in _ports(inputs, gateway).items():
         for service in port.services():
@@ -65,7 +69,7 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
             fragments.append(Fragment(clusters.of_chain, (gateway, to)))
             fragments.append(Fragment(endpoints.of_chain, (to,)))
         fragments += [Fragment(_secret, (name,)) for name in port.certificates]
-        fragments.append(Fragment(_listeners, (gateway, number, tuple(sorted(hosts)))))
+        fragments.append(Fragment(_listeners, (gateway, number, hosts)))
     return [*dict.fromkeys(fragments)]
 
 
@@ -105,7 +109,7 @@ def _listeners(
     resources: list[Plain] = []
     protocols: list[str] = []
     if port.listener.protocol == "http":
-        name, forward = "http", http(statistics, "http", str(number))
+        name, forward = "http", http(inputs, statistics, "http", str(number))
         forward["typed_config"]["upgrade_configs"] = [{"upgrade_type": "websocket"}]
         bound = [
             route for route in port.routes.values() if isinstance(route, HTTPRoute)

@@ -93,6 +93,7 @@ class OutboundChains:
     def __init__(
         self, inputs: Inputs, services: Iterable[str], mesh_ips: Container[str]
     ) -> None:
+        self._inputs = inputs
         self._chains: list[Plain] = []
         self._hosts: dict[int, list[Plain]] = {}
         self._tls_ports: set[int] = set()
@@ -145,12 +146,9 @@ class OutboundChains:
             table["virtual_hosts"] = hosts + (
                 table["virtual_hosts"] if passthrough else []
             )
-            chains.append(
-                {
-                    "filter_chain_match": {"destination_port": port},
-                    "filters": [http(f"upstream.{name}", "http", table)],
-                }
-            )
+            route = http(self._inputs, f"upstream.{name}", "http", table, outbound=True)
+            match = {"destination_port": port}
+            chains.append({"filter_chain_match": match, "filters": [route]})
         return chains
 
     def listener_filters(self) -> list[Plain]:

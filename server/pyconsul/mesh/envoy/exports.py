@@ -53,7 +53,7 @@ def _service_chains(
     if not is_http(chain.protocol):
         cluster = routes.action(chain, (chain.nodes or {})[chain.start_node])["cluster"]
         return [match(*peers) | {"filters": [tcp(statistics, cluster)]}]
-    manager = http(statistics, chain.protocol, service)
+    manager = http(inputs, statistics, chain.protocol, service)
     manager["typed_config"] |= forwarded_identity("SANITIZE_SET")
     return [
         match(peer)

@@ -88,7 +88,7 @@ Bound = tuple[tuple[str, str, int], ...]
 def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return the fragments that build an ingress gateway's xDS resources."""
     service = proxy.service
-    host = text(proxy.config, "bind_address") or service.address or _ANYWHERE
+    hosts = bind_hosts(proxy)
     fragments: list[Fragment] = []
     served = sorted(
         inputs.gateway_services(service.service), key=lambda link: link.port
@@ -100,7 +100,7 @@ def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
         )
         for to, _ in behind:
             fragments += upstream_fragments(service.service, to)
-        fragments.append(Fragment(_ingress, (service.service, host, port, behind)))
+        fragments.append(Fragment(_ingress, (service.service, hosts, port, behind)))
     return fragments
 
 
@@ -175,9 +175,9 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 
 
 def _ingress(
-    inputs: Inputs, gateway: str, host: str, port: int, behind: Behind
+    inputs: Inputs, gateway: str, bound: tuple[str, ...], port: int, behind: Behind
 ) -> list[Plain]:
-    """Return an ingress gateway's Envoy listener for one port, and any HTTP routes.
+    """Return an ingress gateway's Envoy listeners for one port, and any HTTP routes.
 
     ``behind`` lists the upstream services that the listener forwards to.
     """
@@ -189,12 +189,13 @@ def _ingress(
         chain = {"filters": [upstream_filter(inputs, first)], **socket}
         return [
             tcp_listener(first.name, host, port, [chain], traffic_direction="OUTBOUND")
+            for host in bound
         ]
     chains: list[Plain] = []
     tables: list[Plain] = []
 
     def add_chain(name: str, hosts: list[Plain], fields: Plain) -> None:
-        forward = http(f"ingress_upstream_{name}", first.protocol, name)
+        forward = http(inputs, f"ingress_upstream_{name}", first.protocol, name)
         chains.append({"filters": [forward], **fields})
         tables.append(routes.table(name, hosts))
 
@@ -225,9 +226,9 @@ def _ingress(
     return [
         tcp_listener(
             first.protocol, host, port, chains, traffic_direction="OUTBOUND", **more
-        ),
-        *tables,
-    ]
+        )
+        for host in bound
+    ] + tables
 
 
 def _domains(behind: Behind, port: int) -> list[list[str]]:
@@ -406,7 +407,9 @@ def _terminating(
         for name in names:
             if is_http(speaks):
                 filters = [
-                    rbac.secure_requests(inputs, service, http(host, speaks, name))
+                    rbac.secure_requests(
+                        inputs, service, http(inputs, host, speaks, name)
+                    )
                 ]
                 entry = inputs.entry(TerminatingGateway, link.gateway)
                 linked = _service_settings(entry.services, service)
@@ -572,6 +575,13 @@ def _mesh(
 
 
 # -- bind addresses
+
+
+def bind_hosts(proxy: Proxy) -> tuple[str, ...]:
+    """Return the hosts of a gateway whose config entry chooses the ports."""
+    if host := text(proxy.config, "bind_address"):
+        return (host,)
+    return tuple(sorted({host for _, host, _ in bind_addresses(proxy)}))
 
 
 def bind_addresses(proxy: Proxy) -> Bound:

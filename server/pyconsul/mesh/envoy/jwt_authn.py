@@ -25,6 +25,7 @@ from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, seconds
 from pyconsul.types.durations import MILLISECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import IntentionJWTRequirement
+from pyconsul.types.wire_fields import is_zero
 from pyconsul_support.bounded import memoize
 
 FILTER = "envoy.filters.http.jwt_authn"
@@ -208,6 +209,12 @@ def _trusted_ca(inputs: Inputs, remote: RemoteJWKS) -> Plain:
             "inline_string": ca.inline_string or ca.inline_bytes,
         }
         return {source: value for source, value in sources.items() if value}
+    settings = remote.cluster and remote.cluster.tls_certificates
+    if settings and not is_zero(settings.ca_certificate_provider_instance):
+        # The host's CAs would accept key servers that the plugin's CAs do not.
+        raise ValueError(
+            "certificate provider plugins are not supported; set TrustedCA"
+        )
     # Envoy has no default trust store, and the path of one depends on its image.
     if not (roots := inputs.system_roots()):
         raise ValueError("the agent's host has no CA certificates; set TrustedCA")

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import copy
+from typing import Any
+
 from pyconsul.entry_kinds.http import HTTP_FAMILY
+from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxies import EXACT_BALANCE
 from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.clusters import HTTP2
-from pyconsul.mesh.envoy.inputs import ADS, Plain
+from pyconsul.mesh.envoy.inputs import ADS, Inputs, Plain
+from pyconsul.mesh.normalization import connection_manager_fields
 
 LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 _FILTERS = "type.googleapis.com/envoy.extensions.filters."
 HTTP_MANAGER = "envoy.filters.network.http_connection_manager"
+_MANAGER_TYPE = "network.http_connection_manager.v3.HttpConnectionManager"
 TLS_INSPECTOR = "envoy.filters.listener.tls_inspector"
 ORIGINAL_DST = "envoy.filters.listener.original_dst"
 _TYPES = {
@@ -32,9 +38,31 @@ def tcp_listener(
     return listener(f"{name}:{host}:{port}", address(host, port), chains, **more)
 
 
-def custom_listener(given: Plain) -> Plain:
+def custom_listener(inputs: Inputs, given: Plain, *, outbound: bool = False) -> Plain:
     """Return a listener resource from a user-supplied definition."""
-    return {**given, "@type": LISTENER}
+    resource = copy.deepcopy(given) | {"@type": LISTENER}
+    chains: list[Plain] = [
+        *(_member(resource, "filter_chains") or ()),
+        _member(resource, "default_filter_chain") or {},
+    ]
+    for chain in chains:
+        for network_filter in chain.get("filters") or ():
+            config: Plain = _member(network_filter, "typed_config") or {}
+            if config.get("@type") == _FILTERS + _MANAGER_TYPE:
+                _normalize(inputs, config, outbound=outbound)
+    return resource
+
+
+def _member(message: Plain, name: str) -> Any:
+    """Return a field of a user's message, in either of protobuf's JSON spellings."""
+    first, *others = name.split("_")
+    return message.get(name, message.get(first + "".join(map(str.title, others))))
+
+
+def _normalize(inputs: Inputs, manager: Plain, *, outbound: bool) -> None:
+    """Add the request normalization fields that a connection manager does not set."""
+    fields = connection_manager_fields(inputs.entry(Mesh), outbound=outbound)
+    manager |= {name: fields[name] for name in fields if _member(manager, name) is None}
 
 
 def listener_filters(*names: str) -> list[Plain]:
@@ -90,8 +118,15 @@ def by_server_name(statistics: str) -> list[Plain]:
     return [sni, tcp(statistics, "")]
 
 
-def http(statistics: str, protocol: str, routes: str | Plain) -> Plain:
-    """Return an Envoy HTTP connection manager filter.
+def http(
+    inputs: Inputs,
+    statistics: str,
+    protocol: str,
+    routes: str | Plain,
+    *,
+    outbound: bool = False,
+) -> Plain:
+    """Return the HTTP connection manager filter, which every HTTP listener must use.
 
     ``statistics`` is the prefix of the filter's Envoy metric names. ``routes`` is an
     inline route configuration or the name of an RDS resource.
@@ -104,9 +139,10 @@ def http(statistics: str, protocol: str, routes: str | Plain) -> Plain:
         else {"route_config": routes}
     )
     more: Plain = {"http2_protocol_options": {}} if protocol in HTTP2 else {}
+    _normalize(inputs, more, outbound=outbound)
     return typed_filter(
         HTTP_MANAGER,
-        "network.http_connection_manager.v3.HttpConnectionManager",
+        _MANAGER_TYPE,
         stat_prefix=statistics,
         **where,
         http_filters=filters,

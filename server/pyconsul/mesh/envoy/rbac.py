@@ -15,7 +15,6 @@ from pyconsul.mesh.envoy.principals import (
     forwarded_identity,
 )
 from pyconsul.mesh.intentions import Requests, RuleException, TokenCondition, exceptions
-from pyconsul.mesh.normalization import connection_manager_fields
 from pyconsul.types.intentions import (
     IntentionHTTPHeaderPermission,
     IntentionHTTPPermission,
@@ -27,6 +26,13 @@ _REMOVE_IDENTITY = typed_filter(
     "http.header_mutation.v3.HeaderMutation",
     mutations={"request_mutations": [{"remove": IDENTITY_HEADER}]},
 )
+DENY_ALL = typed_filter(
+    "envoy.filters.network.rbac",
+    "network.rbac.v3.RBAC",
+    rules={},
+    stat_prefix="unsupported_extension",
+)
+"""A network filter that closes every connection."""
 
 
 def network(inputs: Inputs, service: str) -> Plain:
@@ -49,8 +55,8 @@ def network(inputs: Inputs, service: str) -> Plain:
 def secure_requests(inputs: Inputs, service: str, manager: Plain) -> Plain:
     """Return the HTTP connection manager ``manager`` with intention enforcement added.
 
-    The result normalizes each request and authorizes it with an RBAC filter. The JWT
-    and RBAC filters are placed after the gRPC filters and before any other HTTP filter.
+    The JWT and RBAC filters are placed after the gRPC filters and before any other HTTP
+    filter.
     """
     rules = _rules(inputs, service, http=True)
     rbac = typed_filter("envoy.filters.http.rbac", "http.rbac.v3.RBAC", rules=rules)
@@ -62,16 +68,12 @@ def secure_requests(inputs: Inputs, service: str, manager: Plain) -> Plain:
     added = [*jwt_authn.http_filters(inputs, service), rbac]
     filters[at:at] = added
     mesh = inputs.entry(Mesh)
-    normalization = connection_manager_fields(mesh)
     if inputs.peers(service):
         # The rules read the identity of a peer's service from this header.
         config = config | forwarded_identity("APPEND_FORWARD")
         if mesh.http and mesh.http.sanitize_x_forwarded_client_cert:
             filters.insert(at + len(added), _REMOVE_IDENTITY)
-    return {
-        **manager,
-        "typed_config": {**normalization, **config, "http_filters": filters},
-    }
+    return {**manager, "typed_config": {**config, "http_filters": filters}}
 
 
 def _rules(inputs: Inputs, service: str, *, http: bool) -> Plain:

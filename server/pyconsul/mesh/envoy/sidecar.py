@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxies import UINT32_MAX
+from pyconsul.mesh import guards
 from pyconsul.mesh.envoy import (
     clusters,
     destinations,
@@ -76,6 +77,11 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     explicit = [to for to in given if to.port or to.socket]
     fragments = [Fragment(_local, (proxy,)), Fragment(_public, (proxy,))]
     fragments.append(Fragment(jwt_authn.key_server_clusters, (name,)))
+    if extension := guards.blocking_extension(
+        settings.envoy_extensions, guards.OUTBOUND
+    ):
+        inputs.report(f"service {name} has no upstreams: {guards.denial(extension)}")
+        return fragments
     for to in explicit:
         fragments += explicit_upstream_fragments(name, to)
     if settings.is_transparent:
@@ -151,7 +157,9 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
     own = text(config, "envoy_public_listener_json")
     if own:
         given = parse_custom_json(own, "envoy_public_listener_json")
-        public = _secure_listener(inputs, custom_listener(given), service, socket)
+        public = _secure_listener(
+            inputs, custom_listener(inputs, given), service, socket
+        )
     else:
         limit = connection_limit(number(config, "max_inbound_connections"))
         filters = [*limit, *_inbound_filters(inputs, config, service)]
@@ -168,6 +176,16 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
         public = tcp_listener(
             _PUBLIC, host, port, chains, traffic_direction="INBOUND", **more
         )
+    extensions = proxy.settings.envoy_extensions
+    if extension := guards.blocking_extension(extensions, guards.INBOUND):
+        # Intentions do not cover permissive mTLS, or a registration's extensions.
+        inputs.report(
+            f"service {service} denies all callers: {guards.denial(extension)}"
+        )
+        public["filter_chains"] = [
+            chain | {"filters": [rbac.DENY_ALL, *chain["filters"]]}
+            for chain in public["filter_chains"]
+        ]
     return [public, *(_expose(inputs, path, host, proxy) for path in _exposed(proxy))]
 
 
@@ -195,7 +213,11 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
         if timeout_ms is not None:  # 0 disables Envoy's default timeout
             to[name] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
-    return [rbac.secure_requests(inputs, service, http(_PUBLIC, app_protocol, table))]
+    return [
+        rbac.secure_requests(
+            inputs, service, http(inputs, _PUBLIC, app_protocol, table)
+        )
+    ]
 
 
 def _secure_listener(
@@ -253,7 +275,7 @@ def _expose(inputs: Inputs, exposed: Exposed, host: str, proxy: Proxy) -> Plain:
     )
     table = routes.inline(name, name, {"cluster": cluster})
     table["virtual_hosts"][0]["routes"][0]["match"] = {"path": exposed.path}
-    chain: Plain = {"filters": [http(name, exposed.protocol, table)]}
+    chain: Plain = {"filters": [http(inputs, name, exposed.protocol, table)]}
     if exposed.for_checks:
         ranges = [
             prefix("127.0.0.1", 8),
@@ -322,16 +344,15 @@ def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
     if not is_http(chain.protocol):
         return tcp(statistics, only)
     if routes.needs_routes(chain):
-        return http(statistics, chain.protocol, to.id)
+        return http(inputs, statistics, chain.protocol, to.id, outbound=True)
     table = routes.inline(to.id, host, {"cluster": only})
-    return http(statistics, chain.protocol, table)
+    return http(inputs, statistics, chain.protocol, table, outbound=True)
 
 
 def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
-        return [
-            custom_listener(parse_custom_json(to.listener_json, "envoy_listener_json"))
-        ]
+        given = parse_custom_json(to.listener_json, "envoy_listener_json")
+        return [custom_listener(inputs, given, outbound=True)]
     chain = {"filters": [upstream_filter(inputs, to)]}
     return [_outgoing(to, chain)]
 
@@ -341,7 +362,7 @@ def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     name = f"upstream.prepared_query_{to.name}"
     if is_http(to.protocol):
         table = routes.inline(to.id, to.name, {"cluster": cluster})
-        chain = {"filters": [http(name, to.protocol, table)]}
+        chain = {"filters": [http(inputs, name, to.protocol, table, outbound=True)]}
     else:
         chain = {"filters": [tcp(name, cluster)]}
     return [_outgoing(to, chain)]

@@ -12,6 +12,7 @@ from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.malformed import as_map
+from pyconsul.mesh import guards
 from pyconsul.state.commands import KVS, REGISTER
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
@@ -103,6 +104,8 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
                 services[node].add(str(service))
             if instance.get("Kind"):
                 with_proxies.add(node)
+                for finding in _guard_problems("", as_map(instance.get("Proxy"))):
+                    names[finding].add(f"{service} on {node}")
             if as_map(fields.get("Check")).get("CheckID") == SERF_CHECK:
                 with_agent.add(node)
         elif number == PEERINGS.number:
@@ -152,8 +155,19 @@ def _entry_problems(body: Any) -> Iterator[tuple[Finding, str]]:
     if describe_unused(CONFIG_ENTRY, body):
         return  # The snapshot report counts the entries of unsupported kinds.
     entry = decode_record(body).entry
+    for finding in _guard_problems(entry.kind, entry.fields):
+        yield finding, f"{entry.kind}/{entry.name}"
     try:
         normalise(entry)
     except ConsulError as error:
         text = f"These config entries are kept, but cannot be written again ({error})"
         yield Finding(Severity.WARNING, text), f"{entry.kind}/{entry.name}"
+
+
+def _guard_problems(kind: str, fields: dict[str, Any]) -> Iterator[Finding]:
+    for name, denies in guards.unapplied(kind, fields):
+        text = f"pyconsul cannot apply {name}, and would "
+        if denies:
+            yield Finding(Severity.BLOCKER, text + "deny the traffic that it protects")
+        else:
+            yield Finding(Severity.WARNING, text + "let the traffic pass without it")

@@ -1,0 +1,36 @@
+"""The check for access restrictions from Consul that pyconsul cannot apply."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from pyconsul.doctor.cluster import Cluster, UnavailableError
+from pyconsul.doctor.findings import Finding, Thresholds, name_list
+from pyconsul.mesh import guards
+
+_FIX = (
+    "Replace it with intentions or a check in the application, and then remove it. "
+    'See "Restrictions that pyconsul cannot apply" in the manual.'
+)
+
+
+def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    """Report the config entries whose restrictions deny all traffic or are ignored."""
+    places = defaultdict[guards.Guard, set[str]](set)
+    hidden: list[str] = []
+    for kind in guards.KINDS:
+        entries, is_filtered = cluster.config_entries(kind)
+        hidden += [kind] * is_filtered
+        for entry in entries:
+            for guard in guards.unapplied(kind, entry):
+                places[guard].add(f"{kind}/{entry.get('Name')}")
+    for (name, denies), where in sorted(places.items()):
+        effect = "the traffic is denied" if denies else "the traffic passes without it"
+        yield Finding(
+            "critical" if denies else "warning",
+            f"pyconsul cannot apply {name}, so {effect}: {name_list(where)}.",
+            _FIX,
+        )
+    if hidden:
+        raise UnavailableError(f"the token cannot read all {name_list(hidden)} entries")
