@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from typing import Any
 
 import msgspec
@@ -25,33 +26,54 @@ _FIELDS = (
     "Notes",
     "ServiceID",
     "ServiceName",
+    "Type",
     "ModifyIndex",
 )
 """Consul authorizes a transaction by its ServiceName (observed)."""
 
 
-async def write_result(
-    client: Client, stored: HealthCheck, status: str, output: str
-) -> bool:
-    """Update a check; return ``False`` if it has changed since ``stored`` was read."""
-    fields = msgspec.to_builtins(stored)
-    check: dict[str, Any] = {name: fields[name] for name in _FIELDS}
-    definition = stored.definition or {}
-    check |= {"Status": status, "Output": output, "Definition": definition}
-    if definition.keys() <= _KEPT_BY_TRANSACTIONS:
-        response = await client.txn.apply([{"Check": {"Verb": "cas", "Check": check}}])
+class ResultWriter:
+    """Writes results with check-and-set, unless that would lose part of the check."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._keeps_type: bool | None = None
+        """Whether transactions keep a check's Type, which Consul's drop (observed)."""
+
+    async def write(self, stored: HealthCheck, status: str, output: str) -> bool:
+        """Update a check; return ``False`` if it has changed since it was read."""
+        fields = msgspec.to_builtins(stored)
+        check: dict[str, Any] = {name: fields[name] for name in _FIELDS}
+        definition = stored.definition or {}
+        check |= {"Status": status, "Output": output, "Definition": definition}
+        is_kept = definition.keys() <= _KEPT_BY_TRANSACTIONS
+        if is_kept and stored.type and self._keeps_type is None:
+            # The temporary check is never visible, because the transaction is atomic.
+            trial = check | {"CheckID": f"_trial:{uuid.uuid4()}"}
+            if written := await self._apply(trial, "set", "delete"):
+                self._keeps_type = written.type == stored.type
+        if is_kept and (self._keeps_type or not stored.type):
+            written = await self._apply(check, "cas")
+            if written is None or written.type or not stored.type:
+                return written is not None
+            # Consul has become the leader of a mixed cluster; restore the Type.
+            self._keeps_type, stored = False, written
+        # A registration has no check-and-set, so this read narrows the race.
+        if not await _is_current(self._client, stored):
+            return False
+        await self._client.catalog.register(
+            {"Node": stored.node, "SkipNodeUpdate": True, "Check": check}
+        )
+        return True
+
+    async def _apply(self, check: dict[str, Any], *verbs: str) -> HealthCheck | None:
+        """Return the check as it was written, or ``None`` if its index is stale."""
+        operations = [{"Check": {"Verb": verb, "Check": check}} for verb in verbs]
+        response = await self._client.txn.apply(operations)
         for error in response.errors or ():
             if "index is stale" not in error.what:
                 raise ApiError(409, error.what)
-        return not response.errors
-    # A registration has no check-and-set, so this read narrows the race.
-    if not await _is_current(client, stored):
-        return False
-    check["Type"] = stored.type
-    await client.catalog.register(
-        {"Node": stored.node, "SkipNodeUpdate": True, "Check": check}
-    )
-    return True
+        return response.results[0].check if response.results else None
 
 
 async def deregister(client: Client, stored: HealthCheck) -> bool:

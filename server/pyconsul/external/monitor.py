@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from random import Random
 
 import anyio
@@ -24,6 +26,8 @@ from pyconsul_client.records import CatalogNode, HealthCheck, KVPair
 from pyconsul_client.view import Rules, Views
 from pyconsul_support.formats.durations import SECOND
 from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_toolkit.prometheus import Metric
+from pyconsul_toolkit.status import StatusPage
 
 from . import catalog_writes
 from .core import CheckState, definition_of, owner
@@ -37,6 +41,12 @@ OUTPUT_MAX = 4096
 _MEMBERS_MAX = 1000
 _LOCK_RULES = LockRules(ttl=10.0, lock_delay=0.001, retries=3)
 _NETWORK_KINDS = ("http", "tcp", "udp", "grpc", "h2ping")
+_NOT_JOINED = "this process has no share of the nodes"
+_COUNTERS = {
+    "results": "Results of checks.",
+    "writes": "Catalog writes.",
+    "write_failures": "Failed catalog writes.",
+}
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +76,7 @@ class Monitor:
 
     def __init__(self, client: Client, settings: Settings, logger: ToolLogger) -> None:
         self._client = client
+        self._writer = catalog_writes.ResultWriter(client)
         self._settings = settings
         self._logger = logger
         self._selector = msgspec.json.encode(settings.node_meta, order="sorted")
@@ -78,6 +89,12 @@ class Monitor:
         self._has_changed = False
         self._has_joined = False
         self._last_error = ("", -math.inf)
+        self._problem = _NOT_JOINED
+        self._counts = Counter[str]()
+        self._result_at = 0.0
+        self.page = StatusPage(
+            self._metrics, None, lambda: self._problem, "pyconsul_external_checks_"
+        )
 
     async def run(self) -> None:
         """Run until cancelled; raise ClientError if joining is denied at the start."""
@@ -130,9 +147,12 @@ class Monitor:
                         self._reconcile(
                             lock.session, nodes.data or (), checks.data or ()
                         )
+                    error = nodes.error or checks.error or members.error
+                    self._problem = str(error or "")
                     await self._write_results()
                     await anyio.sleep(TICK_S)
         finally:
+            self._problem = _NOT_JOINED
             for key in list(self._checks):
                 self._stop(key)
 
@@ -198,12 +218,17 @@ class Monitor:
             probe,
             max(interval, MIN_INTERVAL / SECOND),
             thresholds,
-            lambda status, output: state.report(status, output, time.monotonic()),
+            partial(self._report, state),
             self._limiter,
             self._random,
         )
         runner.start()
         return _Check(source, state, runner)
+
+    def _report(self, state: CheckState, status: str, output: str) -> None:
+        state.report(status, output, time.monotonic())
+        self._counts["results"] += 1
+        self._result_at = time.time()
 
     def _probe(self, record: HealthCheck, source: object) -> tuple[Probe, float, float]:
         """Return a probe, its interval and the deregistration delay, in seconds."""
@@ -248,11 +273,10 @@ class Monitor:
     async def _write(self, state: CheckState) -> None:
         stored, status, now = state.stored, state.status, time.monotonic()
         state.writing(now)
+        self._counts["writes"] += 1
         try:
             if status != stored.status or not state.is_expired(now):
-                is_written = await catalog_writes.write_result(
-                    self._client, stored, status, state.output
-                )
+                is_written = await self._writer.write(stored, status, state.output)
                 if is_written and status != stored.status:
                     self._logger.info(f"{_name(stored)} is now {status}")
             elif await catalog_writes.deregister(self._client, stored):
@@ -263,10 +287,28 @@ class Monitor:
                     f"{_name(stored)} stayed critical; deregistered the {subject}"
                 )
         except ClientError as error:
+            self._counts["write_failures"] += 1
             advice = ""
             if "ermission denied" in str(error):
                 advice = "; the token needs node:write and service:write"
             self._log_error(f"cannot update {_name(stored)}: {error}{advice}")
+
+    def _metrics(self) -> Iterator[Metric]:
+        text = "Whether this process has a share of the nodes and can read the catalog."
+        yield Metric("active", "gauge", text, not self._problem)
+        text = "Processes that share the nodes."
+        yield Metric("processes", "gauge", text, len(self._members))
+        statuses = Counter(
+            (check.state.status or "pending") if check.runner else "skipped"
+            for check in self._checks.values()
+        )
+        for status in ("passing", "warning", "critical", "pending", "skipped"):
+            text, labels = "Checks of this process.", [("status", status)]
+            yield Metric("checks", "gauge", text, statuses[status], labels)
+        text = "Time of the last result of a check."
+        yield Metric("last_result_timestamp_seconds", "gauge", text, self._result_at)
+        for name, text in _COUNTERS.items():
+            yield Metric(f"{name}_total", "counter", text, self._counts[name])
 
     def _log_error(self, text: str) -> None:
         """Log an error, but not more than one every few seconds."""

@@ -2,10 +2,12 @@
 
 import json
 import socket
+from urllib.request import urlopen
 
 import pytest
 from acl_agent import KINDS, AclAgent, example
 from foreign import Site, eventually
+from running_agent import free_port
 from typed_docs import ROOT
 
 from pyconsul.external.ping import may_ping
@@ -23,6 +25,7 @@ def register(agent, node, definition, meta=None, address="127.0.0.1"):
     body = json.loads(example(PAGE, "json")) | {"Node": node, "Address": address}
     body["NodeMeta"] = meta or {"external-node": "true"}
     body["Check"] |= {"Definition": {"Interval": "1s"} | definition, "Notes": "mine"}
+    body["Check"]["Type"] = "http" if "HTTP" in definition else ""
     assert agent.call("PUT", "catalog/register", body)
 
 
@@ -36,10 +39,11 @@ def wait_for(agent, prefix, statuses):
 
 
 def test_processes_share_the_nodes_and_take_over(agent, tmp_path):
+    address = f"127.0.0.1:{free_port()}"
     with (
         Site("ok").open() as site,
         agent.running("external-checks") as first,
-        agent.running("external-checks") as second,
+        agent.running("external-checks", f"-status-addr={address}") as second,
     ):
         for process in (first, second):
             eventually(lambda process=process: "the nodes: 2" in process.log())
@@ -58,11 +62,17 @@ def test_processes_share_the_nodes_and_take_over(agent, tmp_path):
         wait_for(agent, "ext-web", ["warning"] * 30)
         register(agent, "ext-web0", {"HTTP": url})  # This resets the status.
         wait_for(agent, "ext-web0", ["warning"])
+        with urlopen(f"http://{address}/metrics") as response:
+            metrics = response.read().decode().replace("pyconsul_external_checks_", "")
+        for line in ("active 1", "processes 1", 'checks{status="skipped"} 1'):
+            assert line in metrics.splitlines()
+        assert 'checks{status="warning"} 30' in metrics
         second.terminate()
         assert second.wait(30) == 0
     assert not (tmp_path / "ran").exists()
     assert [check["Output"] for check in checks(agent, "ext-other")] == [""]
     assert {check["Notes"] for check in checks(agent, "ext-")} == {"mine"}
+    assert [check["Type"] for check in checks(agent, "ext-web")] == ["http"] * 30
 
 
 def test_scripts_keep_their_definition_and_failures_deregister(agent):

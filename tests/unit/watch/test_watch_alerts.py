@@ -1,10 +1,15 @@
 """The decisions of `pyconsul watch alerts`, in virtual time, and its flags."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from pyconsul.cli.main import main
-from pyconsul_client.records import AgentService, HealthCheck
-from pyconsul_watch.alerts.core import Failures, Outbox, failures_of, group
+from pyconsul_client.queries import Queries
+from pyconsul_client.records import AgentService, CatalogNode, HealthCheck, ServiceEntry
+from pyconsul_watch.alerts.health import HealthSource
+from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
+from pyconsul_watch.alerts.outbox import Outbox, decode_records
 
 BOTH = ("critical", "warning")
 
@@ -20,34 +25,85 @@ def check(node, service="", status="critical", check_id="c", output=""):
     )
 
 
-def failing(*checks, services=(), statuses=BOTH):
-    instances = {"n1": [AgentService(id=name, service=name) for name in ("web", "db")]}
-    return failures_of(checks, instances, services, statuses)
+def passing(*nodes, service="web"):
+    return [check(node, service, "passing") for node in nodes]
 
 
-def messages(history, sent=None, repeat=float("inf"), down=(), end=200):
-    """Return what is sent, given the failing checks from each second on."""
-    failures, outbox = Failures(30), Outbox(sent or {}, 5, repeat)
-    alerts, log = None, []
+class Catalog:
+    """The views of a catalog that has one instance for each service check."""
+
+    def __init__(self):
+        self.checks, self.views = [], {}
+
+    def update(self, checks):
+        self.checks = checks
+        for query, view in self.views.items():
+            view.data = self.read(query)
+
+    def read(self, query):
+        *_, kind, name = query.path.split("/")
+        instances = {(c.node, c.service_id) for c in self.checks if c.service_id}
+        if kind == "node":
+            services = {i: AgentService(service=i) for n, i in instances if n == name}
+            return SimpleNamespace(services=services)
+        if kind != "service":
+            return self.checks if kind == "state" else {id for _, id in instances}
+        return [
+            ServiceEntry(
+                node=CatalogNode(node=node),
+                service=AgentService(id=id, service=id),
+                checks=[
+                    c
+                    for c in self.checks
+                    if c.node == node and c.service_id in ("", id)
+                ],
+            )
+            for node, id in instances
+            if id == name
+        ]
+
+    def get(self, query):
+        if query not in self.views:
+            self.views[query] = SimpleNamespace(
+                query=query, data=self.read(query), ready=True, error=None
+            )
+        return self.views[query]
+
+    def keep(self, queries):
+        self.views = {query: self.views[query] for query in queries}
+
+
+def messages(
+    history, sent=b"{}", repeat=float("inf"), down=(), end=200, least="", **rules
+):
+    """Return what is sent, given the checks from each second on."""
+    rules = HealthRules(minimums=parse_minimums(least.split()), **rules)
+    source = HealthSource(SimpleNamespace(queries=Queries()), rules, 30, print)
+    outbox, tracker, log = Outbox(decode_records(sent), 5, repeat), source.tracker, []
+    for id in outbox.records:
+        tracker.adopt(id)
+    catalog, checks = Catalog(), []
     for now in range(end):
-        if history.get(now) == "outage":
-            failures.interrupt()
-        elif now in history:
-            failures.observe(failing(*history[now]), now)
-        if failures.advance(now):
-            alerts = group(failures.confirmed)
-        if alerts is not None and (message := outbox.due(alerts, now)):
+        checks = history.get(now, checks)
+        if checks == "outage":
+            tracker.interrupt()
+        else:
+            if now in history:
+                catalog.update(checks)
+            tracker.observe(source.conditions(catalog, now), now, 1000 + now)
+        if message := outbox.due(tracker.alerts, source.recovery, now):
             if now in down:
                 outbox.failed(now)
             else:
                 outbox.delivered(message)
-                log.append((now, *(alert.summary for alert in message)))
+                log.append((now, *sorted(alert.summary for alert in message)))
     return log
 
 
 def test_instances_share_an_alert_and_brief_changes_are_ignored():
     a, b = check("a", "web"), check("b", "web", "warning")
-    history = {0: [a], 29: [], 40: [a], 42: [a, b], 90: [], 100: [b, a], 120: []}
+    up = passing("a", "b")
+    history = {0: [a], 29: up, 40: [a], 42: [a, b], 90: up, 100: [b, a], 120: up}
     assert messages(history) == [
         (75, "service web is critical (a, b)"),
         (155, "service web has no failing checks"),
@@ -65,17 +121,71 @@ def test_output_and_alternating_statuses_do_not_repeat_an_alert():
     ]
 
 
-def test_a_new_sender_sends_only_what_changed():
-    before = group(failing(check("a", "web"), check("a", "db")))
-    sent = {id: (alert.status, alert.fingerprint) for id, alert in before.items()}
-    assert messages({0: [check("a", "web")]}, sent) == [
-        (35, "service db has no failing checks")
-    ]
+def test_a_new_sender_reads_the_first_format_and_sends_only_what_changed():
+    sent = b'{"service/db":["critical","0"],"service/web":["critical","7639c3592cf3"]}'
+    history = {0: [check("a", "web"), *passing("a", service="db")]}
+    assert messages(history, sent) == [(35, "service db has no failing checks")]
 
 
 def test_the_time_of_an_outage_does_not_count():
-    history = {0: [check("a", "web")], 10: "outage", 100: [check("a", "web")]}
-    assert [time for time, _ in messages(history)] == [135]
+    history = {0: [check("a", "web")], 11: "outage", 100: [check("a", "web")]}
+    assert [time for time, _ in messages(history)] == [125]
+    history = {0: [check("a", "web")], 40: passing("a"), 60: "outage"}
+    assert [time for time, _ in messages(history | {100: passing("a")})] == [35, 135]
+
+
+def test_a_crash_loop_is_reported_once_but_a_rolling_deployment_is_not():
+    loop = {now: [check(f"n{now}", "web")] * (now % 2) for now in range(1, 200, 3)}
+    assert len(messages(loop)) == 1
+    partial = {now: [*passing("a"), check(f"n{now}", "web")] for now in range(200)}
+    assert len(messages(partial)) == 1
+    rolling = {n: [*passing(f"n{n}"), check(f"n{n + 1}", "web")] for n in range(200)}
+    assert messages(rolling) == []
+
+
+def test_a_service_without_instances_is_down_until_it_is_forgotten():
+    history = {0: [check("a", "web")], 40: []}
+    assert messages(history, forget_after=100) == [
+        (35, "service web is critical (a)"),
+        (75, "service web is critical (no instances)"),
+        (175, "service web still has no instances and is now ignored"),
+    ]
+    assert len(messages(history, forget_after=100, services=frozenset({"web"}))) == 2
+    history = {0: passing("a"), 40: []}
+    assert messages(history) == []
+    assert [time for time, _ in messages(history, least="1")] == [75]
+    maintenance = [check("a", "web", check_id="_service_maintenance:web")]
+    assert messages(history | {20: maintenance}, least="1") == []
+
+
+@pytest.mark.parametrize(
+    ("least", "statuses", "summary"),
+    [
+        ("2", BOTH, "warning (c)"),
+        ("2", ("critical",), ""),
+        ("66%", ("critical",), ""),
+        ("67%", BOTH, "critical (c; 2 of 3 instances healthy, minimum 67%)"),
+        ("1 web=3", BOTH, "critical (c; 2 of 3 instances healthy, minimum 3)"),
+    ],
+)
+def test_a_minimum_decides_whether_a_service_is_critical(least, statuses, summary):
+    history = {0: [*passing("a", "b"), check("c", "web")]}
+    expected = [(35, f"service web is {summary}")] if summary else []
+    assert messages(history, least=least, statuses=statuses) == expected
+
+
+def test_a_receiver_that_was_down_gets_the_outage_that_it_missed():
+    log = messages({0: [check("a", "web")], 40: passing("a")}, down=range(100))
+    assert [summary for _, summary in log] == [
+        "service web was critical",
+        "service web has no failing checks",
+    ]
+
+
+def test_an_undecided_alert_is_repeated_so_that_it_does_not_expire():
+    flaps = {n: [check("a", "web")] if n % 20 else passing("a") for n in range(99)}
+    log = messages(flaps, b'{"service/web":["critical","0"]}', repeat=60, end=99)
+    assert log == [(65, "service web is critical")]
 
 
 def test_retries_back_off_and_alertmanager_gets_repeats():
@@ -93,11 +203,16 @@ def test_many_alerts_are_split():
 
 
 def test_a_failing_node_fails_its_services_unless_they_are_in_maintenance():
+    def failing(*checks, **rules):
+        services = [*passing("n1"), *passing("n1", service="db")]
+        log = messages({0: [*services, *checks]}, end=40, **rules)
+        return [text.split()[1] for _, *texts in log for text in texts]
+
     node = check("n1")
-    assert [*group(failing(node))] == ["node/n1", "service/db", "service/web"]
-    assert [*group(failing(node, services={"web"}))] == ["service/web"]
+    assert failing(node) == ["n1", "db", "web"]
+    assert failing(node, services=frozenset({"web"})) == ["web"]
     maintenance = check("n1", "db", check_id="_service_maintenance:db")
-    assert [*group(failing(node, maintenance))] == ["node/n1", "service/web"]
+    assert failing(node, maintenance) == ["n1", "web"]
     assert not failing(check("n1", "db"), check("n1", check_id="_node_maintenance"))
     assert not failing(check("n1", "db", "warning"), statuses=("critical",))
 
@@ -114,12 +229,18 @@ def test_a_failing_node_fails_its_services_unless_they_are_in_maintenance():
         ("-kv-prefix=/ true", "-kv-prefix cannot be empty"),
         ("-label=a-b=c true", "not a Prometheus label name"),
         ("-severity=passing true", "must be warning or critical"),
+        ("-min-healthy=0 true", "must be a number from 1"),
+        ("-min-healthy=web=101% true", "must be a number from 1"),
+        ("-min-healthy=1 -min-healthy=2 true", "two values for all services"),
+        ("-status-addr=nowhere true", "cannot serve the status page"),
         ("./missing.sh", "not an executable program"),
     ],
 )
 def test_invalid_flags_are_rejected(words, message, capfd):
     assert main(["watch", "alerts", "-http-addr=127.0.0.1:1", *words.split()]) == 1
-    assert message in capfd.readouterr().err
+    error = capfd.readouterr().err
+    assert message in error
+    assert "check -http-addr" not in error
 
 
 def test_alerts_is_still_a_valid_name_for_a_handler(capfd):

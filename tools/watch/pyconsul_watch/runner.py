@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import signal
 from collections.abc import Callable, Sequence
@@ -19,6 +20,7 @@ from pyconsul_client.watches.payload import dumps
 from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 from pyconsul_support.system.standard_streams import StreamWriter
+from pyconsul_toolkit.daemon import STOP_SIGNALS, Daemon
 
 from .json_lines import LineHandler, standard_output
 from .seen_events import SeenFile
@@ -174,9 +176,6 @@ async def run_watches(
     is given, SIGHUP calls it to get new watch definitions. If ``reload`` raises an
     error, the error is printed and the current watches keep running.
     """
-    signals = [signal.SIGINT, signal.SIGTERM]
-    if reload is not None:
-        signals.append(signal.SIGHUP)
     group = anyio.create_task_group()
     stderr = StreamWriter(2)
 
@@ -184,21 +183,30 @@ async def run_watches(
         stderr.write(f"{text}\n".encode("utf-8", "backslashreplace"))
 
     command = _Command(setup, group, say)
-    with anyio.open_signal_receiver(*signals) as received:
+    with Daemon() as daemon:
+        daemon.handle_signals(reload=0 if reload is None else signal.SIGHUP)
         # SIGHUP might still be blocked, and children would inherit the signal mask.
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
+        blocked = () if reload is None else (signal.SIGHUP,)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *blocked))
+
+        async def stop_on_signal() -> None:
+            # A cancelled waiter must not cancel the daemon's future.
+            await command.watches.stop(await asyncio.shield(daemon.stopped))
+            group.cancel_scope.cancel()
+
+        async def reload_on_signal(load: Callable[[], Sequence[WatchPlan]]) -> None:
+            while await daemon.reload_requested.wait() and not daemon.stopped.done():
+                daemon.begin_reload()
+                say(_reload(command.watches, load))
+                daemon.systemd.ready()
+
         async with group:
             command.watches.configure(plans)
-
-            async def listen() -> None:
-                async for number in received:
-                    if number != signal.SIGHUP or reload is None:
-                        await command.watches.stop(number)
-                        group.cancel_scope.cancel()
-                        return
-                    say(_reload(command.watches, reload))
-
-            group.start_soon(listen)
+            group.start_soon(stop_on_signal)
+            if reload is not None:
+                group.start_soon(reload_on_signal, reload)
+            daemon.systemd.ready()
+        daemon.systemd.stopping()
         await command.aclose()
     return command.status
 

@@ -63,6 +63,11 @@ from pyconsul_client.options import from_flags
     ),
     Flag("ping-interval", "Time between the pings of a node.", DURATION, 10.0),
     Flag(
+        "status-addr",
+        "Address at which to serve /metrics and /ready, as HOST:PORT or unix:PATH.",
+        placeholder="address",
+    ),
+    Flag(
         "success-before-passing",
         "Consecutive successes that make a check passing.",
         UINT,
@@ -81,6 +86,7 @@ def _external_checks(flags: Flags) -> int:
 
     import anyio
 
+    from pyconsul_toolkit.exits import ToolError
     from pyconsul_toolkit.reaper import reap_orphans
 
     # The monitor logs status changes itself, in the format of the other tools.
@@ -88,6 +94,8 @@ def _external_checks(flags: Flags) -> int:
     reap_orphans()
     try:
         anyio.run(_monitor, flags, prefix)
+    except ToolError as error:
+        raise CommandError(f"Error: -status-addr: {error}") from error
     except ApiError as error:
         text = f"Error: {error}"
         if "ermission denied" in error.text:
@@ -100,8 +108,8 @@ async def _monitor(flags: Flags, prefix: str) -> None:
     from pyconsul.agent.checks.dial import ClientTls
     from pyconsul.external.monitor import Monitor, Settings
     from pyconsul_client.client import Client
-    from pyconsul_support.system.stopping import until_stopped
     from pyconsul_toolkit.logger import LEVELS, ToolLogger
+    from pyconsul_toolkit.standalone import until_stopped
 
     tls = ClientTls(
         ca_file=flags.text("check-ca-file"),
@@ -126,4 +134,5 @@ async def _monitor(flags: Flags, prefix: str) -> None:
     )
     async with Client(options=from_flags(flags)) as client:
         logger = ToolLogger(LEVELS["info"], "external-checks")
-        await until_stopped(Monitor(client, settings, logger).run)
+        monitor = Monitor(client, settings, logger)
+        await until_stopped(monitor.run, flags.text("status-addr"), monitor.page)

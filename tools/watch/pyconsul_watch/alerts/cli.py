@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 
 from pyconsul_client.commandline import (
     CLIENT_FLAGS,
@@ -22,17 +23,26 @@ from pyconsul_client.options import from_flags
 
 from ..messages import fail, fail_with_advice
 
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from pyconsul_client.options import Options
+
+    from .health_rules import HealthRules
+    from .receivers import Receiver
+
 USAGE = """\
 Usage: pyconsul watch alerts [options] [command...]
 
-  Sends an alert when a service or node has failing checks, when it recovers,
-  and when the cluster is unavailable. Each message goes to all webhooks and
-  Alertmanagers, and as JSON to the command's standard input. If several
-  processes run, they elect one sender.
+  Sends an alert when a service or node has failing checks, when a service has
+  too few healthy instances, when the cluster is unavailable, and when each of
+  these recovers. Each message goes to all webhooks and Alertmanagers, and as
+  JSON to the command's standard input. If several processes run, they elect
+  one sender.
 
       $ pyconsul watch alerts -for=1m -webhook=@slack-url.txt
       $ pyconsul watch alerts -alertmanager=http://localhost:9093
-      $ pyconsul watch alerts -service=web ./notify.sh"""
+      $ pyconsul watch alerts -min-healthy=50% -min-healthy=db=2 ./notify.sh"""
 _URL_FLAGS = ("alertmanager", "webhook")
 _FLAGS = (
     Flag(
@@ -47,6 +57,13 @@ _FLAGS = (
         DURATION,
         30.0,
     ),
+    Flag(
+        "forget-after",
+        "Resolve the alert of a service that has had no instances for this long, "
+        "unless a flag names the service. Use 0 to keep the alert.",
+        DURATION,
+        86400.0,
+    ),
     Flag("group-wait", "How long to collect changes for one message.", DURATION, 5.0),
     Flag(
         "kv-prefix",
@@ -57,8 +74,16 @@ _FLAGS = (
     ),
     Flag("label", "Label to add to every alert.", PAIR, multiple=True),
     Flag(
+        "min-healthy",
+        "Healthy instances that a service needs, as a number or a percentage, such as "
+        "2, 50% or web=3. Without a name, it applies to all other services.",
+        multiple=True,
+        placeholder="[service=]count",
+    ),
+    Flag(
         "service",
-        "Service to report. By default, all services and nodes are reported.",
+        "Service to report, which must exist. By default, all services and nodes are "
+        "reported.",
         SERVICE,
         multiple=True,
     ),
@@ -67,6 +92,17 @@ _FLAGS = (
         "Lowest check status to report.",
         one_of("warning", "critical"),
         "warning",
+    ),
+    Flag(
+        "state-dir",
+        "Directory that records the sent alerts about cluster outages. The default is "
+        "pyconsul/alerts in $XDG_STATE_HOME or ~/.local/state.",
+        placeholder="path",
+    ),
+    Flag(
+        "status-addr",
+        "Address at which to serve /metrics and /ready, as HOST:PORT or unix:PATH.",
+        placeholder="address",
     ),
     Flag(
         "webhook",
@@ -82,7 +118,7 @@ _FLAGS = (
 def _check(flags: Flags) -> None:
     if not (flags.operands or any(map(flags.many, _URL_FLAGS))):
         raise WrongUsageError("Specify -webhook, -alertmanager or a command")
-    for name in ("for", "group-wait"):
+    for name in ("for", "forget-after", "group-wait"):
         if flags.seconds(name) < 0:
             raise WrongUsageError(f"-{name} cannot be negative")
     if not flags.text("kv-prefix").strip("/"):
@@ -101,11 +137,15 @@ def _run(flags: Flags) -> int:
         return fail(f"Error: {flags.operands[0]} is not an executable program")
     import anyio
 
+    from pyconsul_toolkit.exits import ToolError
     from pyconsul_toolkit.reaper import reap_orphans
 
+    rules, targets = _health_rules(flags), _receivers(flags)
     reap_orphans()
     try:
-        anyio.run(_send_alerts, flags)
+        anyio.run(_send_alerts, flags, rules, targets)
+    except ToolError as error:
+        return fail(f"Error: -status-addr: {error}")
     except ClientError as error:
         text, prefix = f"Error: {error}", flags.text("kv-prefix").strip("/")
         if "ermission denied" in text:
@@ -116,13 +156,23 @@ def _run(flags: Flags) -> int:
     return 0
 
 
-async def _send_alerts(flags: Flags) -> None:
-    from pyconsul_client.client import Client
-    from pyconsul_support.system.stopping import until_stopped
-    from pyconsul_toolkit.logger import LEVELS, ToolLogger
+def _health_rules(flags: Flags) -> HealthRules:
+    from .health_rules import HealthRules, parse_minimums
 
+    try:
+        minimums = parse_minimums(flags.many("min-healthy"))
+    except ValueError as error:
+        raise WrongUsageError(f"-min-healthy: {error}") from error
+    return HealthRules(
+        services=frozenset(filter(None, flags.many("service"))),
+        statuses=("critical", flags.text("severity")),
+        minimums=minimums,
+        forget_after=flags.seconds("forget-after"),
+    )
+
+
+def _receivers(flags: Flags) -> list[Receiver]:
     from . import receivers
-    from .sender import Sender, Settings
 
     targets = [
         receivers.http(name, url) for name in _URL_FLAGS for url in flags.many(name)
@@ -134,19 +184,48 @@ async def _send_alerts(flags: Flags) -> None:
     for target in targets:
         seen[target.id] = count = seen.get(target.id, 0) + 1
         target.id += f"-{count}"
+    return targets
+
+
+def _state_file(flags: Flags, options: Options, receiver: Receiver) -> Path:
+    """Return the file of one agent address, datacenter, prefix and receiver."""
+    import hashlib
+    import os
+    from pathlib import Path
+
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    directory = flags.text("state-dir") or Path(home, "pyconsul", "alerts")
+    prefix = flags.text("kv-prefix").strip("/")
+    target = "\0".join((options.socket_path, options.url, options.datacenter, prefix))
+    digest = hashlib.sha256(target.encode(errors="replace")).hexdigest()[:16]
+    return Path(directory, f"{digest}-{receiver.id}.json")
+
+
+async def _send_alerts(
+    flags: Flags, rules: HealthRules, targets: list[Receiver]
+) -> None:
+    from pyconsul_client.client import Client
+    from pyconsul_toolkit.logger import LEVELS, ToolLogger
+    from pyconsul_toolkit.standalone import until_stopped
+
+    from .delivery import FileStore
+    from .health import HealthSource
+    from .sender import Sender, Settings
+
+    options, logger = from_flags(flags), ToolLogger(LEVELS["info"], "alerts")
     settings = Settings(
         prefix=flags.text("kv-prefix").strip("/"),
         duration=flags.seconds("for"),
         group_wait=flags.seconds("group-wait"),
-        services=frozenset(flags.many("service")),
-        statuses=("critical", flags.text("severity")),
         labels=flags.mapping("label"),
         receivers=targets,
+        local_store=lambda target: FileStore(_state_file(flags, options, target)),
     )
-    async with Client(options=from_flags(flags)) as client:
-        sender = Sender(client, settings, ToolLogger(LEVELS["info"], "alerts"))
+    async with Client(options=options) as client:
+        sources = [HealthSource(client, rules, settings.duration, logger.warn)]
+        sender = Sender(client, settings, sources, logger)
         try:
-            await until_stopped(sender.run)
+            await until_stopped(sender.run, flags.text("status-addr"), sender.page)
         finally:
             for target in targets:
                 await target.handler.aclose()

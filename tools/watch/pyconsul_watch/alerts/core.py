@@ -1,42 +1,46 @@
-"""Decide which alerts exist and when to send them, without I/O.
+"""Decide which alerts exist, without I/O.
 
-``Failures`` applies the minimum duration, ``group`` makes alerts of the failures that
-remain, and an ``Outbox`` compares those alerts with what its receiver already has.
+A *subject* is what an alert is about, such as one service. Its ID is ``KIND/NAME``. A
+source observes the ``Condition`` of its subjects, and a ``Tracker`` turns the
+conditions that last into alerts.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from pyconsul_client.backoff import Backoff
-from pyconsul_client.records import AgentService, HealthCheck
-from pyconsul_support.limits import Limit
-
-MESSAGE_ALERTS = Limit(100, "alerts_per_message")
-"""Alerts in one message of `watch alerts`; further messages carry the rest."""
 LISTED_CHECKS = 10
-OUTPUT_CHARS = 500
-RETRY_MAX_S = 30.0
+CRITICAL = "critical"
 RESOLVED = "resolved"
-_NODE_MAINTENANCE = "_node_maintenance"
-_SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
-class Key(NamedTuple):
-    """Identifies one failing check within one alert."""
+class Kind(NamedTuple):
+    """How the alerts of one kind are worded."""
 
-    kind: str
-    """``service``, ``node`` or ``cluster``."""
-    name: str
-    node: str = ""
-    service_id: str = ""
-    check_id: str = ""
+    alertname: str
+    label: str
+    """The Alertmanager label that holds the subject's name."""
+    firing: str
+    recovered: str
+
+
+_FIRING = "{kind} {name} is {status} ({details})"
+_RECOVERED = "{kind} {name} has no failing checks"
+KINDS = {
+    "service": Kind("ConsulServiceFailing", "service", _FIRING, _RECOVERED),
+    "node": Kind("ConsulNodeFailing", "node", _FIRING, _RECOVERED),
+    "cluster": Kind(
+        "ConsulClusterUnavailable",
+        "instance",
+        "the cluster is unavailable to {name}: {details}",
+        "the cluster is available to {name} again",
+    ),
+}
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -49,8 +53,18 @@ class Failure(msgspec.Struct, frozen=True):
     output: str
 
 
+class Condition(msgspec.Struct, frozen=True, kw_only=True):
+    """What is wrong with one subject now."""
+
+    checks: tuple[Failure, ...] = ()
+    problem: str = ""
+    """A critical problem of the whole subject, such as ``no instances``."""
+    passing: frozenset[tuple[str, str]] = frozenset()
+    """The instances without failing checks, as ``(node, service ID)``."""
+
+
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of one service, one node or the cluster."""
+    """The state of one subject."""
 
     kind: str
     name: str
@@ -59,192 +73,195 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     previous_status: str = ""
     """The status that the receiver last got, or ``""`` for a new alert."""
     summary: str = ""
+    since: int = 0
+    """The Unix time at which the failure was first seen."""
     checks: tuple[Failure, ...] = ()
     fingerprint: str = ""
     """Changes with the set of failing checks, but not with their output."""
 
     @property
     def id(self) -> str:
-        """The kind and name, which identify the alert."""
+        """The kind and name, which identify the subject."""
         return f"{self.kind}/{self.name}"
 
 
-Sent = dict[str, tuple[str, str]]
-"""The status and fingerprint that a receiver has, by alert ID."""
+def worst(statuses: Iterable[str]) -> str:
+    """Return the most severe of some failing statuses."""
+    return CRITICAL if CRITICAL in statuses else "warning"
 
 
-def failures_of(
-    checks: Collection[HealthCheck],
-    instances: Mapping[str, Iterable[AgentService]],
-    services: Collection[str],
-    statuses: Collection[str],
-) -> dict[Key, Failure]:
-    """Assign failing checks to their services and nodes.
-
-    ``instances`` has the services of each failing node, which fail together with it. If
-    ``services`` is not empty, only those services are reported.
-    """
-    in_maintenance = {
-        (check.node, check.service_id)
-        for check in checks
-        if check.check_id.startswith((_NODE_MAINTENANCE, _SERVICE_MAINTENANCE))
-    }
-    failures: dict[Key, Failure] = {}
-    for check in checks:
-        node = check.node
-        if check.status not in statuses or (node, "") in in_maintenance:
-            continue
-        subjects = [("service", check.service_name, check.service_id)]
-        if not check.service_id:
-            subjects = [("service", s.service, s.id) for s in instances.get(node, ())]
-            subjects.append(("node", node, ""))
-        output = check.output[:OUTPUT_CHARS]
-        for kind, name, service_id in subjects:
-            is_selected = not services or (kind == "service" and name in services)
-            if is_selected and (node, service_id) not in in_maintenance:
-                failures[Key(kind, name, node, service_id, check.check_id)] = Failure(
-                    node, service_id, check.check_id, check.status, output
-                )
-    return failures
+def recovery_of(id: str) -> Alert:
+    """Return the alert that reports the recovery of a subject."""
+    kind, _, name = id.partition("/")
+    summary = KINDS[kind].recovered.format(kind=kind, name=name)
+    return Alert(kind=kind, name=name, status=RESOLVED, summary=summary)
 
 
-class Failures:
-    """Confirms a failure or a recovery once it has lasted ``duration`` seconds."""
+_Key = tuple[str, str, str]
+_PROBLEM: _Key = ("", "", "")
+"""The key under which a condition's ``problem`` is timed like a check."""
+_HEALTHY = Condition()
 
-    def __init__(self, duration: float) -> None:
-        self.confirmed: dict[Key, Failure] = {}
-        self._duration = duration
-        self._observed: Mapping[Key, Failure] = {}
-        self._due: dict[Key, float] = {}
-        """When each key starts or stops being confirmed, unless it changes back."""
-        self._complete_at = math.inf
+
+class _Subject:
+    """The timers of one subject. They count only while its condition is known."""
+
+    def __init__(self, id: str) -> None:
+        self._kind, _, self._name = id.partition("/")
+        self.alert: Alert | None = None
+        self.is_reported = False
+        self.is_known = False
+        self._condition = _HEALTHY
+        self._observed: dict[_Key, Failure] = {}
+        self._confirmed: dict[_Key, Failure] = {}
+        self._changing: dict[_Key, float] = {}
+        """For how long each key has been in only one of the two dictionaries."""
+        self._failing_s = 0.0
+        self._healthy_s = 0.0
+        self._since = 0
         self._has_news = False
 
-    def observe(self, failures: Mapping[Key, Failure], now: float) -> None:
-        """Record the checks that are failing now."""
-        self._observed, self._has_news = failures, True
-        self._complete_at = min(self._complete_at, now + self._duration)
-        self._due = {
-            key: self._due.get(key, now + self._duration)
-            for key in failures.keys() ^ self.confirmed.keys()
+    def observe(self, condition: Condition) -> None:
+        self.is_known = True
+        if condition == self._condition:
+            return
+        observed = {(c.node, c.service_id, c.check_id): c for c in condition.checks}
+        if condition.problem:
+            observed[_PROBLEM] = Failure(*_PROBLEM, CRITICAL, condition.problem)
+        # The instances of a rolling deployment also fail one after another, but unlike
+        # those of a crash loop, they then pass.
+        if not observed or not condition.passing <= self._condition.passing:
+            self._failing_s = 0.0
+        if observed:
+            self._healthy_s = 0.0
+        self._condition, self._observed, self._has_news = condition, observed, True
+        self._changing = {
+            key: self._changing.get(key, 0.0)
+            for key in observed.keys() ^ self._confirmed.keys()
         }
-        for key in failures.keys() & self.confirmed.keys():
+        for key in observed.keys() & self._confirmed.keys():
             # A check that alternates between the statuses must not alert each time.
-            if self.confirmed[key].status != "critical":
-                self.confirmed[key] = failures[key]
-            else:
-                self.confirmed[key] = replace(failures[key], status="critical")
+            status = worst((self._confirmed[key].status, observed[key].status))
+            self._confirmed[key] = replace(observed[key], status=status)
 
     def interrupt(self) -> None:
-        """Stop all timers, because the state of the checks is unknown."""
-        self._due.clear()
+        """Pause the timers of failures, and restart those of recoveries."""
+        self.is_known, self._healthy_s = False, 0.0
+        for key in self._changing.keys() & self._confirmed.keys():
+            self._changing[key] = 0.0
 
-    def advance(self, now: float) -> bool:
-        """Apply the timers; return whether ``confirmed`` has news to report.
-
-        Nothing is reported during the first ``duration``, when the failures that an
-        earlier sender reported would look resolved.
-        """
-        for key in [key for key, due in self._due.items() if due <= now]:
-            del self._due[key]
-            if self.confirmed.pop(key, None) is None:
-                self.confirmed[key] = self._observed[key]
-            self._has_news = True
-        if now < self._complete_at:
-            return False
-        has_news, self._has_news = self._has_news, False
-        return has_news
-
-
-def group(failures: Mapping[Key, Failure]) -> dict[str, Alert]:
-    """Return one alert for each service or node, by ID."""
-    members: dict[tuple[str, str], list[Key]] = {}
-    for key in sorted(failures):
-        members.setdefault(key[:2], []).append(key)
-    alerts: dict[str, Alert] = {}
-    for (kind, name), keys in members.items():
-        checks = sorted((failures[key] for key in keys), key=lambda check: check.status)
-        status = checks[0].status  # "critical" sorts before "warning".
-        if kind == "cluster":
-            summary = f"the cluster is unavailable to {name}: {checks[0].output}"
+    def elapse(self, seconds: float) -> None:
+        if self._observed:
+            self._failing_s += seconds
         else:
-            names = [key.node if kind == "service" else key.check_id for key in keys]
-            names = list(dict.fromkeys(names))
-            more = f" and {len(names) - 3} more" if names[3:] else ""
-            summary = f"{kind} {name} is {status} ({', '.join(names[:3])}{more})"
-        alert = Alert(
+            self._healthy_s += seconds
+        for key in self._changing:
+            self._changing[key] += seconds
+
+    def decide(self, duration: float, wall: float) -> bool:
+        """Update ``alert``; return whether the subject must still be tracked."""
+        if self._observed:
+            self._since = self._since or int(wall)
+        elif not self.is_reported or self._healthy_s >= duration:
+            return False
+        for key in [key for key, age in self._changing.items() if age >= duration]:
+            del self._changing[key]
+            if self._confirmed.pop(key, None) is None:
+                self._confirmed[key] = self._observed[key]
+            self._has_news = True
+        is_lasting = bool(self._observed) and self._failing_s >= duration
+        if self._has_news and (self._confirmed or is_lasting):
+            self.alert, self.is_reported, self._has_news = self._alert(), True, False
+        return True
+
+    def _alert(self) -> Alert:
+        # In a crash loop, no check lives long enough to be confirmed.
+        failures = self._confirmed or self._observed
+        statuses = [failure.status for failure in failures.values()]
+        if self.alert is not None and not self._confirmed:
+            statuses.append(self.alert.status)
+        checks = [failures[key] for key in sorted(failures) if key != _PROBLEM]
+        is_service = self._kind == "service"
+        names = [*dict.fromkeys(c.node if is_service else c.check_id for c in checks)]
+        more = f" and {len(names) - 3} more" if names[3:] else ""
+        details = [", ".join(names[:3]) + more] if names else []
+        if _PROBLEM in failures:
+            details.append(failures[_PROBLEM].output)
+        kind, name, status = self._kind, self._name, worst(statuses)
+        keys = [(kind, name, *key) for key in sorted(self._confirmed)]
+        checks.sort(key=lambda check: check.status != CRITICAL)
+        return Alert(
             kind=kind,
             name=name,
             status=status,
-            summary=summary,
-            checks=() if kind == "cluster" else tuple(checks[:LISTED_CHECKS]),
+            summary=KINDS[kind].firing.format(
+                kind=kind, name=name, status=status, details="; ".join(details)
+            ),
+            since=self._since,
+            checks=tuple(checks[:LISTED_CHECKS]),
             fingerprint=hashlib.sha256(msgspec.json.encode(keys)).hexdigest()[:12],
         )
-        alerts[alert.id] = alert
-    return alerts
 
 
-class Outbox:
-    """Tracks what one receiver has got, and schedules its next message.
+class Tracker:
+    """Confirms a failure or a recovery once it has lasted ``duration`` seconds.
 
-    It holds no queue. A receiver that was down gets the current state, not its history.
+    A subject is firing, recovered or undecided. Only an observation makes it recovered.
     """
 
-    def __init__(self, sent: Sent, group_wait: float, repeat: float = math.inf) -> None:
-        """Changes are collected for ``group_wait`` seconds.
+    def __init__(self, duration: float) -> None:
+        self.alerts: dict[str, Alert] = {}
+        """The firing alerts by ID. They remain while their subjects are unknown."""
+        self._duration = duration
+        self._subjects: dict[str, _Subject] = {}
+        self._observed_at: float | None = None
 
-        Unchanged alerts are sent again every ``repeat`` seconds.
+    @property
+    def open(self) -> Collection[str]:
+        """The IDs of the subjects that are firing or undecided."""
+        return self._subjects.keys()
+
+    def observe(
+        self, conditions: Mapping[str, Condition | None], now: float, wall: float
+    ) -> None:
+        """Record the current conditions; call this regularly, even without a change.
+
+        A subject that is not listed is healthy, and ``None`` means unknown. ``now`` is
+        monotonic time, and ``wall`` is Unix time.
         """
-        self.sent = sent
-        self._group_wait = group_wait
-        self._repeat = repeat
-        self._send_at = math.inf
-        self._repeat_at = -math.inf if repeat < math.inf else math.inf
-        self._repeats: set[str] = set()
-        self._backoff = Backoff(1.0, RETRY_MAX_S)
+        elapsed = 0.0 if self._observed_at is None else now - self._observed_at
+        self._observed_at = now
+        for id in conditions:
+            self._track(id)
+        for id, subject in list(self._subjects.items()):
+            condition = conditions.get(id, _HEALTHY)
+            if condition is None:
+                subject.interrupt()
+                continue
+            if subject.is_known:
+                subject.elapse(elapsed)
+            subject.observe(condition)
+            if not subject.decide(self._duration, wall):
+                del self._subjects[id]
+                self.alerts.pop(id, None)
+            elif subject.alert is not None:
+                self.alerts[id] = subject.alert
 
-    def due(self, alerts: Mapping[str, Alert], now: float) -> list[Alert]:
-        """Return the next message, if any; then call ``delivered`` or ``failed``."""
-        if now >= self._repeat_at:
-            self._repeat_at, self._repeats = now + self._repeat, set(self.sent)
-        changed = [
-            alert
-            for id, alert in alerts.items()
-            if id in self._repeats
-            or self.sent.get(id) != (alert.status, alert.fingerprint)
-        ]
-        changed += [_resolved(id) for id in self.sent if id not in alerts]
-        if not changed:
-            self._send_at = math.inf
-        elif self._send_at == math.inf:
-            self._send_at = now + self._group_wait
-        if now < self._send_at:
-            return []
-        if not MESSAGE_ALERTS.is_below(len(changed)):
-            self._send_at = math.inf
-        return [
-            replace(alert, previous_status=self.sent.get(alert.id, ("",))[0])
-            for alert in changed[:MESSAGE_ALERTS]
-        ]
+    def interrupt(self) -> None:
+        """Record that the conditions of all subjects are unknown."""
+        self._observed_at = None
+        for subject in self._subjects.values():
+            subject.interrupt()
 
-    def delivered(self, message: Iterable[Alert]) -> None:
-        """Record that the receiver accepted a message."""
-        self._backoff.reset()
-        for alert in message:
-            self._repeats.discard(alert.id)
-            if alert.status == RESOLVED:
-                del self.sent[alert.id]
-            else:
-                self.sent[alert.id] = alert.status, alert.fingerprint
+    def adopt(self, id: str) -> None:
+        """Track a subject that an earlier sender reported, until it recovers."""
+        self._track(id).is_reported = True
 
-    def failed(self, now: float) -> None:
-        """Schedule a retry."""
-        self._send_at = now + self._backoff.next_delay()
+    def is_recovered(self, id: str) -> bool:
+        """Return whether a subject is known to be healthy."""
+        return self._observed_at is not None and id not in self._subjects
 
-
-def _resolved(id: str) -> Alert:
-    kind, _, name = id.partition("/")
-    summary = f"{kind} {name} has no failing checks"
-    if kind == "cluster":
-        summary = f"the cluster is available to {name} again"
-    return Alert(kind=kind, name=name, status=RESOLVED, summary=summary)
+    def _track(self, id: str) -> _Subject:
+        if id not in self._subjects:
+            self._subjects[id] = _Subject(id)
+        return self._subjects[id]

@@ -12,7 +12,8 @@ from urllib.parse import urlsplit
 import anyio
 import msgspec
 
-from pyconsul_client.errors import OptionsError
+from pyconsul_client.commandline import WrongUsageError
+from pyconsul_client.errors import ClientError
 from pyconsul_client.watches.change_filter import Invocation
 from pyconsul_client.watches.handlers import CommandHandler, Handler
 from pyconsul_client.watches.http_handler import RequestHandler
@@ -20,7 +21,8 @@ from pyconsul_client.watches.plans import HttpHandler
 from pyconsul_support.system.terminal import printable
 from pyconsul_support.system.text_file import read_text
 
-from .core import RESOLVED, Alert
+from .core import KINDS, RESOLVED, Alert
+from .outbox import Outbox
 
 COMMAND_TIMEOUT_S = 30.0
 ALERTMANAGER_REPEAT_S = 60.0
@@ -43,6 +45,16 @@ class Receiver:
         """Names the KV key that records what the receiver has got."""
         self.handler = handler
         self._lock = anyio.Lock()
+        self.outboxes: list[Outbox] = []
+        self.error = ""
+        """Why the last delivery failed, or ``""``."""
+        self.messages = self.failures = self.save_failures = 0
+        self.sent_at = 0.0
+
+    @property
+    def unsent(self) -> int:
+        """The number of alerts that are waiting for delivery."""
+        return sum(outbox.unsent for outbox in self.outboxes)
 
     async def send(self, alerts: Sequence[Alert], labels: Mapping[str, str]) -> str:
         """Deliver one message; return why that failed, or ``""``."""
@@ -71,19 +83,21 @@ class Alertmanager(Receiver):
         for alert in alerts:
             # The severity is a label, so a new status ends the alert of the old one.
             ends = {alert.previous_status: now, alert.status: now + ALERTMANAGER_EXPIRY}
-            subject = "instance" if alert.kind == "cluster" else alert.kind
-            problem = "Unavailable" if alert.kind == "cluster" else "Failing"
+            # Alertmanager would take endsAt as the start, and rejects a later start.
+            since = datetime.fromtimestamp(alert.since, UTC) if alert.since else now
+            kind = KINDS[alert.kind]
             lines = (f"{c.node} {c.check_id}: {c.output}" for c in alert.checks)
             annotations = {"summary": alert.summary, "description": "\n".join(lines)}
             body += [
                 {
                     "labels": {
                         **labels,
-                        "alertname": f"Consul{alert.kind.title()}{problem}",
-                        subject: alert.name,
+                        "alertname": kind.alertname,
+                        kind.label: alert.name,
                         "severity": severity,
                     },
                     "annotations": annotations,
+                    "startsAt": min(since, now),
                     "endsAt": ends_at,
                 }
                 for severity, ends_at in ends.items()
@@ -99,8 +113,14 @@ def command(argv: Sequence[str]) -> Receiver:
 
 
 def http(flag: str, value: str) -> Receiver:
-    """Return the receiver of a ``-webhook`` or ``-alertmanager`` URL or ``@FILE``."""
-    url = read_text(value[1:]).strip() if value.startswith("@") else value
+    """Return the receiver of a ``-webhook`` or ``-alertmanager`` URL or ``@FILE``.
+
+    Raises WrongUsageError, which does not show the URL, because it can be a secret.
+    """
+    try:
+        url = read_text(value[1:]).strip() if value.startswith("@") else value
+    except ClientError as error:
+        raise WrongUsageError(f"-{flag}: {error}") from error
     try:
         parts = urlsplit(url)
         is_valid = (
@@ -109,7 +129,7 @@ def http(flag: str, value: str) -> Receiver:
     except ValueError:
         is_valid = parts = None
     if parts is None or not is_valid or not url.isprintable():
-        raise OptionsError(f"-{flag} needs an http:// or https:// URL, or @FILE")
+        raise WrongUsageError(f"-{flag} needs an http:// or https:// URL, or @FILE")
     # The password is not part of the identity, whose hash is stored in the KV store.
     host = parts.netloc.rpartition("@")[2]
     name, identity = f"{flag} {host}", f"{flag} {host}{parts.path}"

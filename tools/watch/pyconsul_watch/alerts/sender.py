@@ -1,37 +1,43 @@
-"""Watch the checks and the cluster, and send alerts while this process is elected.
+"""Run the sources, and send their alerts while this process is elected.
 
-Every process tracks the failures, so that a new sender can continue immediately. Every
-process also reports an outage, because no election is possible during one.
+Every process also reports an outage of the cluster, because no election is possible
+during one.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import anyio
 import msgspec
 
-from pyconsul_client.advice import CLI_SETTINGS, OmissionWarnings, advice_for
+from pyconsul_client.advice import CLI_SETTINGS, advice_for
 from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.locks import Lock, LockRules
-from pyconsul_client.queries import Query
-from pyconsul_client.records import AgentService, HealthCheck
-from pyconsul_client.view import Rules, Views
 from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_toolkit.prometheus import Metric, attribute_metrics
+from pyconsul_toolkit.status import StatusPage
 
-from .core import Alert, Failure, Failures, Key, Outbox, Sent, failures_of, group
+from .core import Condition
+from .delivery import Delivery, KeyStore, Store
 from .receivers import Receiver
+from .source import Source
 
-TICK_S = 0.25
 PROBE_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 10.0
 OUTAGE_MIN_S = 3.0
 """The shortest outage that is reported; replacing the sender takes a moment."""
 _LOCK_RULES = LockRules(ttl=10.0, lock_delay=0.001)
-_CONSISTENT = Read(consistent=True)
+_RECEIVER_METRICS = (
+    ("messages", "counter", "Delivered messages."),
+    ("failures", "counter", "Failed deliveries."),
+    ("unsent", "gauge", "Alerts that are waiting for delivery."),
+    ("last_success_timestamp_seconds", "gauge", "Time of the last message.", "sent_at"),
+    ("save_failures", "counter", "Failed writes of the sent alerts."),
+)
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,39 +46,64 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     prefix: str
     duration: float
     group_wait: float
-    services: frozenset[str]
-    statuses: tuple[str, ...]
     labels: dict[str, str]
     receivers: Sequence[Receiver]
+    local_store: Callable[[Receiver], Store]
+    """Returns the place of a receiver's ``cluster`` alerts."""
+
+
+class _ClusterSource(Source):
+    """The source of the alert that says that no other alert can be sent."""
+
+    kinds = ("cluster",)
+
+    def __init__(
+        self, host: str, probe: Callable[[], Awaitable[str]], duration: float
+    ) -> None:
+        super().__init__(max(duration, OUTAGE_MIN_S))
+        self._id = f"cluster/{host}"
+        self._probe = probe
+        self.error = "starting"
+
+    async def run(self) -> None:
+        while True:
+            await anyio.sleep(PROBE_INTERVAL_S)
+            self.error = await self._probe()
+            self.report({self._id: Condition(problem=self.error)})
 
 
 class Sender:
     """One process of ``pyconsul watch alerts``."""
 
-    def __init__(self, client: Client, settings: Settings, logger: ToolLogger) -> None:
+    def __init__(
+        self,
+        client: Client,
+        settings: Settings,
+        sources: Sequence[Source],
+        logger: ToolLogger,
+    ) -> None:
         self._client = client
         self._settings = settings
+        self._sources = sources
         self._logger = logger
         self._host = socket.gethostname()
         self._lock_key = f"{settings.prefix}/leader"
-        self._alerts: Mapping[str, Alert] | None = None
-        """The alerts of services and nodes, or ``None`` while they are unknown."""
-        self._outages: Mapping[str, Alert] = {}
-        self._has_changed = False
-        self._watch_error = ""
+        self._cluster = _ClusterSource(self._host, self._probe, settings.duration)
+        self._is_leader = False
+        self._has_led = False
         self._election_error = ""
+        self.page = StatusPage(self._metrics, None, self._problem, "pyconsul_alerts_")
 
     async def run(self) -> None:
         """Run until cancelled; raise ClientError if the first election is denied."""
-        labels, error = self._settings.labels, None
+        settings, error = self._settings, None
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._track_checks)
-            tasks.start_soon(self._track_cluster)
-            for receiver in self._settings.receivers:
-                outbox = Outbox({}, 0.0, receiver.repeat)
-                tasks.start_soon(
-                    self._deliver, receiver, outbox, lambda: self._outages, labels
-                )
+            for source in (*self._sources, self._cluster):
+                tasks.start_soon(source.run)
+            for receiver in settings.receivers:
+                store = settings.local_store(receiver)
+                delivery = Delivery(receiver, [self._cluster], store, 0.0, self._logger)
+                tasks.start_soon(delivery.run, await delivery.load(), settings.labels)
             error = await self._compete()
             tasks.cancel_scope.cancel()
         if error is not None:
@@ -86,7 +117,7 @@ class Sender:
                     self._lock_key, self._lead, host, name="alerts", rules=_LOCK_RULES
                 )
             except ClientError as error:
-                if is_first and self._alerts is None and not error.retryable:
+                if is_first and not (self._has_led or error.retryable):
                     return error
                 if str(error) != self._election_error:
                     self._logger.error(f"cannot become the sender: {error}")
@@ -102,141 +133,58 @@ class Sender:
             client.options.datacenter or (await client.catalog.datacenters())[0]
         )
         labels = {"datacenter": datacenter} | settings.labels
-        outboxes = [await self._load(receiver) for receiver in settings.receivers]
+        deliveries = [
+            Delivery(
+                receiver,
+                self._sources,
+                KeyStore(client, f"{settings.prefix}/sent/{receiver.id}"),
+                settings.group_wait,
+                self._logger,
+            )
+            for receiver in settings.receivers
+        ]
+        outboxes = [await delivery.load() for delivery in deliveries]
         self._logger.info("this process is now the sender")
-        async with anyio.create_task_group() as tasks:
-            for receiver, outbox in zip(settings.receivers, outboxes, strict=True):
-                tasks.start_soon(
-                    self._deliver,
-                    receiver,
-                    outbox,
-                    lambda: self._alerts,
-                    labels,
-                    self._save,
-                )
-
-    def _state_key(self, receiver: Receiver) -> str:
-        return f"{self._settings.prefix}/sent/{receiver.id}"
-
-    async def _load(self, receiver: Receiver) -> Outbox:
-        key, sent = self._state_key(receiver), Sent()
-        if pair := (await self._client.kv.get(key, _CONSISTENT)).value:
-            try:
-                sent = msgspec.json.decode(pair.raw, type=Sent)
-            except msgspec.MsgspecError as error:
-                self._logger.warn(f"ignoring the invalid key {key}: {error}")
-        return Outbox(sent, self._settings.group_wait, receiver.repeat)
-
-    async def _save(self, receiver: Receiver, sent: Sent) -> None:
-        key = self._state_key(receiver)
+        self._is_leader = self._has_led = True
         try:
-            await self._client.kv.put(key, msgspec.json.encode(sent))
-        except ClientError as error:
-            self._logger.warn(f"cannot write {key}, so alerts might repeat: {error}")
-
-    async def _deliver(
-        self,
-        receiver: Receiver,
-        outbox: Outbox,
-        current: Callable[[], Mapping[str, Alert] | None],
-        labels: Mapping[str, str],
-        save: Callable[[Receiver, Sent], Awaitable[None]] | None = None,
-    ) -> None:
-        while True:
-            await anyio.sleep(TICK_S)
-            alerts = current()
-            message = [] if alerts is None else outbox.due(alerts, anyio.current_time())
-            if not message:
-                continue
-            if reason := await receiver.send(message, labels):
-                outbox.failed(anyio.current_time())
-                self._logger.error(f"{receiver.name} failed, retrying: {reason}")
-                continue
-            before = dict(outbox.sent)
-            outbox.delivered(message)
-            if outbox.sent == before:
-                continue
-            if save is not None:
-                # A stop must not make the next sender repeat the message.
-                with anyio.move_on_after(PROBE_TIMEOUT_S, shield=True):
-                    await save(receiver, outbox.sent)
-            more = f" and {len(message) - 1} more" if message[1:] else ""
-            self._logger.info(f"sent to {receiver.name}: {message[0].summary}{more}")
-
-    async def _track_checks(self) -> None:
-        settings, client = self._settings, self._client
-        failures = Failures(settings.duration)
-        query = client.queries.checks()
-        params = (*query.params, ("filter", 'Status != "passing"'))
-        query = msgspec.structs.replace(query, params=params)
-        omissions = OmissionWarnings(self._logger.warn)
-        async with Views(
-            client,
-            self._changed,
-            on_error=lambda query, _error, _delay: self._changed(query),
-            on_omission=lambda query, kind: omissions.note(kind, query.path),
-            rules=Rules(stale=client.options.stale, rate=2.0, backoff_cap=2.0),
-        ) as views:
-            view = views.get(query)
-            while True:
-                await anyio.sleep(TICK_S)
-                self._watch_error = str(view.error or "")
-                if view.error or not view.ready:
-                    failures.interrupt()
-                    continue
-                if self._has_changed:
-                    checks: list[HealthCheck] = view.data or []
-                    instances = self._instances(views, query, checks)
-                    if instances is None:
-                        continue
-                    self._has_changed = False
-                    failures.observe(
-                        failures_of(
-                            checks, instances, settings.services, settings.statuses
-                        ),
-                        anyio.current_time(),
-                    )
-                if failures.advance(anyio.current_time()):
-                    self._alerts = group(failures.confirmed)
-
-    def _changed(self, _: Query) -> None:
-        self._has_changed = True
-
-    def _instances(
-        self, views: Views, checks_query: Query, checks: list[HealthCheck]
-    ) -> dict[str, list[AgentService]] | None:
-        """Return the services of the failing nodes, or ``None`` while they load."""
-        names = {check.node for check in checks if not check.service_id}
-        nodes = {name: views.get(self._client.queries.node(name)) for name in names}
-        views.keep({checks_query, *(view.query for view in nodes.values())})
-        if not all(view.ready or view.error for view in nodes.values()):
-            return None
-        return {
-            name: list(view.data.services.values())
-            for name, view in nodes.items()
-            if view.data and view.data.services
-        }
-
-    async def _track_cluster(self) -> None:
-        failures = Failures(max(self._settings.duration, OUTAGE_MIN_S))
-        key = Key("cluster", self._host)
-        while True:
-            await anyio.sleep(PROBE_INTERVAL_S)
-            problem = await self._probe()
-            failure = Failure("", "", "", "critical", problem)
-            failures.observe({key: failure} if problem else {}, anyio.current_time())
-            if failures.advance(anyio.current_time()):
-                self._outages = group(failures.confirmed)
+            async with anyio.create_task_group() as tasks:
+                for delivery, outbox in zip(deliveries, outboxes, strict=True):
+                    tasks.start_soon(delivery.run, outbox, labels)
+        finally:
+            self._is_leader = False
 
     async def _probe(self) -> str:
         """Return why alerts cannot be sent; a consistent read needs a quorum."""
         with anyio.move_on_after(PROBE_TIMEOUT_S):
             try:
-                pair = (await self._client.kv.get(self._lock_key, _CONSISTENT)).value
+                read = Read(consistent=True)
+                pair = (await self._client.kv.get(self._lock_key, read)).value
             except ClientError as error:
                 advice = advice_for(error, settings=CLI_SETTINGS)
                 return f"{error}; {advice}" if advice else str(error)
             if pair is None or not pair.session:
                 return self._election_error or "no sender is elected"
-            return self._watch_error
+            return next((source.error for source in self._sources if source.error), "")
         return f"no response within {PROBE_TIMEOUT_S:g} s"
+
+    def _problem(self) -> str:
+        # A receiver's response is not shown, because the page has no authentication.
+        failing = (r.name for r in self._settings.receivers if r.error and r.unsent)
+        return self._cluster.error or next((f"{name} fails" for name in failing), "")
+
+    def _metrics(self) -> Iterator[Metric]:
+        yield Metric("leader", "gauge", "Whether this process sends.", self._is_leader)
+        text = "Whether the cluster can be read and a sender is elected."
+        yield Metric("cluster_available", "gauge", text, not self._cluster.error)
+        observed_at = min(source.observed_at for source in self._sources)
+        text = "Time at which the checks were last evaluated."
+        yield Metric("last_evaluation_timestamp_seconds", "gauge", text, observed_at)
+        for source in (*self._sources, self._cluster):
+            for kind in source.kinds:
+                count = sum(a.kind == kind for a in source.tracker.alerts.values())
+                yield Metric("firing", "gauge", "Open alerts.", count, [("kind", kind)])
+        labelled = [
+            (receiver, [("receiver", receiver.name), ("id", receiver.id)])
+            for receiver in self._settings.receivers
+        ]
+        yield from attribute_metrics(_RECEIVER_METRICS, labelled)

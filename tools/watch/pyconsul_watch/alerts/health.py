@@ -1,0 +1,162 @@
+"""Observe the health of services and nodes.
+
+One query lists the failing checks, which name the services that need attention. Each of
+those is then judged only by its own query. That result is a consistent view of the
+service, so a deregistration is never mistaken for a recovery.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import anyio
+from msgspec.structs import replace
+
+from pyconsul_client.advice import OmissionWarnings
+from pyconsul_client.client import Client
+from pyconsul_client.queries import Query
+from pyconsul_client.records import ServiceEntry
+from pyconsul_client.view import Rules, View, Views
+
+from .core import Alert, Condition
+from .health_rules import (
+    NO_INSTANCES,
+    HealthRules,
+    failing_checks,
+    judge_nodes,
+    judge_service,
+)
+from .source import TICK_S, Source
+
+_FORGOTTEN_MAX = 1000
+
+
+class _Service:
+    """A service that has its own query."""
+
+    def __init__(self, view: View) -> None:
+        self.view = view
+        self.entries: list[ServiceEntry] | None = None
+        self.condition = NO_INSTANCES
+        self.is_in_maintenance = False
+        """Whether all instances were in maintenance mode when it last had any."""
+        self.absent_since = math.inf
+
+
+class HealthSource(Source):
+    """The source of ``service`` and ``node`` alerts."""
+
+    kinds = ("service", "node")
+
+    def __init__(
+        self,
+        client: Client,
+        rules: HealthRules,
+        duration: float,
+        warn: Callable[[str], None],
+    ) -> None:
+        super().__init__(duration)
+        self._client = client
+        self._rules = rules
+        self._omissions = OmissionWarnings(warn)
+        query = client.queries.checks()
+        params = (*query.params, ("filter", 'Status != "passing"'))
+        self._checks_query = replace(query, params=params)
+        self._checks: object = None
+        self._nodes: dict[str, tuple[Query, Condition]] = {}
+        self._failing: set[str] = set()
+        self._services: dict[str, _Service] = {}
+        self._forgotten: dict[str, None] = {}
+
+    async def run(self) -> None:
+        """Follow the checks until cancelled."""
+        async with Views(
+            self._client,
+            lambda _: None,
+            on_omission=lambda query, kind: self._omissions.note(kind, query.path),
+            rules=Rules(stale=self._client.options.stale, rate=2.0, backoff_cap=2.0),
+        ) as views:
+            while True:
+                self.report(self.conditions(views, anyio.current_time()))
+                await anyio.sleep(TICK_S)
+
+    def recovery(self, id: str) -> Alert | None:
+        """Return the recovery of a subject, which says if a service is still absent."""
+        alert = super().recovery(id)
+        if alert and alert.kind == "service" and alert.name in self._forgotten:
+            text = f"service {alert.name} still has no instances and is now ignored"
+            return replace(alert, summary=text)
+        return alert
+
+    def conditions(
+        self, views: Views, now: float
+    ) -> dict[str, Condition | None] | None:
+        """Start and stop queries as needed, and return what ``report`` takes."""
+        rules, checks = self._rules, views.get(self._checks_query)
+        if checks.error or not checks.ready:
+            self.error = str(checks.error or "")
+            return None
+        if checks.data is not self._checks:
+            self._checks = checks.data
+            failing = failing_checks(checks.data or (), rules.statuses)
+            self._failing = {check.service_name for check in failing} - {""}
+            self._nodes = {
+                name: (self._client.queries.node(name), condition)
+                for name, condition in judge_nodes(failing).items()
+            }
+        conditions: dict[str, Condition | None] = {}
+        used, names = [checks], self._failing | rules.named
+        for name, (query, condition) in self._nodes.items():
+            used.append(node := views.get(query))
+            if node.data and node.data.services:
+                names.update(s.service for s in node.data.services.values())
+            if not rules.services:
+                conditions[f"node/{name}"] = condition
+        if "" in rules.minimums and not rules.services:
+            used.append(catalog := views.get(self._client.queries.services()))
+            names.update(catalog.data or ())
+            names.update(n for n, s in self._services.items() if self._is_kept(s, now))
+        for id in self.tracker.open:
+            if id.startswith("service/"):
+                names.add(id.removeprefix("service/"))
+        self._services = {
+            name: self._services.get(name)
+            or _Service(views.get(self._client.queries.service(name)))
+            for name in filter(rules.selects, names)
+        }
+        named = rules.named
+        for name, service in self._services.items():
+            used.append(service.view)
+            if service.view.error or not service.view.ready:
+                conditions[f"service/{name}"] = None
+                continue
+            self._judge(name, service, now)
+            if name not in named and not self._is_kept(service, now):
+                self._forget(name)
+            elif service.condition.checks or service.condition.problem:
+                conditions[f"service/{name}"] = service.condition
+        views.keep({view.query for view in used})
+        self.error = next((str(view.error) for view in used if view.error), "")
+        return conditions
+
+    def _judge(self, name: str, service: _Service, now: float) -> None:
+        entries: list[ServiceEntry] | None = service.view.data
+        if entries is not service.entries:
+            service.entries = entries
+            service.condition = judge_service(name, entries or (), self._rules)
+            if entries:
+                statuses = (entry.status for entry in entries)
+                service.is_in_maintenance = all(s == "maintenance" for s in statuses)
+                self._forgotten.pop(name, None)
+        service.absent_since = math.inf if entries else min(service.absent_since, now)
+
+    def _is_kept(self, service: _Service, now: float) -> bool:
+        """Return whether a service exists or is still expected to return."""
+        limit = self._rules.forget_after or math.inf
+        return now - service.absent_since < (0 if service.is_in_maintenance else limit)
+
+    def _forget(self, name: str) -> None:
+        self._forgotten[name] = None
+        if len(self._forgotten) > _FORGOTTEN_MAX:
+            del self._forgotten[next(iter(self._forgotten))]
