@@ -5,7 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Mapping,
+)
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_client.errors import ClientError
@@ -158,3 +165,28 @@ async def serve(
                 journal.info("settings reloaded")
             except ClientError as error:
                 journal.error(f"reload: {error}; keeping the previous settings")
+
+
+async def until_stopped(
+    work: Callable[[], Awaitable[object]], status_addr: str, page: StatusPage
+) -> None:
+    """Run ``work`` and serve ``page`` until the work ends or a stop signal arrives.
+
+    Unlike ``Daemon.run``, this cancels through AnyIO, so that shielded cleanup, such as
+    the release of a lock, can finish. Raises ToolError if it cannot listen.
+    """
+    import anyio
+
+    failure: ClientError | None = None
+    with Daemon() as daemon:
+        daemon.handle_signals()
+        async with serving(status_addr, page), anyio.create_task_group() as tasks:
+            daemon.stopped.add_done_callback(lambda _: tasks.cancel_scope.cancel())
+            daemon.systemd.ready()
+            try:
+                await work()
+            except ClientError as error:
+                failure = error  # The task group would wrap it.
+        daemon.systemd.stopping()
+    if failure is not None:
+        raise failure

@@ -108,8 +108,8 @@ async def _monitor(flags: Flags, prefix: str) -> None:
     from pyconsul.agent.checks.dial import ClientTls
     from pyconsul.external.monitor import Monitor, Settings
     from pyconsul_client.client import Client
+    from pyconsul_toolkit.daemon import until_stopped
     from pyconsul_toolkit.logger import LEVELS, ToolLogger
-    from pyconsul_toolkit.standalone import until_stopped
 
     tls = ClientTls(
         ca_file=flags.text("check-ca-file"),

@@ -205,8 +205,8 @@ async def _send_alerts(
     flags: Flags, rules: HealthRules, targets: list[Receiver]
 ) -> None:
     from pyconsul_client.client import Client
+    from pyconsul_toolkit.daemon import until_stopped
     from pyconsul_toolkit.logger import LEVELS, ToolLogger
-    from pyconsul_toolkit.standalone import until_stopped
 
     from .delivery import FileStore
     from .health import HealthSource
