@@ -115,7 +115,7 @@ def run_pytest(request: dict[str, Any], words: list[str], timeout_s: float) -> i
         return subprocess.run(
             [*command, f"--timeout={timeout_s:.0f}", *words],
             env=os.environ | {"PYCONSUL_MUTATION": file.name},
-            stdout=subprocess.DEVNULL if "source" in request else None,
+            capture_output="source" in request,
             check=False,
         ).returncode
 
