@@ -228,9 +228,9 @@ def test_two_datacenters_migrate_and_roll_back_under_load(network, traffic):
     start_client(dc2, "c", {"web": web_proxy(ports["mesh from dc2"])})
     wait_for_healthy_mesh(dc1, dc2)
 
-    for name, port in ports.items():
+    for (name, port), datacenter in zip(ports.items(), (dc1, dc2), strict=True):
         wait_for_response(port, "/rows", "localhost", "db /rows")
-        traffic.call_mesh(name, port, MESH_RESPONSES)
+        traffic.call_mesh(name, datacenter.clients[0], port, MESH_RESPONSES)
     for datacenter in (dc1, dc2):
         fill(datacenter.servers[0])
         traffic.write_keys(datacenter.name, datacenter.clients)

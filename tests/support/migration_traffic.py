@@ -11,6 +11,7 @@ from real_envoy import fetch
 
 PAUSE_S = 0.25
 SERVFAIL = 2
+REFUSED = "ConnectionRefusedError"
 
 
 def any_agent(agents, method, path, body=None):
@@ -108,11 +109,27 @@ class Traffic:
             follow(agent, path)
         self._repeat(name, change_and_wait)
 
-    def call_mesh(self, name, port, expected):
-        """Request each path of ``expected`` through a sidecar, without retries."""
+    def call_mesh(self, name, agent, port, expected):
+        """Request each path of ``expected`` through a sidecar, without retries.
+
+        The exception is a listener that Consul has removed. A starting Consul agent
+        does that if Envoy reconnects before the agent has loaded the upstreams.
+        """
+        removals = 0
+
+        def request(path):
+            nonlocal removals
+            response = fetch(port, path)
+            if response == REFUSED and agent.program == "consul":
+                until(lambda: fetch(port, path) != REFUSED, "the listener")
+                logs = (log.read_text() for log in agent.directory.glob("envoy*.log"))
+                before, removals = removals, "".join(logs).count("lds: remove listener")
+                if removals > before:
+                    return fetch(port, path)
+            return response
 
         def call(_):
-            responses = {path: fetch(port, path) for path in expected}
+            responses = {path: request(path) for path in expected}
             assert responses == expected, responses
 
         self._repeat(name, call)
