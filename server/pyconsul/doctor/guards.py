@@ -34,3 +34,6 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         )
     if hidden:
         raise UnavailableError(f"the token cannot read all {name_list(hidden)} entries")
+    # An anonymous caller is not told that entries were hidden.
+    if cluster.hides_entries or not cluster.nodes:
+        raise UnavailableError("the token needs node:read and service:read")

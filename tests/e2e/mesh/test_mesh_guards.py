@@ -14,6 +14,7 @@ import pytest
 from foreign import eventually
 from newer_snapshots import archive_of, entry
 from peered_agents import establish, export, peering_port
+from real_consul import NewConsul, needs_new_consul
 from real_envoy import ENVOY, PASSING, Application, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
 
@@ -39,10 +40,11 @@ MANAGER = "envoy.extensions.filters.network.http_connection_manager.v3"
 
 
 class Mesh:
-    def __init__(self, stack, directory, *flags):
+    def __init__(self, stack, directory, *flags, agent=None):
         self.stack, self.directory = stack, directory
-        self.agent = RunningAgent(directory, "-dev", *flags)
-        stack.callback(self.agent.stop)
+        self.agent = agent or RunningAgent(directory, "-dev", *flags)
+        if agent is None:
+            stack.callback(self.agent.stop)
         self.app = Application("app")
         stack.callback(self.app.close)
 
@@ -69,6 +71,7 @@ class Mesh:
     def envoy(self, kind, name, **fields):
         port = self.register(kind, name, **fields)
         argv = self.command("connect", "envoy", "-bootstrap", f"-proxy-id={name}")
+        argv.append(f"-grpc-addr=127.0.0.1:{self.agent.ports['grpc']}")
         argv.append(f"-admin-bind=127.0.0.1:{free_port()}")
         bootstrap = json.loads(subprocess.check_output(argv))
         del bootstrap["layered_runtime"]
@@ -306,6 +309,7 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
         eventually(lambda name=name: is_listening(ports[name]))
         assert (web(ports[name], "/"), authorizes(name)) == ("closed", False)
     assert not is_listening(outbound)
+    eventually(lambda: mesh.agent.get("/v1/health/connect/free?passing"))
 
     doctor = " ".join(run(*mesh.command("doctor")).split())
     assert (
@@ -328,3 +332,27 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
         eventually(lambda name=name: web(ports[name], "/") == "app /")
         eventually(lambda name=name: authorizes(name))
     wait_for_response(outbound, "/", "localhost", "app /")
+
+
+@pytest.mark.interop
+@needs_new_consul
+def test_a_guard_on_consul_servers_denies_in_the_envoy_of_our_agent(agents, tmp_path):
+    server = agents("-dev", node="go", kind=NewConsul)
+    flags = [
+        f"-data-dir={tmp_path / 'data'}",
+        f"-retry-join=127.0.0.1:{server.ports['serf_lan']}",
+        "-hcl=connect { enabled = true }",
+    ]
+    with contextlib.ExitStack() as stack:
+        mesh = Mesh(stack, tmp_path, agent=agents(*flags, node="py"))
+        path = "/v1/agent/connect/ca/leaf/web"
+        eventually(lambda: mesh.agent.request("GET", path)[0] == 200)
+        port, web = mesh.sidecar("till"), mesh.client_of("web")
+        eventually(lambda: web(port, "/") == "app /")
+        script = "function envoy_on_request(handle) end"
+        listed = extension("lua", Listener="inbound", Script=script)
+        defaults = {"Kind": "service-defaults", "Name": "till", "Protocol": "http"}
+        server.put("/v1/config", defaults | {"EnvoyExtensions": listed})
+        eventually(lambda: web(port, "/") == "closed")
+        server.put("/v1/config", defaults)
+        eventually(lambda: web(port, "/") == "app /")

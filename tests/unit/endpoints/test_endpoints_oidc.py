@@ -1,6 +1,7 @@
 """Logins with an ``oidc`` auth method, and the responses that must not log in."""
 
 import asyncio
+import json
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
@@ -12,8 +13,11 @@ from pyconsul.acl import oidc
 from pyconsul.endpoints.authmethod.oidc_provider import EXCHANGES_MAX, OidcProviders
 from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.http.bodies import decoding
+from pyconsul.http.routes.acl_auth_methods import _OIDC_CALLBACK
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.features import stored_features
+from pyconsul.types import gomsgpack
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
@@ -264,3 +268,10 @@ def test_the_authentication_class_must_be_a_configured_one(logins):
         assert await logins.finish(*await logins.approved(**claims))
 
     logins.run(test, OIDCACRValues=["mfa", "key"])
+
+
+@pytest.mark.parametrize("given", [{}, {"Iss": ""}, {"Iss": "a"}])
+def test_an_empty_issuer_reaches_the_leader_as_empty(given):
+    fields = decoding.decode(json.dumps(given).encode(), _OIDC_CALLBACK, "")
+    sent = gomsgpack.encode(decoding.build(fields, ACLOIDCCallbackRequest))
+    assert gomsgpack.decode(sent, ACLOIDCCallbackRequest).iss == given.get("Iss")
