@@ -6,6 +6,7 @@ first child process start sooner. See ``docs/how-to/use/testing.md`` for a guide
 """
 
 from pyconsul.testing.children import prepare
-from pyconsul.testing.harness import Agent, Cluster, run_agent, run_cluster
+from pyconsul.testing.handles import KINDS, Agent, Cluster
+from pyconsul.testing.harness import run_agent, run_cluster
 
-__all__ = ["Agent", "Cluster", "prepare", "run_agent", "run_cluster"]
+__all__ = ["KINDS", "Agent", "Cluster", "prepare", "run_agent", "run_cluster"]

@@ -1,6 +1,6 @@
-"""The main loop of a child process that runs test agents.
+"""The main loop of a child process that runs a test agent.
 
-The test process sends commands, such as starting or killing an agent, over a socket.
+The test process sends commands, such as starting the agent, over a socket.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import msgspec
 
 from pyconsul.agent.main import loop_factory, tune_interpreter
 from pyconsul.testing.hosts import LoopAgents
-from pyconsul.testing.settings import Spec
+from pyconsul.testing.network import Firewall
+from pyconsul.testing.settings import Spec, arguments
 
 MAX_LINE = 64 * 1024 * 1024
 """The maximum size in bytes of a command from the test process.
@@ -27,8 +28,8 @@ The limit is high because a command can contain arbitrary agent settings.
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A command from the test process to the child process.
 
-    It starts, inspects or kills an agent, or sets the child's environment and working
-    directory.
+    It starts, updates or inspects the agent, or sets the child's environment and
+    working directory.
     """
 
     action: str
@@ -36,7 +37,6 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spec: Spec | None = None
     environ: tuple[tuple[bytes, bytes], ...] = ()
     folder: bytes = b""
-    seconds: float = 0.0
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,12 +57,16 @@ def run(orders: socket.socket) -> None:
 
 
 async def _main(orders: socket.socket) -> None:
-    agents = LoopAgents()
+    agents, firewall = LoopAgents(), Firewall(asyncio.get_running_loop())
+    orders.set_inheritable(False)
     reader, writer = await asyncio.open_unix_connection(sock=orders, limit=MAX_LINE)
     try:
         # The socket closes when the parent exits, even if it crashes.
         while line := await reader.readline():
-            outcome = await _execute(agents, msgspec.json.decode(line, type=Order))
+            order = msgspec.json.decode(line, type=Order)
+            if order.spec is not None:
+                firewall.block(order.spec.blocked_ports)
+            outcome = await _execute(agents, order)
             writer.write(msgspec.json.encode(outcome) + b"\n")
             await writer.drain()
     except ConnectionError:
@@ -81,15 +85,26 @@ async def _execute(agents: LoopAgents, order: Order) -> Outcome:
                 await agents.start(spec)
             case Order(action="problem", name=name):
                 return Outcome(text=await agents.problem(name))
-            case Order(action="kill", name=name):
-                await agents.kill(name)
-            case Order(action="step_clock", name=name, seconds=seconds):
-                await agents.step_clock(name, seconds)
+            case Order(action="update", spec=spec) if spec is not None:
+                await agents.update(spec)
+            case Order(action="exec", spec=spec) if spec is not None:
+                _exec(spec)
             case _:
                 return Outcome(error=f"unknown command: {order.action}")
     except Exception as error:
         return Outcome(error=str(error) or type(error).__name__)
     return Outcome()
+
+
+def _exec(spec: Spec) -> None:
+    """Replace this process with another program's agent, which writes to the log."""
+    with open(spec.log, "ab") as log:
+        for output in (1, 2):
+            os.dup2(log.fileno(), output)
+    try:
+        os.execvp(spec.program[0], [*spec.program, "agent", *arguments(spec)])
+    except OSError as error:
+        raise OSError(f"cannot run {spec.program[0]}: {error.strerror}") from None
 
 
 def _adopt_environment(order: Order) -> None:

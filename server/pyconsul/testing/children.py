@@ -1,8 +1,10 @@
-"""Run test agents in a child process, which exits when the test process exits."""
+"""Run a test agent in a child process, which exits when the test process exits."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import threading
 
 import msgspec
@@ -22,12 +24,17 @@ def prepare() -> None:
 
 
 class ChildHost:
-    """Runs agents in a child process that is forked from the fork server."""
+    """Runs one agent in a child process that is forked from the fork server."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        self._fork()
+
+    def _fork(self) -> None:
         self._child = forks.fork()
         self._outcomes = self._child.orders.makefile("rb")
+        self._is_closed = self._is_paused = self._runs_program = False
+        self._deferred: Spec | None = None
         try:
             folder = os.getcwdb()
         except FileNotFoundError:
@@ -51,6 +58,8 @@ class ChildHost:
                 line = self._outcomes.readline()
             except (BrokenPipeError, ConnectionResetError):
                 line = b""
+        if not line and order.action == "exec":
+            return ""  # A successful exec closes the socket.
         if not line:
             raise RuntimeError(f"the child process ended, status {self._child.wait()}")
         outcome = msgspec.json.decode(line, type=Outcome)
@@ -58,23 +67,60 @@ class ChildHost:
             raise RuntimeError(outcome.error)
         return outcome.text
 
+    def _signal(self, number: int) -> None:
+        # After the child has exited, its PID can belong to another process.
+        if not self._is_closed and self._child.wait(0) is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
     def start(self, spec: Spec) -> None:
-        """Start an agent without waiting for it to be ready."""
-        self._order(Order(action="start", name=spec.name, spec=spec))
+        """Start the agent without waiting for it to be ready."""
+        if self._is_closed:
+            self._fork()
+        action = "exec" if spec.program else "start"
+        self._order(Order(action=action, name=spec.name, spec=spec))
+        self._runs_program = bool(spec.program)
+
+    def update(self, spec: Spec) -> None:
+        """Apply the clock offset and the blocked ports in ``spec``."""
+        if self._is_paused:
+            self._deferred = spec
+        elif not (self._is_closed or self._runs_program):
+            self._order(Order(action="update", name=spec.name, spec=spec))
 
     def problem(self, name: str) -> str:
-        """Return why an agent has stopped, or ``""`` if it is running."""
+        """Return why the agent has stopped, or ``""`` if it is running."""
+        if self._is_closed:
+            return "it was stopped"
+        if self._is_paused or self._runs_program:
+            status = self._child.wait(0)
+            return "" if status is None else f"it has exited, status {status}"
         return self._order(Order(action="problem", name=name))
 
-    def kill(self, name: str) -> None:
-        """Stop an agent abruptly, if it is running."""
-        self._order(Order(action="kill", name=name))
+    def pause(self) -> None:
+        """Send ``SIGSTOP``."""
+        self._signal(signal.SIGSTOP)
+        self._is_paused = not self._is_closed
 
-    def step_clock(self, name: str, seconds: float) -> None:
-        """Move an agent's wall clock. The step also applies after a restart."""
-        self._order(Order(action="step_clock", name=name, seconds=seconds))
+    def resume(self) -> None:
+        """Send ``SIGCONT``."""
+        self._signal(signal.SIGCONT)
+        self._is_paused = False
+        spec, self._deferred = self._deferred, None
+        if spec is not None:
+            self.update(spec)
+
+    def kill(self, name: str) -> None:
+        """Send ``SIGKILL``, and wait until the process has exited."""
+        self._signal(signal.SIGKILL)
+        self.close()
 
     def close(self) -> None:
-        """Stop all agents and the child process."""
+        """Stop the agent and the child process."""
+        if self._is_closed:
+            return
+        if self._runs_program or self._is_paused:
+            self._signal(signal.SIGKILL)
+        self._is_closed, self._is_paused = True, False
         self._outcomes.close()
         self._child.end()

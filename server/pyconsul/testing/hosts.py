@@ -12,7 +12,6 @@ import contextlib
 import gc
 import logging
 import threading
-from collections import defaultdict
 from collections.abc import Coroutine
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
@@ -35,16 +34,16 @@ class Host(Protocol):
         """Start an agent without waiting for it to be ready."""
         ...
 
+    def update(self, spec: Spec) -> None:
+        """Apply the disturbances in ``spec`` to an agent, if it is running."""
+        ...
+
     def problem(self, name: str) -> str:
         """Return why an agent has stopped, or ``""`` if it is running."""
         ...
 
     def kill(self, name: str) -> None:
         """Stop an agent, if it is running, without leaving the cluster."""
-        ...
-
-    def step_clock(self, name: str, seconds: float) -> None:
-        """Move an agent's wall clock. The step also applies after a restart."""
         ...
 
     def close(self) -> None:
@@ -57,6 +56,7 @@ class _RunningAgent:
     task: asyncio.Task[int]
     output: LogOutput
     file: IO[str]
+    clock: SystemClock
 
 
 class LoopAgents:
@@ -67,7 +67,6 @@ class LoopAgents:
 
     def __init__(self) -> None:
         self._running: dict[str, _RunningAgent] = {}
-        self._clocks: dict[str, SystemClock] = defaultdict(SystemClock)
         self._level = logging.getLogger().level
 
     async def start(self, spec: Spec) -> None:
@@ -81,17 +80,24 @@ class LoopAgents:
             [logging.StreamHandler(file)],
             accept=lambda record: _agent.get() == spec.name,
         )
+        clock = SystemClock()
+        clock.step(spec.clock_offset_s)
         life = Lifecycle(
             config,
             output,
             lambda auto_config: configuration(spec, auto_config),
             signals=False,
-            clock=self._clocks[spec.name],
+            clock=clock,
         )
         context = copy_context()
         context.run(_agent.set, spec.name)
         task = asyncio.get_running_loop().create_task(life.run(), context=context)
-        self._running[spec.name] = _RunningAgent(task, output, file)
+        self._running[spec.name] = _RunningAgent(task, output, file, clock)
+
+    async def update(self, spec: Spec) -> None:
+        """Apply the clock offset in ``spec`` to an agent, if it is running."""
+        if running := self._running.get(spec.name):
+            running.clock.offset_ns = round(spec.clock_offset_s * 1e9)
 
     async def problem(self, name: str) -> str:
         """Return why an agent has stopped, or ``""`` if it is running."""
@@ -114,10 +120,6 @@ class LoopAgents:
             await running.task
         running.output.close()
         running.file.close()
-
-    async def step_clock(self, name: str, seconds: float) -> None:
-        """Move an agent's wall clock. The step also applies after a restart."""
-        self._clocks[name].step(seconds)
 
     async def close(self) -> None:
         """Stop all agents."""
@@ -147,6 +149,10 @@ class ThreadHost:
         """Start an agent without waiting for it to be ready."""
         self._call(self._agents.start(spec))
 
+    def update(self, spec: Spec) -> None:
+        """Apply the clock offset in ``spec`` to an agent, if it is running."""
+        self._call(self._agents.update(spec))
+
     def problem(self, name: str) -> str:
         """Return why an agent has stopped, or ``""`` if it is running."""
         return self._call(self._agents.problem(name))
@@ -154,10 +160,6 @@ class ThreadHost:
     def kill(self, name: str) -> None:
         """Stop an agent abruptly, if it is running."""
         self._call(self._agents.kill(name))
-
-    def step_clock(self, name: str, seconds: float) -> None:
-        """Move an agent's wall clock. The step also applies after a restart."""
-        self._call(self._agents.step_clock(name, seconds))
 
     def close(self) -> None:
         """Stop all agents, the event loop and the thread."""

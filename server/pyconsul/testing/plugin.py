@@ -2,8 +2,9 @@
 
 ``consul_agent`` and ``consul_cluster`` are created for each test and run in a thread.
 ``consul_child_agent`` and ``consul_child_cluster`` are also created for each test, but
-run in a child process. ``consul_session_agent`` is shared by all tests, so the tests
-must use distinct names for their keys and services.
+run each agent in a child process. ``consul_any_agent`` repeats a test with a leader,
+a follower and a client agent. ``consul_session_agent`` is shared by all tests, so the
+tests must use distinct names for their keys and services.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from collections.abc import Iterator
 import pytest
 
 from pyconsul.testing.children import prepare
-from pyconsul.testing.harness import Agent, Cluster, run_agent, run_cluster
+from pyconsul.testing.handles import KINDS, Agent, Cluster
+from pyconsul.testing.harness import run_agent, run_cluster
 
 _CHILDREN = frozenset(("consul_child_agent", "consul_child_cluster"))
 
@@ -57,6 +59,13 @@ def consul_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def consul_child_cluster() -> Iterator[Cluster]:
-    """Provide each test with a new three-server cluster in one child process."""
+    """Provide each test with a new three-server cluster of child processes."""
     with run_cluster(process=True) as cluster:
         yield cluster
+
+
+@pytest.fixture(params=KINDS)
+def consul_any_agent(request: pytest.FixtureRequest) -> Iterator[Agent]:
+    """Run a test three times: with a leader, a follower and a client agent."""
+    with run_cluster(servers=3, clients=1) as cluster:
+        yield cluster.agent(request.param)

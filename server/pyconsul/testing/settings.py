@@ -50,6 +50,13 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     log: str
     """The path of the agent's log file."""
     election_s: float
+    data_dir: str = ""
+    program: tuple[str, ...] = ()
+    """The command that runs instead of this release, without ``agent``."""
+    clock_offset_s: float = 0.0
+    """How far the agent's system clock is ahead."""
+    blocked_ports: frozenset[int] = frozenset()
+    """The ports of the agents on the other side of a partition."""
 
 
 def free_ports(count: int) -> list[int]:
@@ -92,23 +99,30 @@ def acl_settings(token: str) -> Mapping[str, Any]:
     return {"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}}
 
 
-def configuration(spec: Spec, told: Mapping[str, Any] | None = None) -> AgentConfig:
-    """Build a test agent's configuration from the name, flags and ports in ``spec``.
-
-    If the agent uses ``auto_config``, ``told`` holds the settings that it received from
-    the servers. Raises ``ConfigError`` if the configuration is invalid.
-    """
+def arguments(spec: Spec) -> list[str]:
+    """Return the flags of the ``agent`` command that ``spec`` describes."""
     ports = dict.fromkeys(("https", "grpc"), -1) | spec.ports
-    argv = [
+    return [
         f"-node={spec.name}",
         f"-bind={HOST}",
         f"-client={HOST}",
         "-log-level=INFO",
         # -dev would enable the mesh, and each agent would generate a CA root.
         settings_flag({"ports": ports, "connect": {"enabled": False}}),
+        # Consul would contact HashiCorp.
+        *([settings_flag({"disable_update_check": True})] if spec.program else []),
+        *([f"-data-dir={spec.data_dir}"] if spec.data_dir else []),
         *spec.flags,
     ]
-    config = build(parse_flags(argv, AGENT_FLAGS), host_facts(), told)
+
+
+def configuration(spec: Spec, told: Mapping[str, Any] | None = None) -> AgentConfig:
+    """Build a test agent's configuration from the name, flags and ports in ``spec``.
+
+    If the agent uses ``auto_config``, ``told`` holds the settings that it received from
+    the servers. Raises ``ConfigError`` if the configuration is invalid.
+    """
+    config = build(parse_flags(arguments(spec), AGENT_FLAGS), host_facts(), told)
     # Configuration files allow no timeout below a second, which is slow for tests.
     quick = replace(config.performance, raft_multiplier=spec.election_s)
     return replace(config, node_id=node_id(config), performance=quick)

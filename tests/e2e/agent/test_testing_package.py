@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from pyconsul.testing import Agent, Cluster, harness, hosts, run_agent, run_cluster
+from pyconsul.testing import Agent, Cluster, handles, hosts, run_agent, run_cluster
 from pyconsul.types.errors import ConfigError
 from pyconsul_client import ApiError, TransportError
 
@@ -231,7 +231,7 @@ def test_they_are_quick_to_start(monkeypatch, make, python_starts) -> None:
     The limits are about three times the normal CPU time, in starts of an empty Python.
     """
     # Frequent polls would add CPU time in proportion to the machine's load.
-    monkeypatch.setattr(harness, "_POLL_S", 0.1)
+    monkeypatch.setattr(handles, "_POLL_S", 0.1)
     ratios: list[float] = []
     # The first start also imports modules, and a stall can cause another election.
     for _ in range(4):

@@ -1,0 +1,394 @@
+"""The handles with which a test queries and disturbs its agents.
+
+The simulator's scenario files use the same names for the same disturbances.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from pyconsul.testing.children import ChildHost
+from pyconsul.testing.hosts import Host
+from pyconsul.testing.settings import HOST, Spec, settings_flag
+from pyconsul_client.errors import ApiError, TransportError
+from pyconsul_client.oneshot import request
+from pyconsul_client.options import resolve
+
+if TYPE_CHECKING:
+    from pyconsul_client.client import Client
+
+START_S = 20.0
+"""The startup timeout of an agent in seconds, far more than it normally needs."""
+KINDS = ("leader", "follower", "client")
+"""The kinds of agent that ``Cluster.agent`` returns."""
+_CLUSTER_PORTS = ("serf_lan", "serf_wan", "server")
+_POLL_S = 0.005
+_LOG_SHOWN = 3000
+_NOT_FOR_PROGRAMS = "clock steps and partitions do not work with another program"
+
+Program = str | os.PathLike[str] | Sequence[str]
+
+
+class Agent:
+    """A handle to a running test agent that has its own ports.
+
+    The ``ports`` attribute maps the names ``http``, ``dns``, ``serf_lan``, ``serf_wan``
+    and ``server`` to port numbers.
+    """
+
+    def __init__(
+        self, host: Host, spec: Spec, *, server: bool, token: str = ""
+    ) -> None:
+        self._host = host
+        self._spec = spec
+        self.server = server
+        """Whether this agent is a server instead of a client agent."""
+        self.token = token
+        """The management token, or ``""`` if ACLs are disabled."""
+        self.running = False
+        """Whether the agent was started, and is neither killed nor paused."""
+
+    def __repr__(self) -> str:
+        return f"<Agent {self.name} at {self.url}>"
+
+    @property
+    def name(self) -> str:
+        """The agent's node name."""
+        return self._spec.name
+
+    @property
+    def ports(self) -> Mapping[str, int]:
+        """The agent's port numbers by name."""
+        return self._spec.ports
+
+    @property
+    def address(self) -> str:
+        """The ``HOST:PORT`` of the HTTP API, suitable for ``CONSUL_HTTP_ADDR``."""
+        return f"{HOST}:{self.ports['http']}"
+
+    @property
+    def url(self) -> str:
+        """The base URL of the HTTP API."""
+        return f"http://{self.address}"
+
+    @property
+    def dns_address(self) -> tuple[str, int]:
+        """The host and port of the DNS interface, for both UDP and TCP."""
+        return HOST, self.ports["dns"]
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """The environment variables that point a process at this agent."""
+        token = {"CONSUL_HTTP_TOKEN": self.token} if self.token else {}
+        return {"CONSUL_HTTP_ADDR": self.address} | token
+
+    @property
+    def client(self) -> Client:
+        """A new API client for this agent; close it, or use it with ``async with``."""
+        # Imported lazily because a child process does not need it.
+        from pyconsul_client.client import Client
+
+        return Client(self.address, self.token, environ={})
+
+    @property
+    def log(self) -> str:
+        """The agent's log output so far."""
+        path = Path(self._spec.log)
+        return path.read_text(encoding="utf-8") if path.exists() else ""
+
+    def request(
+        self, method: str, path: str, body: Any = None, *, token: str | None = None
+    ) -> Any:
+        """Send a synchronous HTTP request and return the response body.
+
+        A JSON response is decoded, and any other is returned as a string. ``body`` is
+        sent unchanged if it is bytes, and as JSON otherwise. ``token`` overrides the
+        agent's token; use ``""`` to send none. Raises ``ApiError`` for a status other
+        than 2xx, and ``TransportError`` if no response arrives.
+        """
+        data = body if isinstance(body, bytes) else b""
+        if body is not None and not isinstance(body, bytes):
+            data = json.dumps(body).encode()
+        headers, response = self._send(method, path, data, token)
+        if "json" in headers.get("content-type", ""):
+            return json.loads(response)
+        return response.decode(errors="replace")
+
+    def _send(
+        self, method: str, path: str, data: bytes = b"", token: str | None = None
+    ) -> tuple[Mapping[str, str], bytes]:
+        token = self.token if token is None else token
+        options = resolve({}, address=self.address, token=token)
+        status, headers, response = request(method, path, data, options=options)
+        if not 200 <= status < 300:
+            raise ApiError(status, response.decode(errors="replace"))
+        return headers, response
+
+    def wait_for(
+        self, path: str, right: Callable[[Any], Any] = bool, seconds: float = 10.0
+    ) -> Any:
+        """Poll ``GET path`` until the response is as expected, and return its body.
+
+        ``right`` is a function that receives the decoded body and returns whether it is
+        as expected. After ``seconds``, this method raises ``TimeoutError`` with the
+        last response in the message.
+        """
+        deadline = time.monotonic() + seconds
+        last: Any = None
+        while time.monotonic() < deadline:
+            try:
+                last = self.request("GET", path)
+                if right(last):
+                    return last
+            except (ApiError, TransportError) as error:
+                last = error
+            if problem := self._host.problem(self.name):
+                raise RuntimeError(f"agent {self.name}: {problem}\n{self._tail()}")
+            time.sleep(_POLL_S)
+        raise TimeoutError(f"agent {self.name}: {path}: {last!r}\n{self._tail()}")
+
+    def _tail(self) -> str:
+        return self.log[-_LOG_SHOWN:]
+
+    def join_datacenter(self, other: Agent) -> None:
+        """Join this server to the server ``other`` over the WAN.
+
+        Wait until both servers list more than one datacenter.
+        """
+        self.request("PUT", f"/v1/agent/join/{HOST}:{other.ports['serf_wan']}?wan=1")
+        for cluster in (self, other):
+            cluster.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
+
+    def launch(self) -> None:
+        """Start the agent without waiting for it to be ready."""
+        self._host.start(self._spec)
+        self.running = True
+
+    def ready(self) -> None:
+        """Wait until the cluster has a leader and this node is in the catalog."""
+        self.wait_for("/v1/status/leader", seconds=START_S)
+        self.wait_for(f"/v1/health/node/{self.name}", seconds=START_S)
+
+    # -- disturbances
+
+    def kill(self) -> None:
+        """Stop the agent as a crash would, without leaving the cluster."""
+        self._host.kill(self.name)
+        self.running = False
+
+    def start(self) -> None:
+        """Restart the agent after ``kill``, and wait until it is ready.
+
+        An agent that ``run_cluster`` created keeps its data across the restart.
+        """
+        self.launch()
+        self.ready()
+
+    def wipe(self) -> None:
+        """Kill the agent and delete its data directory, including its node ID."""
+        self.kill()
+        if os.path.isdir(self._spec.data_dir):
+            shutil.rmtree(self._spec.data_dir)
+
+    def restart(
+        self,
+        *,
+        wipe: bool = False,
+        settings: Mapping[str, Any] | None = None,
+        program: Program = (),
+    ) -> None:
+        """Kill the agent, start it again, and wait until it is ready.
+
+        ``wipe`` deletes its data in between, and ``settings`` are added to its
+        configuration. ``program`` is the path or command of another pyconsul release or
+        of Consul, which runs until the next ``restart``.
+        """
+        words = [program] if isinstance(program, str | os.PathLike) else program
+        if words:
+            self._process("program")
+            if self._spec.clock_offset_s or self._spec.blocked_ports:
+                raise RuntimeError(_NOT_FOR_PROGRAMS)
+        if wipe:
+            self.wipe()
+        self.kill()
+        flags = (*self._spec.flags, *([settings_flag(settings)] if settings else []))
+        self._spec = replace(self._spec, flags=flags, program=tuple(map(str, words)))
+        self.start()
+
+    def pause(self) -> None:
+        """Freeze the agent's process until ``resume``. Its sockets stay open."""
+        self._process("pause").pause()
+        self.running = False
+
+    def resume(self) -> None:
+        """Continue after ``pause``."""
+        self._process("resume").resume()
+        self.running = not self._host.problem(self.name)
+
+    def step_clock(self, seconds: float) -> None:
+        """Move the agent's system clock forward, or back if ``seconds`` is negative.
+
+        Steps add up and last across restarts. The machine's clock does not change.
+        """
+        self._update(clock_offset_s=self._spec.clock_offset_s + seconds)
+
+    def cut_off(self, others: Sequence[Agent]) -> None:
+        """Stop this agent's gossip and RPC to exactly the agents in ``others``.
+
+        ``Cluster.partition`` calls this method on both sides.
+        """
+        if others:
+            self._process("partition")
+        ports = frozenset(one.ports[name] for one in others for name in _CLUSTER_PORTS)
+        if ports != self._spec.blocked_ports:
+            self._update(blocked_ports=ports)
+
+    def save_snapshot(self) -> bytes:
+        """Return a snapshot of the cluster's state."""
+        return self._send("GET", "/v1/snapshot")[1]
+
+    def restore_snapshot(self, snapshot: bytes) -> None:
+        """Replace the cluster's state with a result of ``save_snapshot``."""
+        self._send("PUT", "/v1/snapshot", snapshot)
+
+    def create_token(self, rules: str = "") -> str:
+        """Create an ACL token that has only the given rules, and return its secret."""
+        policies: list[dict[str, str]] = []
+        if rules:
+            policies.append({"Name": f"test-{uuid4()}"})
+            self.request("PUT", "/v1/acl/policy", policies[0] | {"Rules": rules})
+        return self.request("PUT", "/v1/acl/token", {"Policies": policies})["SecretID"]
+
+    def delete_token(self, secret: str) -> None:
+        """Delete the ACL token that has this secret."""
+        token = self.request("GET", "/v1/acl/token/self?consistent", token=secret)
+        self.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+
+    def _update(self, **fields: Any) -> None:
+        if self._spec.program:
+            raise RuntimeError(_NOT_FOR_PROGRAMS)
+        self._spec = replace(self._spec, **fields)
+        self._host.update(self._spec)
+
+    def _process(self, disturbance: str) -> ChildHost:
+        if not isinstance(self._host, ChildHost):
+            raise RuntimeError(
+                f"{disturbance} needs an agent in its own process: pass process=True, "
+                "or use the consul_child_agent or consul_child_cluster fixture"
+            )
+        return self._host
+
+
+class Cluster:
+    """A test cluster, with nodes named ``server-N`` and ``client-N``."""
+
+    def __init__(self, agents: Sequence[Agent]) -> None:
+        self.agents = list(agents)
+        self._minority: list[Agent] = []
+
+    @property
+    def servers(self) -> list[Agent]:
+        """All servers, including killed servers."""
+        return [agent for agent in self.agents if agent.server]
+
+    @property
+    def clients(self) -> list[Agent]:
+        """All client agents."""
+        return [agent for agent in self.agents if not agent.server]
+
+    @property
+    def leader(self) -> Agent:
+        """The current leader; this waits for an election if there is none."""
+        deadline = time.monotonic() + START_S
+        while time.monotonic() < deadline:
+            for agent in self._available(self.servers):
+                with contextlib.suppress(ApiError, TransportError):
+                    stats = agent.request("GET", "/v1/agent/self")["Stats"]
+                    if stats["consul"]["leader"] == "true":
+                        return agent
+            time.sleep(_POLL_S)
+        raise TimeoutError("the cluster has no leader")
+
+    @property
+    def followers(self) -> list[Agent]:
+        """The servers other than the leader."""
+        leader = self.leader
+        return [agent for agent in self.servers if agent is not leader]
+
+    def agent(self, kind: str) -> Agent:
+        """Return an available ``"leader"``, ``"follower"`` or ``"client"``.
+
+        Raises ``LookupError`` if all agents of that kind are down or cut off.
+        """
+        if kind not in KINDS:
+            raise ValueError(f"unknown kind of agent {kind!r}: use one of {KINDS}")
+        if kind == "leader":
+            return self.leader
+        found = self._available(self.clients if kind == "client" else self.followers)
+        if not found:
+            raise LookupError(f"the cluster has no available {kind}")
+        return found[0]
+
+    def _available(self, agents: Sequence[Agent]) -> list[Agent]:
+        return [one for one in agents if one.running and one not in self._minority]
+
+    @property
+    def address(self) -> str:
+        """``HOST:PORT`` of the HTTP API of the first agent."""
+        return self.agents[0].address
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """The environment variables that point a process at the first agent."""
+        return self.agents[0].environ
+
+    @property
+    def client(self) -> Client:
+        """A new API client for the first agent."""
+        return self.agents[0].client
+
+    # -- disturbances
+
+    def partition(self, *agents: Agent) -> None:
+        """Separate ``agents`` from all other agents, replacing any earlier partition.
+
+        Open connections between the sides close, and new ones time out. The test can
+        still reach every agent.
+        """
+        rest = [agent for agent in self.agents if agent not in agents]
+        try:
+            for agent in self.agents:
+                agent.cut_off(rest if agent in agents else agents)
+        except RuntimeError:
+            self.heal()
+            raise
+        has_quorum = 2 * sum(agent.server for agent in agents) > len(self.servers)
+        self._minority = rest if has_quorum else list(agents)
+
+    def heal(self) -> None:
+        """End the partition."""
+        for agent in self.agents:
+            agent.cut_off([])
+        self._minority = []
+
+    def power_cut(self) -> None:
+        """Kill all agents at the same time, and start them again with their data."""
+        for step in (Agent.kill, Agent.launch):
+            for agent in self.agents:
+                step(agent)
+        for agent in self._available(self.agents):
+            agent.ready()
+
+    def transfer_leadership(self) -> None:
+        """Make another server the leader."""
+        self.leader.request("POST", "/v1/operator/raft/transfer-leader")
