@@ -46,16 +46,16 @@ def _someone(rng: random.Random, names: list[str]) -> str:
 
 def _crash(rng: random.Random, names: list[str]) -> Lines:
     who = rng.choice(names)
-    return [(0.0, f"crash {who}"), (rng.uniform(0.05, 2.0), f"restart {who}")]
+    return [(0.0, f"kill {who}"), (rng.uniform(0.05, 2.0), f"start {who}")]
 
 
 def _crash_leader(rng: random.Random, names: list[str]) -> Lines:
-    return [(0.0, "crash leader"), (rng.uniform(0.05, 1.5), "restart old-leader")]
+    return [(0.0, "kill leader"), (rng.uniform(0.05, 1.5), "start old-leader")]
 
 
 def _power_cut(rng: random.Random, names: list[str]) -> Lines:
     found: Lines = [(0.0, "power-cut")]
-    return found + [(rng.uniform(0.1, 1.0), f"restart {name}") for name in names]
+    return found + [(rng.uniform(0.1, 1.0), f"start {name}") for name in names]
 
 
 def _isolate(rng: random.Random, names: list[str]) -> Lines:
@@ -85,8 +85,8 @@ def _disk_fails(rng: random.Random, names: list[str]) -> Lines:
     later = rng.uniform(0.2, 1.5)
     return [
         (0.0, f"disk-fails {who}"),
-        (later, f"crash {who}"),
-        (later + 0.1, f"restart {who}"),
+        (later, f"kill {who}"),
+        (later + 0.1, f"start {who}"),
     ]
 
 
@@ -107,7 +107,14 @@ def _slow(rng: random.Random, names: list[str]) -> Lines:
 
 
 def _transfer(rng: random.Random, names: list[str]) -> Lines:
-    return [(0.0, rng.choice(("transfer", f"transfer {rng.choice(names)}")))]
+    return [
+        (
+            0.0,
+            rng.choice(
+                ("transfer-leadership", f"transfer-leadership {rng.choice(names)}")
+            ),
+        )
+    ]
 
 
 def _membership(rng: random.Random, names: list[str]) -> Lines:

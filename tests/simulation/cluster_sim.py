@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import random
 import uuid
 from asyncio import Future
@@ -29,7 +30,7 @@ from sim_network import Clock, Network, Weather
 from sim_wire import SimRpc, SimTransport, Waiting
 
 from pyconsul.endpoints import session
-from pyconsul.endpoints.context import ServerOptions
+from pyconsul.endpoints.context import AclOptions, ServerOptions
 from pyconsul.endpoints.leader import autopilot, reconcile
 from pyconsul.endpoints.server import Server
 from pyconsul.lib import timeslice
@@ -42,6 +43,7 @@ from pyconsul.net.rpc.forwarder import LeaderForwarder
 from pyconsul.raft import wire
 from pyconsul.raft.messages import Configuration, Peer, Settings
 from pyconsul.raft.replication import Leadership
+from pyconsul.serf.consul import FEATURE_LEVEL
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
@@ -65,6 +67,7 @@ HOLD_S = 2.0
 FAILED_AFTER_S = 1.0
 GOSSIP_S = 0.2
 CALM = Weather()
+MANAGEMENT = "management"
 
 
 @dataclass(kw_only=True)
@@ -80,6 +83,10 @@ class Options:
     sync_s: float = 0.001
     cleanup: bool = True
     """Autopilot removes servers that are dead."""
+    acls: bool = False
+    """ACLs are enabled, and allow the requests that have no token."""
+    older: bool = True
+    """Servers advertise Consul 1.10, so that pyconsul's own features are rejected."""
     mutate: list[Callable[[SimCluster], None]] = field(
         default_factory=list[Callable[["SimCluster"], None]]
     )
@@ -101,6 +108,14 @@ class SimWallClock(SystemClock):
 
     def monotonic_ns(self) -> int:
         return round(self._machine.local_time() * 1e9)
+
+
+@dataclass
+class Period:
+    """When a request was sent and when it succeeded; it took effect in between."""
+
+    begin: float = math.inf
+    end: float = math.inf
 
 
 class SimServer:
@@ -134,6 +149,7 @@ class SimServer:
         self.seen_lead: Leadership | None = None
         self.seen_commit = 0
         self.crashes = 0
+        self.older = cluster.options.older
 
     # --- life ---
 
@@ -179,6 +195,7 @@ class SimServer:
             node_id=self.id,
             address=self.host,
             session_ttl_min_s=0.1,
+            acl=AclOptions(enabled=options.acls, initial_management=MANAGEMENT),
             rpc_hold_timeout_s=HOLD_S,
             heartbeat_s=SETTINGS.heartbeat_interval,
             autopilot=replace(
@@ -204,7 +221,7 @@ class SimServer:
         driver.on_restored.append(self.server.on_restored)
         self.machine.run(lambda: loop.create_task(driver.start()))
 
-    def crash(self) -> None:
+    def kill(self) -> None:
         """Lose power; what was not synced may be gone."""
         if not self.machine.up:
             return
@@ -212,18 +229,28 @@ class SimServer:
         self.machine.cut_power()
         if self.store is not None:
             self.store.crash()
+        self.abandon()
         self.driver = None
         self.server = None
         self.transport = None
         self.store = None
         self.state = None
 
+    def abandon(self) -> None:
+        """Keep an unfinished restore from starting timers when it is collected."""
+        if self.server is not None:
+            self.server._start_routines = lambda: None
+
     def wipe(self, server_id: str) -> None:
         """Replace the machine's disk by an empty one: another server, then."""
-        self.crash()
+        self.kill()
         self.id = server_id
         self.disk = SimDisk()
         self.cluster.disks[server_id] = self.disk
+
+    def step_clock(self, seconds: float) -> None:
+        """Move the wall clock, also while the machine is down."""
+        self.wall_clock.step(seconds)
 
     @property
     def leads(self) -> bool:
@@ -310,7 +337,9 @@ class SimCluster:
         self._perf = 0.0
         self._unseen: dict[tuple[int, int], float] = {}
         self._left: set[str] = set()
-        self._told: dict[tuple[int, int], Status] = {}
+        self._told: dict[tuple[int, int], tuple[Status, bool]] = {}
+        self.restores: list[Period] = []
+        self.token_deletion = Period()
         for place in range(options.servers):
             self.servers.append(SimServer(self, place, self.new_id()))
         peers = tuple(Peer(id=s.id, address=s.address) for s in self.servers)
@@ -350,6 +379,10 @@ class SimCluster:
     def _check_answer(self, server: SimServer, waiting: Waiting) -> None:
         if self.clock.now - waiting.since > 6.0:
             raise Violation(f"{server.name} never answered {waiting.asked}")
+
+    def restored_since(self, when: float) -> bool:
+        """Tell whether a restore can have undone what was written at that time."""
+        return any(restore.end >= when for restore in self.restores)
 
     def next_serial(self) -> int:
         self._serial += 1
@@ -408,9 +441,9 @@ class SimCluster:
     def _tell(self, one: SimServer, other: SimServer) -> None:
         seen = self.member(one, other)
         pair = (one.place, other.place)
-        if self._told.get(pair) == seen.status:
+        if self._told.get(pair) == (seen.status, other.older):
             return
-        self._told[pair] = seen.status
+        self._told[pair] = seen.status, other.older
         kinds = {Status.ALIVE: "join", Status.FAILED: "failed", Status.LEFT: "leave"}
         event = MemberEvent(kind=kinds[seen.status], members=[seen])
 
@@ -442,6 +475,7 @@ class SimCluster:
                 "build": "1.10.11:abc",
                 "raft_vsn": "3",
                 "vsn": "2",
+                **({} if other.older else {"ft_nf": str(FEATURE_LEVEL)}),
             },
         )
 
@@ -482,6 +516,8 @@ class SimCluster:
             stack.callback(logging.disable, quiet)
             logging.root.addHandler(handler)
             stack.callback(logging.root.removeHandler, handler)
+            for server in self.servers:
+                stack.callback(server.abandon)
             yield
 
 

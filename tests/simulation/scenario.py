@@ -4,19 +4,24 @@ A line is one statement; ``#`` begins a comment. Options first::
 
     servers 5                    weather loss 0.02 duplicates 0.02 late 0.1
     skew 0.01                    snapshots every 40 keep 10
-    sync 5ms
+    sync 5ms                     release current (the default is: older)
     load kv 4 60/s               load locks 3 20/s      load ttl 2 8/s
+    load expiry 2 20/s (keys with TTLs; needs the current release)
+    load narrow 2 20/s (enables ACLs, and writes with a token for one prefix)
 
 Then what happens, at seconds after the cluster serves::
 
     at 1.0 isolate leader        at 1.0 partition s1 s2 | s3 s4 s5
     at 1.0 cut s1 s2             at 1.0 one-way leader follower
     at 1.0 flap s1 s2 2.0        at 5.0 heal
-    at 1.0 crash leader          at 2.0 restart old-leader (or: all)
+    at 1.0 kill leader           at 2.0 start old-leader (or: all)
+    at 1.0 restart follower      at 1.0 restart s3 older (or: current)
+    at 1.0 save-snapshot         at 2.0 restore-snapshot
+    at 1.0 step-clock s1 -3600   at 1.0 delete-token
     at 1.0 power-cut             at 1.0 pause leader 1.5
     at 1.0 slow s3 2.0           at 1.0 wipe s3
     at 1.0 remove s2             at 1.0 demote s2
-    at 1.0 transfer              at 1.0 transfer s3
+    at 1.0 transfer-leadership   at 1.0 transfer-leadership s3
     at 1.0 snapshot leader       at 1.0 disk-fails s1
     at 1.0 disk-full s1 2.0
 
@@ -24,29 +29,57 @@ Then what happens, at seconds after the cluster serves::
 one that does not lead. ``run 8`` is how long all that takes. ``until progress``
 ends every run: faults end, everybody is back, each server must serve a write
 within 15 s, and all come to the same state. ``expect leaders 2`` (or
-``snapshots``, ``crashes``, ``torn``, ``done``, ``voters``) asks for at least
-that many, lest a scenario tests nothing.
+``snapshots``, ``crashes``, ``torn``, ``done``, ``voters``, ``restores``,
+``rejected``) asks for at least that many, lest a scenario tests nothing. An
+``older`` server runs the same code, but advertises Consul 1.10.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
-from cluster_sim import CALM, Options, SimCluster, SimServer
-from linearizability import check
-from raft_membership import demote, remove_server
+from cluster_sim import CALM, MANAGEMENT, Options, Period, SimCluster, SimServer
+from linearizability import UNKNOWN, Op, check
 from sim_checks import SimFsm, Violation
-from sim_clients import Client, KvClient, LockClient, TtlClient, register_node
+from sim_clients import (
+    NARROW_ACCESSOR,
+    NARROW_RULES,
+    NARROW_TOKEN,
+    Asking,
+    Client,
+    ExpiryClient,
+    KvClient,
+    LockClient,
+    NarrowClient,
+    Outcome,
+    TtlClient,
+    register_node,
+)
+from sim_disturbances import ACTIONS
 from sim_network import Weather
 
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.acl import (
+    ACLPolicy,
+    ACLPolicySetRequest,
+    ACLToken,
+    ACLTokenPolicyLink,
+    ACLTokenSetRequest,
+)
 from pyconsul.types.messages import Reply
 
 PROGRESS_S = 15.0
 Action = tuple[float, list[str]]
+CLIENTS: dict[str, type[Client]] = {
+    "expiry": ExpiryClient,
+    "locks": LockClient,
+    "narrow": NarrowClient,
+    "ttl": TtlClient,
+}
 
 
 class ScenarioError(Exception):
@@ -101,7 +134,10 @@ def _statement(found: Scenario, words: list[str]) -> None:
             options.snapshot_every, options.trailing = int(every), int(keep)
         case ["sync", time]:
             options.sync_s = float(time.removesuffix("ms")) / 1000
-        case ["load", kind, count, rate] if kind in ("kv", "locks", "ttl"):
+        case ["release", "older" | "current" as release]:
+            options.older = release == "older"
+        case ["load", kind, count, rate] if kind == "kv" or kind in CLIENTS:
+            options.acls |= kind == "narrow"
             found.loads.append((kind, int(count), float(rate.removesuffix("/s"))))
         case ["at", when, verb, *rest] if verb in ACTIONS:
             found.actions.append((float(when), [verb, *rest]))
@@ -125,6 +161,7 @@ class Run:
         self.clients: list[Client] = []
         self.old_leader: SimServer | None = None
         self.log: list[str] = []
+        self.saved: tuple[int, list[bytes]] | None = None
 
     def run(self) -> Run:
         """Run to the end."""
@@ -134,6 +171,8 @@ class Run:
             if not cluster.run(10.0, lambda: cluster.leader() is not None):
                 raise Violation("no first leader within 10 s")
             self._register()
+            if scenario.options.acls:
+                self._create_token()
             self._begin_load()
             begin = cluster.clock.now
             for when, words in scenario.actions:
@@ -155,6 +194,31 @@ class Run:
                 return
         raise Violation("the first write fails")
 
+    def _create_token(self) -> None:
+        policy = ACLPolicy(name="narrow", rules=NARROW_RULES)
+        self._write(
+            "ACL.PolicySet", ACLPolicySetRequest(policy=policy, token=MANAGEMENT)
+        )
+        token = ACLToken(
+            accessor_id=NARROW_ACCESSOR,
+            secret_id=NARROW_TOKEN,
+            policies=[ACLTokenPolicyLink(name="narrow")],
+        )
+        request = ACLTokenSetRequest(acl_token=token, create=True, token=MANAGEMENT)
+        self._write("ACL.TokenSet", request)
+
+    def _write(self, method: str, args: Any) -> None:
+        cluster, outcomes = self.cluster, list[Outcome]()
+        for _ in range(20):
+            outcomes.clear()
+            server = cluster.leader() or cluster.servers[0]
+            Asking(cluster, server, method, args, outcomes.append)
+            cluster.run(4.0, lambda: bool(outcomes))
+            if isinstance(outcomes[0], Reply):
+                return
+            cluster.run(0.1)
+        raise Violation(f"{method} fails: {outcomes[0]}")
+
     def _begin_load(self) -> None:
         written: set[str] = set()
         for kind, count, rate in self.scenario.loads:
@@ -163,10 +227,8 @@ class Run:
                 client: Client
                 if kind == "kv":
                     client = KvClient(self.cluster, name, pause, written)
-                elif kind == "locks":
-                    client = LockClient(self.cluster, name, pause)
                 else:
-                    client = TtlClient(self.cluster, name, pause)
+                    client = CLIENTS[kind](self.cluster, name, pause)
                 self.clients.append(client)
                 client.start()
 
@@ -203,8 +265,9 @@ class Run:
         for server in cluster.servers:
             server.disk.full = False
             server.machine.resume()
-            if server.disk.failing:
-                server.crash()
+            if server.disk.failing or server.older != cluster.options.older:
+                server.kill()
+                server.older = cluster.options.older
             server.start()
         self._clients_go_on()
         for client in self.clients:
@@ -212,6 +275,8 @@ class Run:
         if not cluster.run(10.0, lambda: all(c.idle for c in self.clients)):
             raise Violation("a client waits for ever")
         history = [op for client in self.clients for op in client.history]
+        for restore in cluster.restores:
+            history = _unaffected(history, restore)
         verdict = check(history)
         if not verdict.ok:
             raise Violation(str(verdict))
@@ -273,7 +338,21 @@ class Run:
                 raise Violation(f"expected {what} {count}, found {found}")
 
 
+def _unaffected(history: list[Op], restore: Period) -> list[Op]:
+    """End the history of each key that a restore can have reset."""
+    reset = {op.key for op in history if op.call <= restore.end}
+    kept: list[Op] = []
+    for op in history:
+        if op.key not in reset or op.back < restore.begin:
+            kept.append(op)
+        elif op.call < restore.begin and op.kind != "get":
+            kept.append(replace(op, result=UNKNOWN, back=math.inf))
+    return kept
+
+
 EXPECTS: dict[str, Callable[[Run], int]] = {
+    "restores": lambda run: sum(r.end < math.inf for r in run.cluster.restores),
+    "rejected": lambda run: sum(c.rejected for c in run.clients),
     "leaders": lambda run: len(run.cluster.checks.leaders),
     "snapshots": lambda run: run.cluster.checks.installs,
     "crashes": lambda run: sum(s.crashes for s in run.cluster.servers),
@@ -282,196 +361,4 @@ EXPECTS: dict[str, Callable[[Run], int]] = {
     "voters": lambda run: min(
         len(s.driver.configuration.voters()) for s in run.cluster.servers if s.driver
     ),
-}
-
-
-def _isolate(run: Run, names: list[str]) -> None:
-    lonely = run.one(names[0])
-    for other in run.cluster.servers:
-        if other is not lonely:
-            run.cluster.network.cut(lonely.place, other.place)
-
-
-def _partition(run: Run, names: list[str]) -> None:
-    at = names.index("|")
-    left = {run.one(name).place for name in names[:at]}
-    right = {run.one(name).place for name in names[at + 1 :]}
-    run.cluster.network.split(left, right)
-
-
-def _cut(run: Run, names: list[str]) -> None:
-    run.cluster.network.cut(run.one(names[0]).place, run.one(names[1]).place)
-
-
-def _one_way(run: Run, names: list[str]) -> None:
-    source, target = run.one(names[0]).place, run.one(names[1]).place
-    run.cluster.network.cut(source, target, both=False)
-
-
-def _flap(run: Run, words: list[str]) -> None:
-    """A link that comes and goes, several times a second."""
-    one, other = run.one(words[0]).place, run.one(words[1]).place
-    cluster, ends = run.cluster, run.cluster.clock.now + float(words[2])
-
-    def flip(down: bool) -> None:
-        if not cluster.faulty:
-            return
-        down = down and cluster.clock.now < ends
-        for pair in ((one, other), (other, one)):
-            if down:
-                cluster.network._cut.add(pair)
-            else:
-                cluster.network._cut.discard(pair)
-        if cluster.clock.now < ends:
-            wait = run.rng.uniform(0.02, 0.4)
-            cluster.clock.at(cluster.clock.now + wait, lambda: flip(not down))
-
-    flip(True)
-
-
-def _heal(run: Run, words: list[str]) -> None:
-    run.cluster.network.heal()
-
-
-def _crash(run: Run, names: list[str]) -> None:
-    run.one(names[0]).crash()
-
-
-def _restart(run: Run, names: list[str]) -> None:
-    if names[0] == "all":
-        for server in run.cluster.servers:
-            server.start()
-    else:
-        run.one(names[0]).start()
-
-
-def _power_cut(run: Run, words: list[str]) -> None:
-    for server in run.cluster.servers:
-        server.crash()
-
-
-def _pause(run: Run, words: list[str]) -> None:
-    machine = run.one(words[0]).machine
-    machine.pause()
-    clock = run.cluster.clock
-    clock.at(clock.now + float(words[1]), machine.resume)
-
-
-def _slow(run: Run, words: list[str]) -> None:
-    """A busy machine: it stands still for moments."""
-    machine = run.one(words[0]).machine
-    cluster, ends = run.cluster, run.cluster.clock.now + float(words[1])
-
-    def stall() -> None:
-        if cluster.faulty and cluster.clock.now < ends:
-            machine.pause()
-            wait = run.rng.uniform(0.01, 0.3)
-            cluster.clock.at(cluster.clock.now + wait, go_on)
-
-    def go_on() -> None:
-        machine.resume()
-        cluster.clock.at(cluster.clock.now + run.rng.uniform(0.01, 0.2), stall)
-
-    stall()
-
-
-def _disk_fails(run: Run, names: list[str]) -> None:
-    """Every write fails from now on: the server stops, until it is restarted."""
-    server = run.one(names[0])
-    server.disk.failing = server.machine.up
-
-
-def _disk_full(run: Run, words: list[str]) -> None:
-    """No snapshot can be stored for a while."""
-    disk = run.one(words[0]).disk
-    disk.full = True
-    clock = run.cluster.clock
-    clock.at(clock.now + float(words[1]), lambda: setattr(disk, "full", False))
-
-
-def _wipe(run: Run, names: list[str]) -> None:
-    server = run.one(names[0])
-    server.wipe(run.cluster.new_id())
-    server.start()
-
-
-def _on_leader(run: Run, act: Callable[[SimServer], None]) -> None:
-    leader = run.cluster.leader()
-    if leader is None:
-        return
-
-    def safely() -> None:
-        try:
-            act(leader)
-        except ConsulError:
-            pass
-
-    leader.machine.run(safely)
-
-
-def _remove(run: Run, names: list[str]) -> None:
-    server_id = run.one(names[0]).id
-
-    def act(leader: SimServer) -> None:
-        assert leader.driver is not None
-        remove_server(leader.driver, server_id).add_done_callback(_taken)
-
-    _on_leader(run, act)
-
-
-def _demote(run: Run, names: list[str]) -> None:
-    server_id = run.one(names[0]).id
-
-    def act(leader: SimServer) -> None:
-        assert leader.driver is not None
-        demote(leader.driver, server_id).add_done_callback(_taken)
-
-    _on_leader(run, act)
-
-
-def _taken(done: object) -> None:
-    done.cancelled() or done.exception()  # type: ignore[attr-defined]
-
-
-def _transfer(run: Run, names: list[str]) -> None:
-    target = run.one(names[0]).id if names else ""
-
-    def act(leader: SimServer) -> None:
-        assert leader.driver is not None
-        leader.driver.transfer_leadership(target)
-
-    _on_leader(run, act)
-
-
-def _snapshot(run: Run, names: list[str]) -> None:
-    server = run.one(names[0])
-
-    def act() -> None:
-        assert server.driver is not None
-        assert server.machine.loop is not None
-        if server.driver.core is not None:
-            server.machine.loop.create_task(server.driver.snapshot())
-
-    server.machine.run(act)
-
-
-ACTIONS: dict[str, Callable[[Run, list[str]], None]] = {
-    "crash": _crash,
-    "cut": _cut,
-    "demote": _demote,
-    "disk-fails": _disk_fails,
-    "disk-full": _disk_full,
-    "flap": _flap,
-    "heal": _heal,
-    "isolate": _isolate,
-    "one-way": _one_way,
-    "partition": _partition,
-    "pause": _pause,
-    "power-cut": _power_cut,
-    "remove": _remove,
-    "restart": _restart,
-    "slow": _slow,
-    "snapshot": _snapshot,
-    "transfer": _transfer,
-    "wipe": _wipe,
 }

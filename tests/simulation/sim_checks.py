@@ -130,6 +130,8 @@ class Checks:
         assert server.driver is not None
         core = server.driver.core
         assert core is not None
+        if self.cluster.restores and index == server.driver.restored_index:
+            return  # A restore is confirmed by the entry that follows it.
         self.committed[index] = term
         self._commit_terms[index] = core.term
         self.newest = max(self.newest, index)

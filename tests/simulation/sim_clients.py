@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 from linearizability import Op
 
-from pyconsul.types.errors import CommandError, ConsulError, NoLeaderError
+from pyconsul.types.errors import (
+    BadRequestError,
+    CommandError,
+    ConsulError,
+    NoLeaderError,
+    PermissionDeniedError,
+)
 from pyconsul.types.messages import (
     KeyRequest,
     KVSRequest,
@@ -43,6 +49,16 @@ REFUSED = "refused"
 """Nothing was done."""
 UNSURE = "unsure"
 """Nobody knows."""
+DENIED = "denied"
+"""The token does not allow it, or does not exist."""
+INVALID = "invalid"
+"""The request was rejected, for example because a server is too old for it."""
+KEY_TTL_S = 1.0
+NARROW_TOKEN = "bbbbbbbb-0000-0000-0000-00000000000a"
+NARROW_ACCESSOR = "bbbbbbbb-0000-0000-0000-00000000000b"
+NARROW_RULES = (
+    'key_prefix "" { policy = "deny" } key_prefix "own/" { policy = "write" }'
+)
 
 Outcome = Reply | str
 Then = Callable[[Outcome], None]
@@ -122,7 +138,9 @@ def _outcome(error: BaseException) -> Outcome:
         return Reply(False)
     if isinstance(error, NoLeaderError):
         return REFUSED
-    return UNSURE
+    if isinstance(error, PermissionDeniedError):
+        return DENIED
+    return INVALID if isinstance(error, BadRequestError) else UNSURE
 
 
 class Client:
@@ -133,6 +151,7 @@ class Client:
         self.name = name
         self.history: list[Op] = []
         self.done = 0
+        self.rejected = 0
         self.stopped = False
         self.idle = True
         self._pause_s = pause_s
@@ -339,7 +358,7 @@ class TtlClient(Client):
     def __init__(self, cluster: SimCluster, name: str, pause_s: float) -> None:
         super().__init__(cluster, name, pause_s)
         self._session = ""
-        self._alive_at = 0.0
+        self._alive_at = self._created_at = 0.0
         self._renewals = 0
 
     def work(self) -> None:
@@ -360,7 +379,7 @@ class TtlClient(Client):
         def then(outcome: Outcome) -> None:
             if isinstance(outcome, Reply) and outcome.value:
                 self._session = outcome.value
-                self._alive_at = called
+                self._alive_at = self._created_at = called
                 self._renewals = 0
             self.next()
 
@@ -377,13 +396,69 @@ class TtlClient(Client):
                 in_time = self.now - self._alive_at < TTL_S * 0.98
                 if outcome.value:
                     self._alive_at = called
-                elif in_time:
+                elif in_time and not self.cluster.restored_since(self._created_at):
                     self.cluster.checks.fail(f"{self._session} ended before its TTL")
                 else:
                     self._session = ""
             self.next()
 
         self.ask("Session.Renew", args, then)
+
+
+class ExpiryClient(Client):
+    """Writes a key with a TTL and reads it until it is gone, which is never early."""
+
+    def __init__(self, cluster: SimCluster, name: str, pause_s: float) -> None:
+        super().__init__(cluster, name, pause_s)
+        self._key = ""
+        self._written_at = 0.0
+
+    def work(self) -> None:
+        if self._key:
+            self.ask("KVS.Get", KeyRequest(key=self._key), self._on_read)
+            return
+        key, self._written_at = f"{self.name}/{next(self._values)}", self.now
+
+        def then(outcome: Outcome) -> None:
+            self.rejected += outcome is INVALID
+            if isinstance(outcome, Reply):
+                self._key = key
+            self.next()
+
+        entry = DirEntry(key=key, ttl=int(KEY_TTL_S * 1e9))
+        self.ask("KVS.Apply", KVSRequest(op="set", dir_ent=entry), then)
+
+    def _on_read(self, outcome: Outcome) -> None:
+        if isinstance(outcome, Reply) and outcome.value is None:
+            cluster, age = self.cluster, self.now - self._written_at
+            is_early = age < KEY_TTL_S * (1 - cluster.options.skew)
+            if is_early and not cluster.restored_since(self._written_at):
+                cluster.checks.fail(f"{self._key} expired after {age:.3f} s")
+            self._key = ""
+            self.done += 1
+        self.next()
+
+
+class NarrowClient(Client):
+    """Writes with a token for one prefix, which works only there and until deleted."""
+
+    def work(self) -> None:
+        key, called = self._rng.choice(("own/key", "other/key")), self.now
+
+        def then(outcome: Outcome) -> None:
+            cluster, deletion = self.cluster, self.cluster.token_deletion
+            is_deleted = called > deletion.end
+            is_deleted &= not cluster.restored_since(deletion.begin)
+            if isinstance(outcome, Reply) and (key != "own/key" or is_deleted):
+                cluster.checks.fail(f"the narrow token wrote {key}")
+            if outcome is DENIED and key == "own/key" and self.now < deletion.begin:
+                cluster.checks.fail("the narrow token was denied its own key")
+            self.rejected += outcome is DENIED and key == "own/key"
+            self.done += outcome is DENIED or isinstance(outcome, Reply)
+            self.next()
+
+        args = KVSRequest(op="set", dir_ent=DirEntry(key=key), token=NARROW_TOKEN)
+        self.ask("KVS.Apply", args, then)
 
 
 def register_node(cluster: SimCluster, then: Then) -> None:

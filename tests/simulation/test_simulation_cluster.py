@@ -13,13 +13,16 @@ from typing import Any
 
 import pytest
 from cluster_sim import Options, SimCluster, SimServer
+from msgspec.structs import replace
 from scenario import EXPECTS, Run, ScenarioError, load, parse
 from sim_checks import Violation
 from sim_clients import NODE, Asking, Outcome
+from sim_disturbances import ACTIONS
 from soak import DATA, FILES, run_cluster, scenario
 
 from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.calls.read_index import ReadIndexBatcher
+from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.endpoints.leader.autopilot import raft_stats
 from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.server import LOCAL, WRITES, Server
@@ -33,7 +36,9 @@ from pyconsul.raft.log import RaftLog
 from pyconsul.raft.messages import AppendRequest, Ready, VoteRequest
 from pyconsul.raft.node import Node
 from pyconsul.raft.replication import Leadership
+from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import KVTable
+from pyconsul.testing import Agent, Cluster
 from pyconsul.types.messages import KVSRequest, RegisterRequest, Reply, SessionRequest
 from pyconsul.types.records import DirEntry, Session
 
@@ -134,7 +139,7 @@ def test_lock_delay_outlives_the_leader(seed: int) -> None:
         assert not acquire(session(0.0)), "the lock-delay has begun"
         leader = cluster.leader()
         assert leader is not None
-        leader.crash()
+        leader.kill()
         while cluster.clock.now - begin < 2.9:
             assert not acquire(session(0.0)), cluster.clock.now - begin
         cluster.run(0.3)
@@ -321,6 +326,29 @@ def two_holders(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     monkeypatch.setattr(KVTable, "lock", lock)
 
 
+def expire_early(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
+    push = KeyExpiry._push
+    monkeypatch.setattr(
+        KeyExpiry, "_push", lambda self, at: push(self, (at[0] - 0.5, *at[1:]))
+    )
+
+
+def ignore_tokens(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
+    serve = SimServer.serve
+
+    def anonymously(self: SimServer, method: str, args: Any) -> Any:
+        is_late = method == "KVS.Apply" and self.cluster.token_deletion.end < math.inf
+        if is_late and args.dir_ent.key == "own/key":
+            args = replace(args, token="")
+        return serve(self, method, args)
+
+    monkeypatch.setattr(SimServer, "serve", anonymously)
+
+
+def restore_nothing(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
+    monkeypatch.setattr(StateStore, "restore", lambda self, chunks: None)
+
+
 def private_state(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     """Applying depends on something that is not in the command."""
     counter = itertools.count()
@@ -412,6 +440,9 @@ BROKEN: list[tuple[Break, str, str, int]] = [
     (confirm_reads_alone, "pause-leader", "not linearizable", 9),
     (lead_before_caught_up, "chaos", "not linearizable", 24),
     (two_holders, "leader-crash", "not linearizable: lock", 0),
+    (expire_early, "clock-steps", "expired after", 0),
+    (ignore_tokens, "deleted-token", "the narrow token wrote own/key", 0),
+    (restore_nothing, "restore", "another state", 0),
     (private_state, "rolling-restart", "another state", 0),
     (read_behind, "chaos", "not linearizable", 0),
     (read_ahead, "pause-leader", "not linearizable", 8),
@@ -448,3 +479,26 @@ def test_cluster_of_unequal_clocks() -> None:
     run = Run(parse("skew", text + "at 4 pause leader 1\nrun 6\nexpect leaders 2"), 3)
     assert isinstance(run.cluster, SimCluster)
     run.run()
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "kill",
+        "start",
+        "restart",
+        "wipe",
+        "pause",
+        "partition",
+        "heal",
+        "power-cut",
+        "transfer-leadership",
+        "step-clock",
+        "save-snapshot",
+        "restore-snapshot",
+        "delete-token",
+    ],
+)
+def test_real_agents_have_the_same_disturbances(name: str) -> None:
+    assert name in ACTIONS
+    assert name.replace("-", "_") in dir(Agent) + dir(Cluster)
