@@ -135,6 +135,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/acl_writes.py
 	FEED_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/net/test_net_subscription_feed.py
 	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
+	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
