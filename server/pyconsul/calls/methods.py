@@ -962,6 +962,12 @@ def rpc_acl(method: str) -> Permission:
     return METHODS[method].permission
 
 
+LEADER_ONLY_READS = method_names(flag=Flag.LEADER) - {
+    # Followers have a copy of these, and operators need them when there is no leader.
+    "Operator.AutopilotGetConfiguration",
+    "Operator.RaftGetConfiguration",
+}
+"""The reads whose result on a follower would be wrong, and not only stale."""
 READ_METHODS = method_names(READ)
 """The names of all read methods.
 
