@@ -48,6 +48,15 @@ class Pipe:
         self.deliver = self.on_end = self.on_writable = None
         self.queue, self.is_ended, self.is_scheduled = deque(), False, False
 
+    def admit(self):
+        self.account.authenticate()
+
+    def charge(self, size):
+        if size:
+            self.account.hold(self, size, is_unfinished=False)
+        else:
+            self.account.release(self)
+
     def send_framed(self, data):
         if not self.is_ended:
             self.queue.append(data)

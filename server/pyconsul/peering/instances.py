@@ -15,6 +15,7 @@ from pyconsul.lib import protobuf
 from pyconsul.lib.protobuf import DecodeError
 from pyconsul.lib.protobuf_structs import decode_untrusted, encode_struct
 from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.peering.sizes import check_total, instance_bytes, node_bytes
 from pyconsul.types.peering.records import PeerMeta, RemoteLocality
 from pyconsul.types.records import (
     CheckServiceNode,
@@ -206,6 +207,7 @@ def decode_service(
     if not _is_service_name(name):
         raise ValueError("the service name is invalid")
     instances: dict[tuple[str, str], CheckServiceNode] = {}
+    size = 0  # One message can decode to several times the limit.
     for field, value in protobuf.each_field(body):
         if field == 1:
             if not isinstance(value, bytes):
@@ -217,7 +219,9 @@ def decode_service(
             key = message.node.name.lower(), message.service.id.lower()
             if key in instances:
                 raise ValueError(f"the instance {key[1]!r} is listed twice")
-            instances[key] = _imported(message, peer)
+            new = instances[key] = _imported(message, peer)
+            size += instance_bytes(new.service) + node_bytes(new.node)
+            check_total(size)
         yield
     return [*instances.values()]
 

@@ -98,6 +98,7 @@ class _Stream:
     __slots__ = (
         "expected_bytes",
         "has_headers",
+        "is_held",
         "is_receiving",
         "is_sending",
         "queue",
@@ -110,6 +111,7 @@ class _Stream:
     def __init__(self, window: int, has_headers: bool, is_receiving: bool) -> None:
         self.window = window
         self.has_headers = has_headers
+        self.is_held = False  # Whether the peer gets no window updates.
         self.is_receiving = is_receiving
         self.is_sending = True  # False once the caller has sent its last part.
         self.expected_bytes = -1  # The rest of Content-Length, if there is one.
@@ -143,6 +145,8 @@ class Connection:
     """The protocol state of one HTTP/2 connection, on the client or the server side.
 
     A new instance already has its connection preface queued for ``data_to_send``.
+    If a server sets ``held_bytes``, a client can send only that much of each request
+    until ``open_window`` is called.
     """
 
     def __init__(
@@ -152,6 +156,7 @@ class Connection:
         is_client: bool,
         max_streams: int = STREAMS_MAX,
         max_header_bytes: int = hpack.HEADER_BYTES_MAX,
+        held_bytes: int = 0,
     ) -> None:
         self.is_established = False
         """Whether the peer's first SETTINGS frame has arrived."""
@@ -172,6 +177,7 @@ class Connection:
         """
         self._handler = handler
         self._is_client = is_client
+        self._held_bytes = held_bytes
         self._max_streams = max_streams
         self._max_header_bytes = max_header_bytes
         self._streams: dict[int, _Stream] = {}
@@ -294,6 +300,14 @@ class Connection:
         if self._discard(stream_id):
             self._write_reset(stream_id, code)
 
+    def open_window(self, stream_id: int) -> None:
+        """Let the client send more than ``held_bytes`` of a request."""
+        stream = self._streams.get(stream_id)
+        if stream is not None and stream.is_held and stream.is_receiving:
+            size = WINDOW_BYTES - self._held_bytes + stream.unacknowledged
+            stream.is_held, stream.unacknowledged = False, 0
+            self._write_window_update(stream_id, size)
+
     def ping(self) -> None:
         """Send a PING frame, to which a live peer responds."""
         self._output.append(frame(frames.PING, 0, 0, bytes(8)))
@@ -383,7 +397,7 @@ class Connection:
 
     def _send_settings(self) -> None:
         settings = {
-            frames.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+            frames.INITIAL_WINDOW_SIZE: self._held_bytes or WINDOW_BYTES,
             frames.MAX_HEADER_LIST_SIZE: min(self._max_header_bytes, MAX_31_BITS),
         }
         if self._is_client:
@@ -551,6 +565,7 @@ class Connection:
             self._fail_stream(stream_id, ErrorCode.PROTOCOL_ERROR)
             return
         stream = _Stream(self._initial_window, True, not is_last)
+        stream.is_held = self._held_bytes > 0
         length = headers.get(b"content-length")
         if length is not None:
             if not length.isdigit() or len(length) > 18 or (is_last and int(length)):
@@ -584,7 +599,7 @@ class Connection:
         stream.unacknowledged += size
         if is_last:
             self._end_receiving(stream_id, stream)
-        elif stream.unacknowledged >= WINDOW_BYTES // 2:
+        elif stream.unacknowledged >= WINDOW_BYTES // 2 and not stream.is_held:
             self._write_window_update(stream_id, stream.unacknowledged)
             stream.unacknowledged = 0
         self._handler.on_data(stream_id, payload, is_last)

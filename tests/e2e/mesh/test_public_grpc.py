@@ -212,7 +212,7 @@ def test_an_invalid_request_is_rejected(server, method, message, text):
 
 
 def test_running_calls_count_in_the_input_budget(server, monkeypatch):
-    monkeypatch.setattr(public_calls, "_CALL_BYTES", INPUT_BYTES_MAX * 2 // 3)
+    monkeypatch.setattr(public_calls, "TASKS_BYTES", INPUT_BYTES_MAX * 2 // 3)
     with closing(Client(f"127.0.0.1:{server.port}")) as client:
         for _ in range(2):  # A call that has ended counts no longer.
             assert client.call(api.FEATURES, token=ROOT)[0] == "OK"

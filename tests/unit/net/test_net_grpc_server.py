@@ -23,6 +23,9 @@ class Greeter:
     def __init__(self, call):
         call.send(b"hello")
 
+    def identify(self, start):
+        pass
+
     def receive(self, message):
         pass
 

@@ -182,14 +182,15 @@ def test_grpc_reads_no_message_before_the_token_is_checked(is_valid):
         for _ in range(10):
             await asyncio.sleep(0)
         assert transport.pause_reading.called
-        assert not handler.receive.called
+        assert not handler.identify.called
         if is_valid:
             verdict.set_result(True)
         else:
             verdict.set_exception(StatusError(Status.UNAUTHENTICATED, "unknown"))
         for _ in range(10):
             await asyncio.sleep(0)
-        assert handler.receive.call_args_list == [mock.call(b"whole")] * is_valid
+        assert not handler.receive.called
+        assert handler.identify.call_args_list == [mock.call(b"whole")] * is_valid
         assert connection.account.is_authenticated == is_valid
         assert (connection.account.size > 9000) == is_valid
         connection.connection_lost(None)

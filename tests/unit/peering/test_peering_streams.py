@@ -3,8 +3,10 @@
 import asyncio
 import base64
 import dataclasses
+import gc
 import json
 import time
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -14,14 +16,14 @@ from peering_world import Network, Site, connect, peered, until
 
 from pyconsul.agent.metrics.peering_gauges import report_peerings
 from pyconsul.agent.metrics.registry import Metrics
-from pyconsul.endpoints.peering import importer
 from pyconsul.endpoints.peering.exports import local_trust_bundle
+from pyconsul.endpoints.peering.import_budget import ImportBudget
 from pyconsul.endpoints.peering.peer import stream_secrets
 from pyconsul.endpoints.peering.stream import Stream
 from pyconsul.lib.grpc import Status, framed
 from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.lib.timeslice import run_to_end
-from pyconsul.peering import core
+from pyconsul.peering import core, sizes
 from pyconsul.peering.instances import decode_service, encode_instance
 from pyconsul.peering.messages import STREAM_PATH, Open, ResourceType, StreamError
 from pyconsul.peering.tokens import decode_token
@@ -44,9 +46,9 @@ CAPTURED = Path(__file__).parents[2] / "data" / "consul-1.20" / "peering-stream.
 SERVICE = ResourceType.SERVICE
 
 
-def instance(name="web", node="n1", peer_meta=None, **fields):
+def instance(name="web", node="n1", peer_meta=None, status="passing", **fields):
     service = NodeService(**{"id": name, "service": name} | fields)
-    checks = [HealthCheck(status="passing")]
+    checks = [HealthCheck(status=status)]
     record = CheckServiceNode(node=Node(node=node), service=service, checks=checks)
     return encode_instance(record, peer_meta)
 
@@ -144,16 +146,73 @@ def test_a_bad_message_is_skipped(case):
     run(main)
 
 
-def test_the_imports_of_a_peer_are_limited_in_bytes(monkeypatch):
+def counted(site):
+    budget = ImportBudget(Scope("west"))
+    run_to_end(budget.load(site.state.catalog(Scope("west"))))
+    return budget.size
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+def test_the_imports_of_a_peer_are_limited_in_bytes(monkeypatch, has_election):
     async def main():
         east, west, network = await peered()
         stream = await take_over(west, network)
+        tags = [f"tag-{number}" for number in range(100)]
+        a, b, c = ((SERVICE, name, instance(name, tags=tags)) for name in "abc")
+        await send(stream, a, b)
         monkeypatch.setattr(Limit, "known", {})
-        monkeypatch.setattr(importer, "IMPORT_BYTES_MAX", Limit(512, "test"))
-        await send(stream, *((SERVICE, name, instance(name)) for name in "abc"))
-        assert {row[0] for row in east.instances("west")} == {"a", "b"}
-        await send(stream, (SERVICE, "a", b""), (SERVICE, "c", instance("c")))
+        monkeypatch.setattr(sizes, "IMPORT_BYTES_MAX", Limit(counted(east), "test"))
+        if has_election:
+            east.log.lead(False)
+            await asyncio.sleep(1)
+            east.log.lead(True)
+            await asyncio.sleep(1)
+            stream = await take_over(west, network)
+        await send(
+            stream, c, (SERVICE, "a", instance("a", tags=tags, status="critical"))
+        )
+        statuses = {row[0]: row[-1] for row in east.instances("west")}
+        assert statuses == {"a": "critical", "b": "passing"}
+        await send(stream, (SERVICE, "a", b""), c)
         assert {row[0] for row in east.instances("west")} == {"b", "c"}
+
+    run(main)
+
+
+WORDS = [f"w{number}" for number in range(20)]
+SHAPES = {
+    "small": {},
+    "short tags": {"tags": WORDS},
+    "wide tags": {"tags": ["x" * 2000 + "\N{GRINNING FACE}"]},
+    "metadata": {"meta": dict.fromkeys(WORDS, "on")},
+    "addresses": {
+        "tagged_addresses": dict.fromkeys(WORDS, ServiceAddress(address="ab"))
+    },
+}
+
+
+@pytest.mark.parametrize("is_spread", [False, True])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_imports_are_charged_at_least_the_memory_that_they_use(shape, is_spread):
+    async def main():
+        east, west, network = await peered()
+        stream = await take_over(west, network)
+        await send(stream, (SERVICE, "first", instance("first", **SHAPES[shape])))
+        names = [f"s{number}" for number in range(100)]
+        if is_spread:
+            sent = [(SERVICE, n, instance(n, n, **SHAPES[shape])) for n in names]
+        else:
+            body = b"".join(instance(id=name, **SHAPES[shape]) for name in names)
+            sent = [(SERVICE, "web", body)]
+        tracemalloc.start()
+        try:
+            await send(stream, *sent)
+            gc.collect()
+            used = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert len(east.instances("west")) == 101
+        assert used < counted(east) < 3 * used
 
     run(main)
 

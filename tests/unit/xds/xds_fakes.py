@@ -223,6 +223,7 @@ class Envoy(LightEnvoy):
         if self.stream is not None:
             self.stream.close()
         self.stream, self.outcome = Stream(agent.proxies, self), None
+        self._held = []
         version = {"version": {"major_number": 1, "minor_number": 40}}
         for kind in TYPES:
             names = sorted(self._subscribed.get(kind, ()))
@@ -253,7 +254,28 @@ class Envoy(LightEnvoy):
     def _ask(self, kind, **fields):
         request = discovery.DeltaDiscoveryRequest(type_url=TYPES[kind], **fields)
         loop = asyncio.get_running_loop()
-        loop.call_soon(self.stream.receive, request.SerializeToString())
+        loop.call_soon(self._deliver, self.stream, request.SerializeToString())
+
+    def _deliver(self, stream, message):
+        if stream is not self.stream:
+            return
+        if self._held is None:
+            stream.receive(message)
+            return
+        if not self._held:
+            stream.identify(message)
+        self._held.append(message)
+
+    def admit(self):
+        held, self._held = self._held, None
+        for message in held:
+            self.stream.receive(message)
+
+    def exempt(self):
+        pass
+
+    def charge(self, size):
+        self.charged = size
 
     def get(self, kind, name):
         return plain(self.resources[kind][name])

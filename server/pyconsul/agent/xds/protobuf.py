@@ -10,6 +10,7 @@ import re
 import warnings
 from typing import Any, NamedTuple
 
+from pyconsul.lib import protobuf
 from pyconsul.lib.private_keys import hide_private_keys
 from pyconsul.mesh.envoy.delta import Request, Response
 from pyconsul.mesh.envoy.inputs import Plain
@@ -47,6 +48,9 @@ with warnings.catch_warnings():  # the generated code is older than the library
     for _message in _MESSAGES:  # Any fields are resolved by type name
         importlib.import_module(f"envoy.{_message}_pb2")
 
+_NODE_TAG = b"\x0a"
+_NAME_LENGTH_MAX = 4096
+
 
 class Node(NamedTuple):
     """The proxy ID and version of a connected Envoy."""
@@ -68,17 +72,37 @@ class Received(NamedTuple):
     """A decoded delta discovery request from Envoy."""
 
     request: Request
-    node: Node | None
     refusal: str
     """Envoy's reason for rejecting the previous response, or ``""``."""
 
 
-def read(data: bytes) -> Received:
-    """Decode a ``DeltaDiscoveryRequest``; raises ``ValueError``."""
+def _decode(data: bytes) -> Any:
     try:
-        message = _messages.DeltaDiscoveryRequest.FromString(data)
+        return _messages.DeltaDiscoveryRequest.FromString(data)
     except Exception as error:  # protobuf's exceptions have no common base class
         raise ValueError(f"invalid DeltaDiscoveryRequest: {error}") from None
+
+
+def read_node(start: bytes) -> Node | None:
+    """Decode the node at the start of a first request; raises ``ValueError``."""
+    if start.startswith(_NODE_TAG):  # Encoders write the fields in order.
+        start = protobuf.message(*next(protobuf.each_field(start)))
+    message = _decode(start)
+    if not message.HasField("node"):
+        return None
+    build = message.node.user_agent_build_version.version
+    version = (build.major_number, build.minor_number, build.patch)
+    field = message.node.metadata.fields.get("node_name")
+    node = Node(message.node.id, version, field.string_value if field else "")
+    if max(len(node.id), len(node.name)) > _NAME_LENGTH_MAX:
+        text = f"node.id and node_name can have at most {_NAME_LENGTH_MAX} characters"
+        raise ValueError(text)
+    return node
+
+
+def read(data: bytes) -> Received:
+    """Decode a ``DeltaDiscoveryRequest``; raises ``ValueError``."""
+    message = _decode(data)
     request = Request(
         message.type_url,
         tuple(message.resource_names_subscribe),
@@ -87,13 +111,7 @@ def read(data: bytes) -> Received:
         message.response_nonce,
         message.HasField("error_detail"),
     )
-    node = None
-    if message.HasField("node"):
-        build = message.node.user_agent_build_version.version
-        version = (build.major_number, build.minor_number, build.patch)
-        name = message.node.metadata.fields.get("node_name")
-        node = Node(message.node.id, version, name.string_value if name else "")
-    return Received(request, node, _reason(message.error_detail.message))
+    return Received(request, _reason(message.error_detail.message))
 
 
 def _reason(refusal: str) -> str:

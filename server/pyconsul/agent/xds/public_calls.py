@@ -19,12 +19,15 @@ from pyconsul.agent.dataplane.backend import Backend
 from pyconsul.agent.dataplane.methods import METHODS, PREFIX, Context, Method
 from pyconsul.lib.grpc import Status
 from pyconsul.lib.protobuf_structs import decode_untrusted
-from pyconsul.net.rpc.streaming.grpc_server import Call, StatusError, StreamingMethod
+from pyconsul.net.rpc.streaming.grpc_server import (
+    TASKS_BYTES,
+    Call,
+    StatusError,
+    StreamingMethod,
+)
 
 _log = logging.getLogger("agent.grpc")
 _FIELDS_MAX = 1024
-_CALL_BYTES = 16 << 10
-"""The estimated memory of a running call's tasks and subscriptions."""
 
 
 def public_methods(
@@ -38,7 +41,7 @@ def public_methods(
 
 
 class _RunningCall:
-    """A call whose handler runs in another thread. It counts in the input budget."""
+    """A call whose handler runs in another thread."""
 
     def __init__(
         self,
@@ -60,13 +63,10 @@ class _RunningCall:
             serving = serve_audited(log, call.metadata, peer, method, context, request)
         self._result = asyncio.run_coroutine_threadsafe(serving, agent_loop)
         self._result.add_done_callback(partial(self._soon, self._end))
-        # A refusal closes the handlers, so this one must be registered first.
-        call.handler = self
-        call.account.hold(self, _CALL_BYTES, is_unfinished=False)
+        call.charge(TASKS_BYTES)
 
     def close(self) -> None:
         self._is_closed = True
-        self._call.account.release(self)
         with contextlib.suppress(RuntimeError):  # The agent's loop is closed.
             self._result.cancel()
 

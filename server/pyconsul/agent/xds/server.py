@@ -26,6 +26,7 @@ from pyconsul.lib.extras import install_advice
 from pyconsul.lib.input_accounts import input_budget
 from pyconsul.lib.tasks import Tasks
 from pyconsul.mesh.envoy.inputs import InputKey, Settings
+from pyconsul.net.rpc.streaming.grpc_listener import GrpcListener
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
 
@@ -72,14 +73,10 @@ def xds_info(config: AgentConfig) -> dict[str, Any]:
     }
 
 
-_Listening = tuple[socket.socket, TlsMode | None]
-"""A listening socket and its TLS mode, which is ``None`` for plaintext."""
-
-
 class XdsServer:
     """The gRPC server that delivers configuration to Envoy proxies.
 
-    On a server, ``peers`` accepts the connections of the TLS port, and passes on those
+    On a server, ``peers`` gets the connections of the TLS port, and passes on those
     that are not from cluster peers. ``make_backend`` creates what a server needs for
     agentless clients.
     """
@@ -99,7 +96,7 @@ class XdsServer:
         self._agent = agent
         self._caller = caller
         self._tls = tls
-        self._waiting: list[_Listening] = []
+        self._listener = GrpcListener()
         self._sources: DataSources | None = None
         self._thread: _Thread | None = None
 
@@ -155,24 +152,18 @@ class XdsServer:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         sock = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         sock.setblocking(False)
-        if peers is not None and tls_mode is not None:
-            peers.listen(sock, partial(self._adopt, tls_mode))
-            return
-        self._waiting.append((sock, tls_mode))
-        asyncio.get_running_loop().add_reader(sock, self._begin)
+        serve = partial(self._adopt, tls_mode)
+        if peers is not None:
+            serve = partial(peers.accept, serve, self._listener.release)
+        self._listener.listen(sock, serve)
 
-    def _adopt(self, tls_mode: TlsMode, sock: socket.socket) -> None:
+    def _adopt(self, tls_mode: TlsMode | None, sock: socket.socket) -> None:
         """Serve a connection that was accepted on the agent's event loop."""
         (self._thread or self._begin()).adopt(sock, tls_mode)
 
     def _begin(self) -> _Thread:
-        """Start the thread that serves xDS, and give it the listening sockets.
-
-        This is called when the first client connects.
-        """
+        """Start the thread that serves xDS, when the first client connects."""
         loop = asyncio.get_running_loop()
-        for sock, _ in self._waiting:
-            loop.remove_reader(sock)
         config = self._config
         settings = Settings(
             datacenter=config.datacenter,
@@ -194,24 +185,20 @@ class XdsServer:
                 loop.call_soon_threadsafe(sources.use, added, dropped)
 
         thread = self._thread = _Thread(
-            type(loop)(), self._waiting, self._agent, backend
+            type(loop)(), self._listener, self._agent, backend
         )
         server_node = config.node_name if backend else ""
         thread.start(
             partial(_make_proxies, sources, settings, use, server_node),
             config.performance.enable_xds_load_balancing,
         )
-        self._waiting = []
         return thread
 
     async def stop(self) -> None:
         """Close all connections and stop the xDS thread."""
+        await self._listener.stop()
         if self._peers is not None:
             await self._peers.stop()
-        loop = asyncio.get_running_loop()
-        for sock, _ in self._waiting:
-            loop.remove_reader(sock)
-            sock.close()
         if self._thread is not None:
             await asyncio.to_thread(self._thread.stop)
         if self._sources is not None:
@@ -235,7 +222,7 @@ class _Thread:
     def __init__(
         self,
         loop: AbstractEventLoop,
-        listening: list[_Listening],
+        listener: GrpcListener,
         agent: ProxyAgent,
         backend: Backend | None,
     ) -> None:
@@ -244,14 +231,14 @@ class _Thread:
         self._agent_loop = asyncio.get_running_loop()
         self._budget = input_budget(self._agent_loop)
         self._loop = loop
-        self._listening = listening
+        self._listener = listener
         self._end = asyncio.Event()
         self._tasks = Tasks()
         self._proxies: Proxies | None = None
         self._thread: threading.Thread | None = None
-        self._adopted: asyncio.Queue[tuple[socket.socket, TlsMode]] = asyncio.Queue()
+        self._adopted = asyncio.Queue[tuple[socket.socket, TlsMode | None]]()
 
-    def adopt(self, sock: socket.socket, tls_mode: TlsMode) -> None:
+    def adopt(self, sock: socket.socket, tls_mode: TlsMode | None) -> None:
         try:
             self._loop.call_soon_threadsafe(self._adopted.put_nowait, (sock, tls_mode))
         except RuntimeError:  # The thread has stopped.
@@ -329,11 +316,12 @@ class _Thread:
             check = check_token if call.path == _PATH else is_valid_token
             return self._on_agent_loop(check(self._agent.get_authorizer, call.token))
 
-        def connection() -> asyncio.Protocol:
+        def connection(sock: socket.socket) -> asyncio.Protocol:
             made = GrpcConnection(
                 streaming_methods=public,
                 bidi_methods=handlers,
                 idle_s=IDLE_S,
+                on_admit=partial(self._listener.release, sock),
                 authenticate=authenticate,
                 budget=self._budget,
                 on_close=lambda: connections.discard(made),
@@ -341,32 +329,24 @@ class _Thread:
             connections.add(made)
             return made
 
-        def detect_tls(tls_mode: TlsMode) -> asyncio.Protocol:
-            return TlsDetector(tls_mode, connection)
-
-        loop = asyncio.get_running_loop()
-        servers = [
-            await loop.create_server(
-                partial(detect_tls, tls_mode) if tls_mode else connection,
-                sock=sock,
-                backlog=_BACKLOG,
-            )
-            for sock, tls_mode in self._listening
-        ]
+        async def connect(sock: socket.socket, tls_mode: TlsMode | None) -> None:
+            make = partial(connection, sock)
+            try:
+                await self._loop.connect_accepted_socket(
+                    partial(TlsDetector, tls_mode, make) if tls_mode else make, sock
+                )
+            except OSError:
+                sock.close()
 
         async def serve_adopted() -> None:
             while True:
-                sock, tls_mode = await self._adopted.get()
-                with contextlib.suppress(OSError):
-                    await loop.connect_accepted_socket(
-                        partial(detect_tls, tls_mode), sock
-                    )
+                self._tasks.start(connect(*await self._adopted.get()))
 
         self._tasks.start(serve_adopted())
         await self._end.wait()
         await self._tasks.stop()
-        for server in servers:
-            server.close()
+        while not self._adopted.empty():
+            self._adopted.get_nowait()[0].close()
         await asyncio.sleep(0)  # Connections that were just accepted get a transport.
         for remaining in list(connections):
             remaining.abort()

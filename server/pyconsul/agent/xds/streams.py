@@ -27,7 +27,7 @@ from pyconsul_support.limits import Limit
 
 _log = logging.getLogger("agent.envoy")
 STREAMS_MAX = Limit(10_000, "envoy_streams")
-"""Concurrent Envoy xDS streams on an agent. Additional Envoys must retry."""
+"""Authorized Envoy xDS streams on an agent; additional Envoys must retry."""
 IDLE_MAX = Limit(1000, "envoy_idle_proxies")
 """Proxies whose configuration an agent keeps for five minutes after their Envoy has
 disconnected; the configuration of additional proxies is dropped immediately.
@@ -102,7 +102,7 @@ class Proxies:
         self._idle: dict[_ProxyState, asyncio.TimerHandle] = {}
         """The expiry timers of configurations that no authorized stream uses."""
         self._working = False
-        self.streams = 0
+        self.admitted: set[Stream] = set()
         self.stream_ids = itertools.count()
 
     def changed(self, keys: Iterable[InputKey]) -> None:
@@ -135,6 +135,7 @@ class Proxies:
 
     def drop(self, stream: Stream, key: InputKey) -> None:
         """Unsubscribe a stream from a proxy's configuration."""
+        self.admitted.discard(stream)
         self.movable.pop(stream, None)
         proxy = self._states[key]
         proxy.streams.discard(stream)
@@ -212,7 +213,7 @@ class Proxies:
             verdict = self._known.get(key)
             if verdict is not None and verdict[0] != ALLOWED:
                 stream.deny(verdict[0])
-            elif verdict is not None:
+            elif verdict is not None and stream.admit():
                 allowed.append(stream)
         return allowed
 
@@ -234,6 +235,8 @@ class Proxies:
                         problem,
                     )
         for stream in streams:
+            if stream not in self.admitted:  # Another stream's charge has closed it.
+                continue
             if state.key.what == _AGENTLESS:
                 self.movable[stream] = None
             stream.send_updates(now)
@@ -276,14 +279,12 @@ class Stream:
         self._backoff = Backoff(_RETRY_S, _RETRY_MAX_S)
         self._retry_timer: asyncio.TimerHandle | None = None
         self._logged: set[int] = set()
-        proxies.streams += 1
 
     def receive(self, message: bytes) -> None:
         """Handle an encoded discovery request from Envoy."""
-        if self._is_over:
+        if self._is_over or (key := self._key) is None:
             return
         received = protobuf.read(message)
-        key = self._key or self._begin(received.node)
         if received.refusal and hash(received.refusal) not in self._logged:
             if len(self._logged) >= _LOGGED_MAX:
                 self._logged.clear()
@@ -306,10 +307,9 @@ class Stream:
         self._retry_timer = None
         self._send(self._delta.retry())
 
-    def _begin(self, node: protobuf.Node | None) -> InputKey:
-        if STREAMS_MAX.is_below(self._proxies.streams):
-            text = f"this agent has reached its limit of {STREAMS_MAX:d} Envoys"
-            raise StatusError(Status.RESOURCE_EXHAUSTED, text)
+    def identify(self, start: bytes) -> None:
+        """Wait for the registration of the proxy that the first request names."""
+        node = protobuf.read_node(start)
         if node is None:
             text = "the first request names no node"
             raise StatusError(Status.INVALID_ARGUMENT, text)
@@ -319,7 +319,20 @@ class Stream:
             raise StatusError(Status.INVALID_ARGUMENT, text)
         self._key = self._proxies.key_of(node, self._token)
         self._proxies.add(self, self._key)
-        return self._key
+
+    def admit(self) -> bool:
+        """Give an authorized stream a slot, and return whether it is still open."""
+        admitted = self._proxies.admitted
+        if self._is_over or self in admitted:
+            return not self._is_over
+        if STREAMS_MAX.is_full(len(admitted)):
+            text = f"this agent has reached its limit of {STREAMS_MAX:d} Envoys"
+            self._call.end(Status.RESOURCE_EXHAUSTED, text)
+            return False
+        admitted.add(self)
+        self._call.exempt()
+        self._call.admit()
+        return self in admitted
 
     def permission_key(self, proxy: Proxy) -> InputKey:
         """Return the key that identifies this stream's ACL check for a proxy.
@@ -353,10 +366,10 @@ class Stream:
         self._is_over = True
         if self._retry_timer is not None:
             self._retry_timer.cancel()
-        self._proxies.streams -= 1
         if self._key is not None:
             self._proxies.drop(self, self._key)
 
     def _send(self, responses: Iterable[Response]) -> None:
         for response in responses:
             self._call.send(protobuf.response(response))
+        self._call.charge(self._delta.foreign_bytes)

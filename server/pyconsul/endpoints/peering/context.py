@@ -6,16 +6,18 @@ from collections.abc import Callable
 from typing import Protocol
 
 from pyconsul.lib.grpc import Status
-from pyconsul.lib.input_budget import Account
 from pyconsul.types.peering.records import Peering
 
 
 class Link(Protocol):
     """One side of a gRPC call between two clusters."""
 
-    @property
-    def account(self) -> Account:
-        """The connection's account in the input budget."""
+    def admit(self) -> None:
+        """Record that the peer is authenticated, and accept more of its input."""
+        ...
+
+    def charge(self, size: int) -> None:
+        """Set the memory that the stream's input uses in the input budget."""
         ...
 
     def send_framed(self, data: bytes) -> None:

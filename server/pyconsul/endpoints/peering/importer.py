@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.peering.exports import local_trust_domain
+from pyconsul.endpoints.peering.import_budget import ImportBudget
 from pyconsul.endpoints.peering.status import PeerStatus
 from pyconsul.lib.protobuf_structs import decode_untrusted
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
@@ -20,22 +21,14 @@ from pyconsul.peering.messages import ResourceType, Strings
 from pyconsul.state import commands
 from pyconsul.state.tables.catalog import Catalog, metadata_problem
 from pyconsul.state.tables.peerings import PEERINGS, TRUST_BUNDLES, encode_command
-from pyconsul.types.catalog_keys import NodeKey, Scope, ServiceKey
+from pyconsul.types.catalog_keys import NodeKey, Scope
 from pyconsul.types.errors import CommandError, ConsulError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.peering.commands import PeeringWrite, TrustBundleWrite
 from pyconsul.types.peering.records import Peering, TrustBundle
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
-from pyconsul_support.limits import Limit
 
-IMPORT_BYTES_MAX = Limit(64 << 20, "peering_import_bytes")
-"""Encoded size of the services that are imported from one cluster peer, with at least
-256 bytes for each instance; updates that would exceed it are rejected.
-
-The messages that wait to be applied have the same limit, at which the stream is closed.
-"""
-_INSTANCE_BYTES_MIN = 256
 _QUEUED_BYTES_MIN = 512
 _BATCH_BYTES = 64 << 10
 _COMMANDS_IN_FLIGHT = 64
@@ -70,11 +63,8 @@ class Importer:
         self._scope = Scope(status.name)
         self._queue: dict[tuple[ResourceType, str], _Queued] = {}
         self._wake = asyncio.Event()
-        self._sizes: dict[ServiceKey, int] = {
-            key: len(group.members) * _INSTANCE_BYTES_MIN
-            for key, group in self._catalog.groups.items()
-        }
-        self._total_size = sum(self._sizes.values())
+        self._budget: ImportBudget | None = None
+        """``None`` if it must be counted again from the state store."""
         self.queued_bytes = 0
 
     @property
@@ -174,7 +164,13 @@ class Importer:
     async def _apply_services(self, resources: list[Resource]) -> dict[str, str]:
         """Apply services and return the problem of each rejected one, by ID."""
         problems: dict[str, str] = {}
-        services = await await_sliced(self._decode(resources, problems))
+        # Until the batch is applied, the budget differs from the state store.
+        budget, self._budget = self._budget, None
+        if budget is None:
+            budget = ImportBudget(self._scope)
+            await await_sliced(budget.load(self._catalog))
+        services = await await_sliced(self._decode(resources, budget, problems))
+        rejected = len(problems)
         has_proxies = any(new[0].service.kind for new in services.values() if new)
         # Only Consul's rules give virtual IPs to the services of peers.
         allocator = self._server.virtual_ips
@@ -185,14 +181,21 @@ class Importer:
         await self._commit(self._registrations(services), problems)
         nodes: set[NodeKey] = set()
         await self._commit(self._removals(services, nodes), problems)
-        await self._commit(self._empty_nodes(nodes), problems)
+        await self._commit(self._empty_nodes(nodes, budget), problems)
+        if len(problems) == rejected:
+            self._budget = budget
         return problems
 
     async def retain(self, names: Sequence[str]) -> None:
         """Remove all imported services except those with these names."""
         unlisted = await await_sliced(self._unlisted(names))
+        budget, self._budget = self._budget, None
+        if budget is not None:
+            for name in unlisted:
+                budget.release_service(self._scope.service_key(name))
         await self._commit(self._removals(unlisted, set()), {})
-        await self._commit(self._empty_nodes([*self._catalog.nodes]), {})
+        await self._commit(self._empty_nodes([*self._catalog.nodes], budget), {})
+        self._budget = budget
         self._status.imported = [*names]
 
     def _unlisted(
@@ -204,12 +207,10 @@ class Importer:
             unlisted.pop(self._scope.service_key(name), None)
             unlisted.pop(self._scope.service_key(name + SIDECAR_SUFFIX), None)
             yield
-        for key in unlisted:
-            self._total_size -= self._sizes.pop(key, 0)
         return {name: [] for name in unlisted.values()}
 
     def _decode(
-        self, resources: list[Resource], problems: dict[str, str]
+        self, resources: list[Resource], budget: ImportBudget, problems: dict[str, str]
     ) -> SlicedWork[dict[str, list[CheckServiceNode]]]:
         services: dict[str, list[CheckServiceNode]] = {}
         for _, name, body, _ in resources:
@@ -219,23 +220,12 @@ class Importer:
                     if problem := metadata_problem(instance.service.meta or {}):
                         raise ValueError(problem)
                     yield
-                self._reserve(name, len(body), len(instances))
+                yield from budget.reserve(name, instances)
             except ValueError as error:
                 problems[name] = str(error)
             else:
                 services[name] = instances
         return services
-
-    def _reserve(self, name: str, encoded_bytes: int, count: int) -> None:
-        key = self._scope.service_key(name)
-        size = max(encoded_bytes, count * _INSTANCE_BYTES_MIN) if count else 0
-        growth = size - self._sizes.get(key, 0)
-        if growth > 0 and IMPORT_BYTES_MAX.is_below(self._total_size + growth):
-            raise ValueError(f"the peer's services exceed {IMPORT_BYTES_MAX} bytes")
-        self._total_size += growth
-        self._sizes[key] = size
-        if not size:
-            del self._sizes[key]
 
     def _registrations(
         self, services: dict[str, list[CheckServiceNode]]
@@ -292,10 +282,14 @@ class Importer:
                         yield name, self._deregister(node, check_id=check.check_id)
                 yield None
 
-    def _empty_nodes(self, keys: Iterable[NodeKey]) -> Iterable[_Command | None]:
+    def _empty_nodes(
+        self, keys: Iterable[NodeKey], budget: ImportBudget | None
+    ) -> Iterable[_Command | None]:
         for key in keys:
             entry = self._catalog.nodes.get(key)
             is_empty = entry is not None and not entry.instances
+            if is_empty and budget is not None:
+                budget.release_node(key)
             yield (
                 ("", self._deregister(entry.node.node)) if entry and is_empty else None
             )

@@ -123,8 +123,8 @@ class PeeringManager:
             if peer is None or not peer.peering.is_active:
                 stream.terminate(Status.ABORTED)
                 return
-            stream.link.account.authenticate()
             peer.accept(stream)
+            stream.link.admit()
         except StreamError as error:
             stream.abort(error.status, str(error))
         except ConsulError as error:

@@ -198,7 +198,7 @@ class Peer:
 
     async def _call(self, address: str, stream: Stream) -> None:
         stream.link = await self._dial(address, self.peering, STREAM_PATH, stream)
-        stream.link.account.authenticate()  # TLS has verified the server.
+        stream.link.admit()  # TLS has verified the server.
         opening = Open(
             peer_id=self.peering.peer_id,
             secret=self._secret,

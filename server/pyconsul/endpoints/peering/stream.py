@@ -9,14 +9,15 @@ from typing import cast
 from pyconsul.endpoints.peering.context import Link
 from pyconsul.endpoints.peering.exporter import Exporter
 from pyconsul.endpoints.peering.feeds import Feeds
-from pyconsul.endpoints.peering.importer import IMPORT_BYTES_MAX, Importer
+from pyconsul.endpoints.peering.importer import Importer
 from pyconsul.endpoints.peering.status import PeerStatus
-from pyconsul.lib.grpc import Status
+from pyconsul.lib.grpc import Status, framed
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced, run_sliced
 from pyconsul.peering import core
 from pyconsul.peering.core import Resource, Session
 from pyconsul.peering.messages import Open, StreamError
+from pyconsul.peering.sizes import IMPORT_BYTES_MAX
 
 _WRITE_BYTES = 64 << 10
 _STREAM_BYTES = 8 << 10  # The estimated memory of a stream without its input.
@@ -35,6 +36,10 @@ class Stream:
         self._is_aborted = False
         self._importer: Importer | None = None
 
+    def identify(self, start: bytes) -> None:
+        """Handle the first message of an incoming call."""
+        self.receive(framed(start))
+
     def receive(self, message: bytes) -> None:
         """Buffer received bytes, and count them in the input budget."""
         if self._error is not None:
@@ -52,7 +57,7 @@ class Stream:
         size = _STREAM_BYTES + self.session.buffered_bytes
         size += self._importer.queued_bytes if self._importer else 0
         # The heartbeat timeout takes the place of the budget's deadline.
-        self.link.account.hold(self, size, is_unfinished=False)
+        self.link.charge(size)
         return size
 
     def on_end(self, status: Status, text: str) -> None:
@@ -69,7 +74,7 @@ class Stream:
         """End the stream immediately."""
         self._is_aborted = True
         self.on_end(status, text)
-        self.link.account.release(self)
+        self.link.charge(0)
         self.link.end(status, text)
 
     def terminate(self, status: Status = Status.OK) -> None:
@@ -108,7 +113,7 @@ class Stream:
                 self._count_input()
                 await self._sleep()
         finally:
-            self.link.account.release(self)
+            self.link.charge(0)
             run_sliced(exporter.close())
 
     def _work(

@@ -9,6 +9,7 @@ their endpoints.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from sys import getsizeof
 from typing import NamedTuple
 
 from pyconsul.mesh.envoy.builder import (
@@ -26,6 +27,8 @@ Resources = Mapping[str, Mapping[str, Resource]]
 """Resources by type URL and name."""
 _REMOVED = ""
 """The version recorded for a resource that was already reported as removed."""
+_ENTRY_BYTES = 96  # The memory of a set or dict entry, with its free slots.
+_VERSION_LENGTH_MAX = 64  # The versions that the server generates are not longer.
 _UNACKNOWLEDGED_MAX = 1024
 """The maximum number of unacknowledged responses to remember.
 
@@ -56,10 +59,11 @@ class Response(NamedTuple):
 
 
 class _Subscription:
-    __slots__ = ("all", "incomplete", "names", "rejected", "sent")
+    __slots__ = ("all", "foreign_bytes", "incomplete", "names", "rejected", "sent")
 
     def __init__(self, known: Mapping[str, str]) -> None:
         self.all = False
+        self.foreign_bytes = 0
         self.names: set[str] = set()
         self.sent = dict(known)
         """The version last sent for each resource name, on any connection."""
@@ -86,6 +90,14 @@ class _Subscription:
         self.rejected.pop(name, None)
         self.incomplete.discard(name)
 
+    def measure(self, current: Mapping[str, Resource]) -> None:
+        """Set ``foreign_bytes`` for the resources that the configuration has."""
+        texts = [name for name in self.names if name not in current]
+        for name, version in self.sent.items():
+            if name not in current or len(version) > _VERSION_LENGTH_MAX:
+                texts += name, version
+        self.foreign_bytes = _size_of(texts)
+
     def may_replace(self, resource: Resource) -> bool:
         """Return whether an xDS resource may be sent in place of the version that Envoy
         has.
@@ -110,6 +122,7 @@ class DeltaStream:
         self._subscribed: dict[str, _Subscription] = {}
         self._nonces = 0
         self._unacknowledged: dict[str, Response] = {}
+        self._removed_bytes = 0  # of the names in ``_unacknowledged``
         self._warming: set[str] = set()
         """The clusters that were sent to Envoy and are still waiting for their
         endpoints.
@@ -119,12 +132,21 @@ class DeltaStream:
         sent.
         """
 
+    @property
+    def foreign_bytes(self) -> int:
+        """The memory of the names and versions that only Envoy has asked for.
+
+        The size of the others depends on the configuration, not on the client.
+        """
+        subscribed = sum(one.foreign_bytes for one in self._subscribed.values())
+        return subscribed + self._removed_bytes
+
     def handle_request(self, request: Request) -> list[Response]:
         """Process a request from Envoy and return the responses to send."""
         if request.kind not in RESOURCE_TYPES:
             return []
         responses: list[Response] = []
-        answered = self._unacknowledged.pop(request.nonce, None)
+        answered = self._pop_response(request.nonce)
         if answered is not None and request.is_nack:
             self._handle_nack(responses, answered)
         subscription = self._subscribed.get(request.kind)
@@ -145,7 +167,9 @@ class DeltaStream:
             subscription.all = subscription.all and name != "*"
             subscription.names.discard(name)
             subscription.forget(name)
-        return responses + self._pending_responses({request.kind})
+        responses += self._pending_responses({request.kind})
+        subscription.measure(self._resources.get(request.kind, {}))
+        return responses
 
     def update(self, resources: Resources, *, is_complete: bool) -> list[Response]:
         """Set the current resources and return the responses that update Envoy.
@@ -158,7 +182,11 @@ class DeltaStream:
         else:
             kinds = {*resources}
         self._is_complete = is_complete
-        return self._pending_responses(kinds)
+        responses = self._pending_responses(kinds)
+        for kind, subscription in self._subscribed.items():
+            if subscription.foreign_bytes and kind in kinds:
+                subscription.measure(resources[kind])
+        return responses
 
     def retry(self) -> list[Response]:
         """Return responses that resend the resources that Envoy has rejected.
@@ -325,5 +353,15 @@ class DeltaStream:
         response = Response(kind, changed, gone, f"{self._nonces:08x}")
         responses.append(response)
         if len(self._unacknowledged) >= _UNACKNOWLEDGED_MAX:
-            del self._unacknowledged[next(iter(self._unacknowledged))]
+            self._pop_response(next(iter(self._unacknowledged)))
         self._unacknowledged[response.nonce] = response
+        self._removed_bytes += _size_of(gone)
+
+    def _pop_response(self, nonce: str) -> Response | None:
+        if (response := self._unacknowledged.pop(nonce, None)) is not None:
+            self._removed_bytes -= _size_of(response.removed)
+        return response
+
+
+def _size_of(texts: list[str]) -> int:
+    return sum(map(getsizeof, texts)) + len(texts) * _ENTRY_BYTES

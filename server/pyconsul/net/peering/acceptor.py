@@ -12,6 +12,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul.endpoints.server import Server
 from pyconsul.lib.futures import succeed
@@ -39,7 +40,6 @@ _log = logging.getLogger("server.peering")
 _HANDSHAKE_TIMEOUT_S = 10.0
 _HELLO_BYTES_MAX = 16 << 10
 _HELLO_POLL_S = 0.02
-_ACCEPT_RETRY_S = 0.1
 
 
 class PeerAcceptor:
@@ -48,45 +48,43 @@ class PeerAcceptor:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._certificate = ServerCertificate(server.ca, server.options.datacenter)
-        self._methods = {EXCHANGE_PATH: agent_calls.methods(server)[EXCHANGE_PATH]}
+        self.methods = {EXCHANGE_PATH: agent_calls.methods(server)[EXCHANGE_PATH]}
+        self.streams = {STREAM_PATH: self._start_stream}
         self._tasks = Tasks()
         self._handshakes: dict[asyncio.Task[None], None] = {}
         self._connections: set[GrpcConnection] = set()
         self._probe: ssl.SSLContext | None = None
         self._probed_name: str | None = None
 
-    def listen(
-        self, listener: socket.socket, serve_other: Callable[[socket.socket], None]
+    def accept(
+        self,
+        serve_other: Callable[[socket.socket], None],
+        on_admit: Callable[[socket.socket], None],
+        sock: socket.socket,
     ) -> None:
-        """Take over a listening socket; ``serve_other`` gets what is not from peers."""
-        task = self._tasks.start(self._accept(listener, serve_other))
-        task.add_done_callback(lambda _: listener.close())
+        """Take over a connection; ``serve_other`` gets it unless it is from a peer.
+
+        ``on_admit`` is called when the peer has authenticated itself.
+        """
+        if HANDSHAKES_MAX.is_full(len(self._handshakes)):
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
+            oldest.cancel()
+        task = self._tasks.start(self._route(sock, serve_other, on_admit))
+        self._handshakes[task] = None
+        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
 
     async def stop(self) -> None:
-        """Close the listening sockets and the connections of peers."""
+        """Close the connections of peers."""
         await self._tasks.stop()
         for connection in [*self._connections]:
             connection.abort()
 
-    async def _accept(
-        self, listener: socket.socket, serve_other: Callable[[socket.socket], None]
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                sock, _ = await loop.sock_accept(listener)
-            except OSError:  # For example, no file descriptor is left.
-                await asyncio.sleep(_ACCEPT_RETRY_S)
-                continue
-            if HANDSHAKES_MAX.is_full(len(self._handshakes)):
-                next(iter(self._handshakes)).cancel()
-            task = self._tasks.start(self._route(sock, serve_other))
-            self._handshakes[task] = None
-            task.add_done_callback(self._handshakes.pop)
-            await asyncio.sleep(0)
-
     async def _route(
-        self, sock: socket.socket, serve_other: Callable[[socket.socket], None]
+        self,
+        sock: socket.socket,
+        serve_other: Callable[[socket.socket], None],
+        on_admit: Callable[[socket.socket], None],
     ) -> None:
         with contextlib.ExitStack() as closing:
             closing.enter_context(sock)
@@ -98,7 +96,7 @@ class PeerAcceptor:
                         return
                     context = await self._certificate.context()
                     closing.pop_all()
-                    await self._serve_peer(sock, context)
+                    await self._serve_peer(sock, context, partial(on_admit, sock))
             except OSError as error:
                 _log.debug('TLS handshake with a peer failed: error="%s"', error)
             except ConsulError as error:
@@ -140,15 +138,17 @@ class PeerAcceptor:
         self._probed_name = name
         return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
 
-    async def _serve_peer(self, sock: socket.socket, context: ssl.SSLContext) -> None:
+    async def _serve_peer(
+        self, sock: socket.socket, context: ssl.SSLContext, on_admit: Callable[[], None]
+    ) -> None:
         connection = GrpcConnection(
-            streaming_methods=self._methods,
-            bidi_methods={STREAM_PATH: self._start_stream},
+            streaming_methods=self.methods,
+            bidi_methods=self.streams,
             idle_s=IDLE_S,
+            on_admit=on_admit,
             on_close=lambda: self._connections.discard(connection),
         )
         loop = asyncio.get_running_loop()
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         plain, early = await loop.connect_accepted_socket(_EarlyData, sock)
         secured = await start_tls(
             plain,

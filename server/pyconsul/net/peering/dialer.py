@@ -81,6 +81,15 @@ class _Call(asyncio.Protocol):
 
     # -- ``Link``
 
+    def admit(self) -> None:
+        self.account.authenticate()
+
+    def charge(self, size: int) -> None:
+        if size:
+            self.account.hold(self, size, is_unfinished=False)
+        else:
+            self.account.release(self)
+
     def send_framed(self, data: bytes) -> None:
         self._http.send_data(self._stream_id, data, is_last=False)
         self._flush()

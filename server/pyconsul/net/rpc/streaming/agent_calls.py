@@ -26,6 +26,7 @@ from pyconsul.net.rpc.streaming.grpc_methods import (
     WITHOUT_NAME,
 )
 from pyconsul.net.rpc.streaming.grpc_server import (
+    TASKS_BYTES,
     Call,
     StatusError,
     StreamingMethod,
@@ -63,6 +64,7 @@ class _PendingCall:
     def __init__(
         self, respond: Callable[[Call, bytes], Awaitable[None]], call: Call, data: bytes
     ) -> None:
+        call.charge(TASKS_BYTES)
         self._task = asyncio.create_task(self._run(partial(respond, call, data), call))
 
     async def _run(self, respond: Callable[[], Awaitable[None]], call: Call) -> None:
@@ -136,6 +138,9 @@ async def _read(method: str, server: Server, call: Call, request: bytes) -> None
         allow_stale=_option(call, b"allow-stale") == "true",
         require_consistent=_option(call, b"require-consistent") == "true",
     )
+    # Without permission, the query fails before it blocks.
+    call.charge(0)
+    call.exempt()
     reply = await await_call(server, method, args)
     call.headers = [
         (b"index", b"%d" % reply.index),

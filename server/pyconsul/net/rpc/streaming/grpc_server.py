@@ -4,9 +4,16 @@
 five-byte prefix on each message, and the status in the trailers. A call has no task;
 its handler sends through a ``Call`` object whenever it has data.
 
-The connection counts unfinished messages and large calls in the input budget, so a new
-method needs no limits of its own for them. A handler that keeps messages in memory
-counts them with ``call.account.hold``, under a key of its own.
+Every call is pending, admitted or closed, and the connection accounts for all of them:
+
+* A pending call has a deadline, ``PENDING_CALL_BYTES`` of input and a share of the
+  quota in ``pending_calls.py``. A call with one request is admitted when the request is
+  complete. The handler of a bidirectional stream sees only the first message, and gets
+  no others until it calls ``Call.admit``.
+* An admitted call counts in the input budget. Each message of a stream counts as kept
+  unless the handler reports its real size with ``Call.charge``.
+
+A handler that does nothing about limits therefore loses its call, and cannot leak.
 """
 
 from __future__ import annotations
@@ -16,6 +23,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from functools import partial
 from typing import Protocol, cast
 from urllib.parse import quote
@@ -25,11 +33,13 @@ from pyconsul.lib.input_accounts import close_refused, count_frames, open_accoun
 from pyconsul.lib.input_budget import SMALL_REQUEST_BYTES, Account, InputBudget, Refusal
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
+from pyconsul.net.rpc.streaming.pending_calls import pending_calls
 from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import ErrorCode, RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
 from pyconsul_support.limits import Limit
+from pyconsul_support.system.listen import peer_address
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +49,14 @@ IDLE_S = Limit(20, "grpc_idle_seconds")
 """Seconds that a connection to the xDS port can stay without an active call; it is then
 closed.
 """
+PENDING_CALL_BYTES = Limit(256 << 10, "grpc_pending_call_bytes")
+"""Input of a gRPC stream that is not authorized yet; flow control makes the client
+wait, and a stream that ignores it is reset.
+
+An Envoy identifies itself within this size.
+"""
+_IDENTITY_BYTES = PENDING_CALL_BYTES - (16 << 10)
+"""How much of a long first message is awaited. A client might not fill its window."""
 REQUEST_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 << 20
 """The largest message that gRPC implementations accept by default."""
@@ -54,10 +72,22 @@ _KEEPALIVE_INTERVAL_S = 10
 _KEEPALIVE_PROBES = 3
 _FRAMES_PER_STEP = 8
 _HEADER_BYTES_MAX = 64 << 10
-_CALL_BYTES = 1024  # The estimated memory of a call without its headers and messages.
+_CALL_BYTES = 4096  # The estimated memory of a call without its headers and messages.
+TASKS_BYTES = 16 << 10
+"""The estimated memory of a handler that has its own tasks and blocking queries."""
+_DECODED_PER_BYTE = 32  # The memory of one byte of a message with short strings.
+_PREFIX_BYTES = 5
 _ENDED_BYTES = 256  # The same for an ended call whose client has not closed its stream.
 _BASIC_HEADERS = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 _RESPONSE_HEADERS = hpack.encode(_BASIC_HEADERS)
+
+
+class State(Enum):
+    """The states of a call, in the only order in which they occur."""
+
+    PENDING = auto()
+    ADMITTED = auto()
+    CLOSED = auto()
 
 
 class StatusError(Exception):
@@ -79,8 +109,16 @@ class Handler(Protocol):
 class BidiHandler(Handler, Protocol):
     """Handles a bidirectional stream."""
 
+    def identify(self, start: bytes) -> None:
+        """Start to authorize the client; raise ``StatusError`` to end the call.
+
+        ``start`` is the first message, or the beginning of a long one. Unless the call
+        is raw, the whole message is passed to ``receive`` after ``Call.admit``.
+        """
+        ...
+
     def receive(self, message: bytes) -> None:
-        """Handle a client message; raise ``StatusError`` to end the call."""
+        """Handle a message of an admitted call; raise ``StatusError`` to end it."""
         ...
 
 
@@ -90,7 +128,7 @@ BidiMethod = Callable[["Call"], BidiHandler]
 Authenticate = Callable[["Call"], "asyncio.Future[bool]"]
 """Checks a call's metadata before any of its messages are read.
 
-The result is whether the connection is now authenticated. A ``StatusError`` ends the
+The result is whether the call's token is valid. A ``StatusError`` ends the
 call.
 """
 
@@ -114,15 +152,19 @@ class Call:
 
     __slots__ = (
         "_connection",
+        "charged_bytes",
         "handler",
         "headers",
         "is_active",
+        "is_exempt",
         "is_raw",
         "kept_bytes",
         "metadata",
+        "owner",
         "path",
-        "receive",
         "request",
+        "state",
+        "stream",
         "stream_id",
     )
 
@@ -136,18 +178,17 @@ class Call:
         self.headers: list[tuple[bytes, bytes]] | None = None
         """Additional response headers, or ``None`` once the headers are sent."""
         self.request = bytearray()
-        self.is_active = False
+        self.state = State.PENDING
+        self.owner = ""
+        """The token, if it is known to be valid. It selects the share of the quota."""
+        self.is_active = self.is_exempt = False
+        self.charged_bytes = 0
         self.is_raw = False
-        """Whether the handler gets unframed bytes, and counts what it keeps of them."""
+        """Whether the handler gets unframed bytes after the first message."""
         self.kept_bytes = 0
         """The decoded size of the headers and of a server-streaming call's request."""
         self.handler: Handler | None = None
-        self.receive: Callable[[bytes], None] | None = None
-
-    @property
-    def account(self) -> Account:
-        """The connection's account in the input budget."""
-        return self._connection.account
+        self.stream: BidiHandler | None = None
 
     @property
     def transport(self) -> asyncio.BaseTransport:
@@ -158,6 +199,25 @@ class Call:
     def token(self) -> str:
         """The ACL token in the call's metadata."""
         return self.metadata.get(b"x-consul-token", b"").decode("utf-8", "replace")
+
+    def admit(self) -> None:
+        """Record that a stream's client is authorized, and deliver its messages."""
+        self._connection.admit(self)
+
+    def charge(self, size: int) -> None:
+        """Set the bytes of memory that the handler keeps for this call."""
+        if size != self.charged_bytes:
+            self.charged_bytes = size
+            self._connection.recount(self)
+
+    def exempt(self) -> None:
+        """Stop counting this call while it is small, because it is permitted."""
+        self.is_exempt = True
+        self._connection.recount(self)
+
+    def authenticate(self) -> None:
+        """Record that the request had a valid token, for the whole connection."""
+        self._connection.account.authenticate()
 
     def send(self, message: bytes) -> None:
         """Send a message, buffering it if the client is not ready to read."""
@@ -185,7 +245,8 @@ class GrpcConnection(asyncio.Protocol):
 
     If ``idle_s`` is set, the connection is closed after that many seconds without an
     active call. A call becomes active with its first complete message. ``budget`` is
-    needed only on another event loop than the agent's.
+    needed only on another event loop than the agent's. ``on_admit`` is called when a
+    handler has authorized a stream.
     """
 
     def __init__(
@@ -195,6 +256,7 @@ class GrpcConnection(asyncio.Protocol):
         bidi_methods: Mapping[str, BidiMethod] | None = None,
         idle_s: float | None = None,
         on_close: Callable[[], object] | None = None,
+        on_admit: Callable[[], object] | None = None,
         authenticate: Authenticate | None = None,
         budget: InputBudget | None = None,
     ) -> None:
@@ -202,6 +264,9 @@ class GrpcConnection(asyncio.Protocol):
         self._budget = budget
         self._authenticate = authenticate
         self._is_authenticating = False
+        self._valid_token: str | None = None  # of the last call that had one
+        self._on_admit = on_admit
+        self._address = ""
         self._uncounted: dict[Call, None] = {}  # changed since the last count
         self._streaming_methods = streaming_methods or {}
         self._bidi_methods = bidi_methods or {}
@@ -210,6 +275,7 @@ class GrpcConnection(asyncio.Protocol):
         self._was_called = False  # A short call has started since the last idle check.
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
+        self._pending = pending_calls(self._loop)
         self._transport = cast("asyncio.Transport", None)
         self._calls: dict[int, Call] = {}
         self._blocked: dict[Call, Callable[[], None]] = {}
@@ -218,6 +284,7 @@ class GrpcConnection(asyncio.Protocol):
             is_client=False,
             max_streams=STREAMS_MAX,
             max_header_bytes=_HEADER_BYTES_MAX,
+            held_bytes=int(PENDING_CALL_BYTES),
         )
         self._is_processing = self._has_backlog = False
         self._is_writing_paused = self._is_reading_paused = False
@@ -234,6 +301,7 @@ class GrpcConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         if (sock := transport.get_extra_info("socket")) is not None:
             _enable_keepalive(sock)
+        self._address = peer_address(transport.get_extra_info("peername"))
         self.account = open_account(transport, self._on_refused, self._budget)
         count_frames(self.account, self._http)
         self._flush()
@@ -285,12 +353,9 @@ class GrpcConnection(asyncio.Protocol):
 
     def _process(self) -> bool:
         """Process a few frames, and return whether more can be processed now."""
-        # Processing must be able to stop between a call's headers and its messages.
-        must_check = self._authenticate and not self.account.is_authenticated
         self._is_processing = True
         try:
-            frames = 1 if must_check else _FRAMES_PER_STEP
-            self._has_backlog = self._http.process(self._loop.time(), frames)
+            self._has_backlog = self._process_frames()
         except RemoteProtocolError as error:
             _log.warning("rpc: gRPC: %s", error)
             self._has_backlog = False
@@ -306,22 +371,52 @@ class GrpcConnection(asyncio.Protocol):
             self._transport.close()
         return False
 
+    def _process_frames(self) -> bool:
+        http, now = self._http, self._loop.time()
+        if self._authenticate is None:
+            return http.process(now, _FRAMES_PER_STEP)
+        # Processing must be able to stop between a call's headers and its messages.
+        for _ in range(_FRAMES_PER_STEP):
+            if not http.process(now, 1):
+                return False
+            if self._is_authenticating or http.header_bytes > SMALL_REQUEST_BYTES:
+                break
+        return True
+
     def _count_input(self) -> None:
         account = self.account
         calls, self._uncounted = self._uncounted, {}
         for call in calls:
-            is_unfinished = not call.is_active or bool(call.request)
-            if call.stream_id in self._calls and (
-                is_unfinished or call.kept_bytes > SMALL_REQUEST_BYTES
-            ):
-                size = _CALL_BYTES + 3 * call.kept_bytes + len(call.request)
-                account.hold(call, size, is_unfinished=is_unfinished)
+            self._count(call)
         if (ended := len(self._http) - len(self._calls)) > 0:
             account.hold(self, ended * _ENDED_BYTES, is_unfinished=False)
         else:
             account.release(self)
         if not self._has_backlog:
             count_frames(account, self._http)
+
+    def recount(self, call: Call) -> None:
+        """Update the accounts of a call whose size or state has changed."""
+        if self._is_processing:
+            self._uncounted[call] = None
+        else:
+            self._count(call)
+
+    def _count(self, call: Call) -> None:
+        kept = call.kept_bytes + call.charged_bytes
+        size = _CALL_BYTES + 2 * call.kept_bytes + kept + len(call.request)
+        if call.state is State.PENDING:
+            size += TASKS_BYTES if call.is_active else 0
+            self._pending.hold(call, (self._address, call.owner), size)
+        if call.state is State.CLOSED:  # The quota might just have evicted it.
+            return
+        is_unfinished = not call.is_active or (
+            call.state is State.ADMITTED and bool(call.request)
+        )
+        if call.is_exempt and kept <= SMALL_REQUEST_BYTES and not is_unfinished:
+            self.account.release(call)
+        else:
+            self.account.hold(call, size, is_unfinished=is_unfinished)
 
     def _on_refused(self, refusal: Refusal) -> None:
         _log.warning("rpc: gRPC: connection dropped: %s", refusal.value)
@@ -381,10 +476,12 @@ class GrpcConnection(asyncio.Protocol):
         ):
             # A streaming client never ends its request, so do not wait for that.
             call.end(Status.UNIMPLEMENTED, f"unknown method {call.path[:256]}")
-        elif self._authenticate is None or self.account.is_authenticated:
+        elif self._authenticate is None or call.token == self._valid_token:
+            call.owner = self._valid_token or ""
             self._start(call, is_last)
         else:
             self._is_authenticating = True
+            del self._uncounted[call]  # Its owner is not known yet.
             verdict = self._authenticate(call)
             verdict.add_done_callback(partial(self._on_verdict, call, is_last))
 
@@ -393,7 +490,7 @@ class GrpcConnection(asyncio.Protocol):
     ) -> None:
         self._is_authenticating = False
         error = asyncio.CancelledError() if verdict.cancelled() else verdict.exception()
-        if call.stream_id not in self._calls:
+        if call.state is State.CLOSED:
             return  # The connection has closed.
         if isinstance(error, StatusError):
             call.end(error.status, str(error))
@@ -402,13 +499,14 @@ class GrpcConnection(asyncio.Protocol):
         else:
             if verdict.result():
                 self.account.authenticate()
+                call.owner = self._valid_token = call.token
+            self._uncounted[call] = None
             self._start(call, is_last)
         self._start_processing()
 
     def _start(self, call: Call, is_last: bool) -> None:
         if (method := self._bidi_methods.get(call.path)) is not None:
-            handler = call.handler = method(call)
-            call.receive = handler.receive
+            call.handler = call.stream = method(call)
         if is_last:
             self.on_data(call.stream_id, b"", True)
 
@@ -419,6 +517,23 @@ class GrpcConnection(asyncio.Protocol):
             return
         call.request += data
         self._uncounted[call] = None
+        self._deliver_or_end(call, is_last)
+
+    def admit(self, call: Call) -> None:
+        """Admit a pending stream, and deliver the messages that it has sent."""
+        if call.state is not State.PENDING:
+            return
+        call.state = State.ADMITTED
+        self._pending.release(call)
+        self.account.authenticate()
+        if self._on_admit is not None:
+            self._on_admit()
+        self._http.open_window(call.stream_id)
+        self._deliver_or_end(call, False)
+        self.recount(call)
+        self._flush()
+
+    def _deliver_or_end(self, call: Call, is_last: bool) -> None:
         try:
             self._deliver(call, is_last)
         except StatusError as error:
@@ -442,14 +557,12 @@ class GrpcConnection(asyncio.Protocol):
         """Do nothing, because blocked calls are checked after each flush."""
 
     def _deliver(self, call: Call, is_last: bool) -> None:
-        if call.receive is not None:
-            for message in (_drain if call.is_raw else messages)(call.request):
-                call.is_active = True
-                self.account.release(call)  # The next message has a new deadline.
-                call.receive(message)
-            if len(call.request) > MESSAGE_BYTES_MAX:
-                self._reset(call)
-            elif is_last:
+        if (stream := call.stream) is not None:
+            if call.state is State.PENDING:
+                self._identify(call, stream)
+            else:
+                self._receive(call, stream)
+            if is_last and call.state is not State.CLOSED:
                 call.end(Status.OK)
         elif len(call.request) > REQUEST_BYTES_MAX:
             self._reset(call)
@@ -458,8 +571,39 @@ class GrpcConnection(asyncio.Protocol):
             call.request.clear()
             call.kept_bytes += len(request)
             call.is_active = self._was_called = True
-            self.account.release(call)
-            call.handler = self._streaming_methods[call.path](call, request)
+            call.state = State.ADMITTED
+            self._pending.release(call)
+            handler = call.handler = self._streaming_methods[call.path](call, request)
+            if call.stream_id not in self._calls:  # It has ended while it started.
+                call.handler = None
+                handler.close()
+
+    def _identify(self, call: Call, stream: BidiHandler) -> None:
+        data = call.request
+        if PENDING_CALL_BYTES.is_below(len(data)):
+            self._reset(call)
+            return
+        end = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])
+        if call.is_active or len(data) < min(end, _IDENTITY_BYTES):
+            return
+        if data[0]:
+            raise ValueError("compressed messages are not supported")
+        if end > MESSAGE_BYTES_MAX:
+            self._reset(call)
+            return
+        start = bytes(data[_PREFIX_BYTES:end])
+        if call.is_raw:
+            del data[:end]
+        call.is_active = True
+        stream.identify(start)
+
+    def _receive(self, call: Call, stream: BidiHandler) -> None:
+        for message in (_drain if call.is_raw else messages)(call.request):
+            self.account.release(call)  # The next message has a new deadline.
+            call.charged_bytes += _DECODED_PER_BYTE * len(message)
+            stream.receive(message)
+        if len(call.request) > MESSAGE_BYTES_MAX:
+            self._reset(call)
 
     # -- sending
 
@@ -519,8 +663,10 @@ class GrpcConnection(asyncio.Protocol):
     def _forget(self, call: Call) -> None:
         self._calls.pop(call.stream_id, None)
         self._blocked.pop(call, None)
+        call.state = State.CLOSED
+        self._pending.release(call)
         self.account.release(call)
-        handler, call.handler, call.receive = call.handler, None, None
+        handler, call.handler, call.stream = call.handler, None, None
         call.request.clear()
         if handler is not None:
             handler.close()

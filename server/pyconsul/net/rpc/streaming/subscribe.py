@@ -31,7 +31,12 @@ from pyconsul.net.rpc.streaming.feed import (
     UpdateList,
     encode_change,
 )
-from pyconsul.net.rpc.streaming.grpc_server import UNREAD_BYTES_MAX, Call, StatusError
+from pyconsul.net.rpc.streaming.grpc_server import (
+    TASKS_BYTES,
+    UNREAD_BYTES_MAX,
+    Call,
+    StatusError,
+)
 from pyconsul.net.rpc.streaming.remote_source import RemoteSource, status_of
 from pyconsul.state.service_tracker import ServiceTracker
 from pyconsul.types.durations import MINUTE
@@ -136,6 +141,10 @@ class Subscriptions:
                 _log.warning("rpc: gRPC: rejected a subscription: %s", reason)
             raise StatusError(Status.UNKNOWN, reason)
         subscription = _Subscription(self, call, request)
+        if not self.server.options.acl.enabled:
+            call.exempt()
+        elif not self.is_local(request):
+            call.charge(TASKS_BYTES)
         self.count += 1
         self.admissions.add(subscription)
         return subscription
@@ -277,6 +286,10 @@ class _Subscription:
                 method, leads = "Health.ServiceNodes", server.log.is_leader
                 server.limiter.check(method, server.now(), writes=False, leads=leads)
             self._authorizer = authorizer
+            if server.options.acl.enabled and authorizer.service_read(
+                self._request.key
+            ):
+                self._exempt()
             lowest = authorizer.decide_prefix("node", "").level
             self._reads_all_nodes = lowest >= Level.READ
             if server.advice is not None and not self._request.peer_name:
@@ -295,6 +308,12 @@ class _Subscription:
             # The client then discards the data that it received with old permissions.
             raise StatusError(Status.ABORTED, "the token's permissions have changed")
         self._watch_token(server.resolver.cells(token))
+
+    def _exempt(self) -> None:
+        """Leave only the subscriptions without permission in the input budget."""
+        self._call.authenticate()
+        self._call.charge(0)
+        self._call.exempt()
 
     def _join(self) -> None:
         self._is_authorized = True
@@ -320,6 +339,8 @@ class _Subscription:
         """Resume at the client's index if possible, and otherwise send a snapshot."""
         assert self._followers is not None
         self._followers[self] = None
+        if not self._owner.is_local(self._request) and feed.snapshot().updates:
+            self._exempt()  # The other datacenter has accepted the token.
         self._position = self._resume_point(feed)
         if self._position is None:
             self._position, self._snapshot = feed.latest, feed.snapshot()
