@@ -127,6 +127,10 @@ class MemoryLog:
 class LoopClock(SystemClock):
     """Clocks that follow the event loop's virtual time."""
 
+    def __init__(self, error_s: float = 0) -> None:
+        super().__init__()
+        self.step(error_s)
+
     def monotonic_ns(self) -> int:
         return round(asyncio.get_running_loop().time() * 1e9)
 

@@ -25,6 +25,7 @@ class KVVersion(Record, frozen=True, kw_only=True):
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     flags: int = 0
     value: bytes | None = None
+    ttl: str = msgspec.field(name="TTL", default="")
 
 
 class KVChange(KVVersion, frozen=True, kw_only=True):
@@ -62,6 +63,8 @@ class KVRollback(Record, frozen=True, kw_only=True):
     written: int = 0
     deleted: int = 0
     skipped: int = 0
+    locked: int = 0
+    """The keys that were left unchanged because a session holds them."""
 
 
 _CHANGES = msgspec.json.Decoder(list[KVChange])
@@ -151,14 +154,15 @@ class KVHistoryApi:
         *,
         recurse: bool = False,
         skip_unknown: bool = False,
+        force: bool = False,
         dc: str = "",
     ) -> KVRollback:
-        """Restore the values of a point.
+        """Restore the values of a point. Keys that a session holds need ``force``.
 
         A large rollback takes several transactions. After a TransportError, or an
         ApiError that says "incomplete", repeat the call with the same point.
         """
-        switches = _switches(recurse=recurse, skip_unknown=skip_unknown)
+        switches = _switches(recurse=recurse, skip_unknown=skip_unknown, force=force)
         response = await self._caller.send(
             "PUT",
             f"/v1/kv-history/rollback/{key}",

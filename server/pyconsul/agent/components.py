@@ -160,6 +160,7 @@ class Components:
             tls,
             self._cert_expiry,
             self._self_test,
+            server and server.clock,
         )
         agent.collect_reports, pools.on_query = diagnostics.collect, diagnostics.respond
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))

@@ -22,6 +22,7 @@ from pyconsul.agent.cluster.pools import Pools
 from pyconsul.agent.self_test import SelfTest
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.consul import PYCONSUL_TAG
@@ -38,6 +39,7 @@ from pyconsul.serf.diagnostics import (
 from pyconsul.serf.member import Status
 from pyconsul.serf.outputs import QueryEvent
 from pyconsul.serf.queries import QueryParams
+from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, TooManyRequestsError
 from pyconsul_support.limits import Limit
 
@@ -82,7 +84,9 @@ class Diagnostics:
         tls: AgentTls,
         certificates: CertExpiryMonitor,
         self_test: SelfTest,
+        clock: ClusterClock | None = None,
     ) -> None:
+        self._clock = clock
         self._config = config
         self._agent = agent
         self._pools = pools
@@ -100,7 +104,7 @@ class Diagnostics:
         if QUERIES_MAX.is_full(self._running):
             raise TooManyRequestsError("too many diagnostics queries are in progress")
         self._running += 1
-        began = time.time()
+        began = self._system_time()
         try:
             queries = asyncio.gather(
                 *map(self._query, self._pools.segments.pools.values())
@@ -109,7 +113,7 @@ class Diagnostics:
         finally:
             self._running -= 1
         reports = {
-            node: _with_clock_offset(report, began, time.time())
+            node: _with_clock_offset(report, began, self._system_time())
             for responses in results
             for node, data in responses.items()
             if (report := decode_report(data)) is not None
@@ -167,8 +171,20 @@ class Diagnostics:
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",
-            time=int(time.time()),
+            time=int(self._system_time()),
+            clock_jump=self._clock_jump(),
         )
+
+    def _system_time(self) -> float:
+        return self._clock.system.wall_ns() / SECOND if self._clock else time.time()
+
+    def _clock_jump(self) -> tuple[int, int] | None:
+        if (clock := self._clock) is None:
+            return None
+        clock.now_ns()  # This notices a step.
+        if clock.last_jump is None:
+            return None
+        return round(clock.last_jump.size / SECOND), clock.steady_ns() // SECOND
 
     def _gossip_failures(self) -> list[Failure]:
         failures = [

@@ -18,6 +18,8 @@ from pyconsul.serf.member import Status
 
 CLOCK_SKEW_S = 5
 """The tolerated clock difference. Token and certificate expiry depend on the clock."""
+CLOCK_JUMP_AGE_S = 3600
+"""How long a step of a server's clock is reported."""
 
 
 def members(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
@@ -82,8 +84,30 @@ def gossip(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     )
 
 
+def _clock_jumps(cluster: Cluster) -> Iterator[Finding]:
+    jumps = {
+        node: report.clock_jump
+        for node, report in cluster.reports.items()
+        if report.clock_jump and report.clock_jump[1] <= CLOCK_JUMP_AGE_S
+    }
+    if jumps:
+        descriptions = (
+            f"{node} {'forward' if size > 0 else 'back'} by {duration(abs(size))} "
+            f"({duration(age)} ago)"
+            for node, (size, age) in jumps.items()
+        )
+        yield Finding(
+            "warning",
+            f"The clocks of servers jumped: {name_list(descriptions)}.",
+            "Start the servers after NTP has set the clock, and let NTP slew it. If KV "
+            "history rejects a time as ambiguous, use a Raft index.",
+            tuple(sorted(jumps)),
+        )
+
+
 def clocks(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
-    """Find the agents whose clock differs from the median of the servers' clocks."""
+    """Find the clocks that have jumped, or differ from the servers' median."""
+    yield from _clock_jumps(cluster)
     reports = {node: report for node, report in cluster.reports.items() if report.time}
     if not reports:
         return

@@ -90,8 +90,12 @@ def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
         return Page(
             server.state, authz, args.prefix, args.after, args.limit, args.seperator
         ).read()
+    is_internal = args.prefix.startswith(HIDDEN_PREFIX)
+    if args.seperator and not (authz.allows_all or is_internal):
+        # A truncated name is visible if the token can read any key below it.
+        return Page(server.state, authz, args.prefix, "", None, args.seperator).read()
     read = server.state.kv_keys(args.prefix, args.seperator)
-    if not authz.allows_all or args.prefix.startswith(HIDDEN_PREFIX):
+    if not authz.allows_all or is_internal:
         _filter_read(read, lambda key: may_read(authz, key))
     return read
 

@@ -350,7 +350,10 @@ class Server:
 
         More tasks can be added before the Raft log starts.
         """
-        self.history = ChangeHistory(state, self.clock.now_ns, self._staleness)
+        self.history = ChangeHistory(
+            state, self.clock.now_ns, self._staleness, lambda: self.clock.is_settled
+        )
+        self.clock.on_jump.append(self.history.on_clock_jump)
         self.history_copies = history_copies.HistoryCopies(self)
         self.samples = Samples()
         state.on_changes = self.history.record

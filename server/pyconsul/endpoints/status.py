@@ -26,7 +26,7 @@ def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.RaftStats``: return this server's Raft statistics.
 
-    Autopilot uses the statistics to check server health.
+    Autopilot uses the statistics to check server health, and servers compare clocks.
 
     A follower also requests them from the leader before it serves a read. The reply's
     ``last_contact`` is ``0`` only if the leader holds its lease and has applied its
@@ -38,7 +38,8 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     settled = log.has_lease() and log.applied_index == stats.last_index
     if stats.last_contact == LEADER_LAST_CONTACT and not settled:
         stats = replace(stats, last_contact="never")
-    return Reply(stats)
+    wall, steady = server.clock.system.wall_ns(), server.clock.steady_ns()
+    return Reply(replace(stats, system_time=wall, clock_steady=steady))
 
 
 def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:

@@ -66,6 +66,8 @@ class AgentReport(
     """The TLS library of a server, such as ``OpenSSL 3.0.17``."""
     time: int = 0
     """The agent's clock as a Unix time."""
+    clock_jump: tuple[int, int] | None = None
+    """The size and the age in seconds of the last step of a server's clock."""
     clock_offset: int = 0
     """The seconds by which ``time`` is at least ahead of the collecting agent's clock,
     or behind it if negative. The collecting agent sets this field.

@@ -111,6 +111,13 @@ SAMENESS_GROUPS = Feature(
     replicated=True,
     predates_support=True,
 )
+CLOCK_RECORDS = Feature(
+    name="A KV history that records clock jumps",
+    level=4,
+    is_used_by={},  # The leader starts to use it when every server has it.
+    is_stored_in=lambda state: state.kv_history.dating is not None,
+    loss="the record of clock jumps in the KV history",
+)
 FEATURES: list[Feature] = [
     SAMENESS_GROUPS,
     API_GATEWAYS,
@@ -143,6 +150,7 @@ FEATURES: list[Feature] = [
         is_stored_in=lambda state: state.kv_history.prefixes,
         loss="the KV history",
     ),
+    CLOCK_RECORDS,
 ]
 
 

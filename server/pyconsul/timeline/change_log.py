@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from os.path import commonprefix
 
 from msgspec.structs import replace
@@ -79,6 +79,11 @@ class ChangeLog:
         while self.entries and next(iter(self.entries)) < before:
             self._drop_oldest()
         return len(self.entries) < count
+
+    def relabel(self, changes: Iterable[Change], horizon: int) -> None:
+        """Replace the changes with copies that differ only in their times."""
+        self.entries = OrderedDict((change.at, change) for change in changes)
+        self.horizon = horizon
 
     def _drop_oldest(self) -> None:
         at, change = self.entries.popitem(last=False)

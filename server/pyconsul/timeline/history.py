@@ -19,11 +19,17 @@ from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.watch import Cell, CellIndex
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
-from pyconsul.timeline import gaps
+from pyconsul.timeline import gaps, relabel
 from pyconsul.timeline.archive import Archive
 from pyconsul.timeline.change_log import LIMITS, ChangeLog, KeyBatch
 from pyconsul.types.durations import SECOND
-from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
+from pyconsul.types.records import (
+    CLOCK_TOLERANCE,
+    DirEntry,
+    HealthCheck,
+    Node,
+    NodeService,
+)
 from pyconsul.types.timeline.records import FLAP_INTERVAL, KINDS, Change, Gap
 from pyconsul_support.limits import Limit
 
@@ -54,7 +60,8 @@ class ChangeHistory:
     """The changes that this server has applied, with their times.
 
     ``staleness`` returns the age of the state in nanoseconds, or ``None`` if the server
-    has not caught up with a leader since it started.
+    has not caught up with a leader since it started. ``is_settled`` returns whether the
+    clock is reliable enough to expire changes.
     """
 
     def __init__(
@@ -62,11 +69,16 @@ class ChangeHistory:
         state: StateStore,
         now: Callable[[], int],
         staleness: Callable[[], int | None] = lambda: 0,
+        is_settled: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._is_settled = is_settled
         self._state = state
         self._now = now
         self._staleness = staleness
-        self._created = now()
+        self._created = self._own_since = now()
+        """The times from ``_own_since`` move with this server's clock."""
+        self._saved_until = 0
+        """The latest of the times before those."""
         self._startup_index: int | None = None
         """The last log index at startup; entries up to this index are not recorded."""
         self._term = 0
@@ -184,8 +196,34 @@ class ChangeHistory:
         now = self._now()
         if now >= self._batch_ends:
             self._end_batch(now)
-        if [log for log in self.logs.values() if log.expire(now - RETENTION)]:
+        before = now - RETENTION if self._is_settled() else 0
+        if [log for log in self.logs.values() if log.expire(before)]:
             self._changed(applied_index)
+
+    def on_clock_jump(self, size: int) -> None:
+        """Move the times with the clock, which keeps their order and their ages.
+
+        The times from before this server started move only if they must make room.
+        """
+        boundary = self._own_since
+        room = min(boundary + size - self._saved_until - 1, 0)
+        self._relabel(relabel.mover(size, boundary, room))
+        self._created += size
+        is_separate = boundary and not room
+        self._own_since = min(boundary + size, self._now()) if is_separate else 0
+
+    def _relabel(self, move: relabel.Move) -> None:
+        self._end_batch(0)
+        for log in self.logs.values():
+            moved = (relabel.moved_change(c, move) for c in log.entries.values())
+            log.relabel(moved, move(log.horizon))
+        self.gaps = [relabel.moved_gap(gap, move) for gap in self.gaps]
+        self.since = {name: move(at) for name, at in self.since.items()}
+        self._runs = {name: (move(at), run) for name, (at, run) in self._runs.items()}
+        self._keys = {k: relabel.moved_change(c, move) for k, c in self._keys.items()}
+        self._last_at, self._saved_until = move(self._last_at), move(self._saved_until)
+        self._check_lag_at = self._batch_ends = 0
+        self._changed(0)
 
     def record(self, index: int, changes: Sequence[RecordChange]) -> None:
         """Record the old and new version of the records that a Raft command changed."""
@@ -253,7 +291,11 @@ class ChangeHistory:
         self._changed(index)
 
     def _close_gap(self, last_index: int) -> None:
-        gap, now = self.gaps.pop(), self._now()
+        now = self._now()
+        if self._saved_until > now + CLOCK_TOLERANCE:  # One of the clocks is wrong.
+            self._relabel(relabel.mover(now - self._saved_until))
+            self._own_since = 0
+        gap = self.gaps.pop()
         is_quick_restart = gap.reason == "restart" and now - gap.start <= LAG_MAX
         if not is_quick_restart or self._missed_index >= gap.first_index:
             last_index = max(last_index, gap.first_index)
@@ -414,6 +456,9 @@ class ChangeHistory:
         A server that is recording must already have applied the entries that ``other``
         covers, or it would record them again.
         """
+        if self._startup_index is None:  # This is the server's own saved history.
+            self._saved_until = relabel.newest_time(other)
+            self._own_since = max(self._own_since, self._saved_until + 1)
         theirs: dict[str, list[Change]] = {name: [] for name in self.logs}
         known = (change for change in other.changes if change.kind in _CATEGORIES)
         yield from for_each(known, lambda c: theirs[_CATEGORIES[c.kind]].append(c))

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.records import Record, ServiceInstance
 
@@ -88,6 +90,10 @@ class RaftStats(Record, frozen=True, kw_only=True):
     last_contact: str = ""
     last_term: int = 0
     last_index: int = 0
+    system_time: Annotated[int, Trait.NEWER] = 0
+    """The server's own wall clock, which only pyconsul sends."""
+    clock_steady: Annotated[int, Trait.NEWER] = 0
+    """How long that clock has run without a step."""
 
 
 class RaftRemovePeerRequest(WriteOptions, frozen=True, kw_only=True):

@@ -221,12 +221,27 @@ class HealthCheck(Record, frozen=True, kw_only=True):
         )
 
 
+CLOCK_TOLERANCE = 3_000_000_000
+"""A larger step of a clock, in nanoseconds, is a jump. Raft commands depend on it."""
+
+
+class ClockReading(Record, frozen=True, kw_only=True):
+    """The state of the leader's clock (``lib/cluster_clock.py``) at a KV write."""
+
+    id: int = msgspec.field(name="ID", default=0)
+    shift: int = 0
+    """The sum of this clock's jumps, in nanoseconds."""
+    is_settled: bool = False
+
+
 class Stamp(Record, frozen=True, kw_only=True):
     """The Raft index of a KV write, its time in Unix nanoseconds, and its token."""
 
     index: int = 0
     time: int = 0
     accessor_id: str = msgspec.field(name="AccessorID", default="")
+    clock: Annotated[ClockReading | None, Trait.NEWER] = None
+    """Only commands have it. It selects the second rule of the KV history."""
 
 
 class DirEntry(Record, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ from pyconsul.types.records import DirEntry
 
 CONSUL = {"build": "1.22.0:a", "ft_si": "1"}
 EARLIER = {"build": "1.22.0:", "ft_si": "1", "ft_nf": "1"}
-CURRENT = {**EARLIER, "ft_nf": "3"}
+CURRENT = {**EARLIER, "ft_nf": "4"}
 WRITE = KVSRequest(op="set", dir_ent=DirEntry(key="sample"))
 
 

@@ -33,8 +33,8 @@ def op(verb, key, value=b"", **fields):
 
 
 class History(Cluster):
-    def __init__(self):
-        super().__init__(LoopClock())
+    def __init__(self, clock_error_s=0):
+        super().__init__(LoopClock(clock_error_s))
         self.log.lead(True)
 
     async def enable(self, prefix="a/", **bounds):
@@ -69,9 +69,9 @@ class History(Cluster):
             if not (after := page.next):
                 return changes
 
-    async def roll_back(self, index, **fields):
+    async def roll_back(self, index=0, time=0, **fields):
         request = RollbackRequest(
-            key="a/", recurse=True, at=Point(index=index), **fields
+            key="a/", recurse=True, at=Point(index=index, time=time), **fields
         )
         return (await self.ask("KVS.Rollback", request)).value
 
@@ -106,6 +106,8 @@ def random_op(random):
 @pytest.mark.parametrize("bounds", [{}, {"max_versions": 2}, {"max_bytes": 6000}])
 def test_every_earlier_state_is_exact_or_unknown(seed, bounds, monkeypatch):
     monkeypatch.setattr("pyconsul.state.tables.kv_history.LARGE_DELETION", 2)
+    monkeypatch.setattr("pyconsul.endpoints.kv.changes.FEW_KEYS", seed % 2 * 200)
+    monkeypatch.setattr("pyconsul.state.tables.kv_history._SPARE_HINTS", 0)
 
     @with_history
     async def test(cluster):
@@ -121,6 +123,8 @@ def test_every_earlier_state_is_exact_or_unknown(seed, bounds, monkeypatch):
                 purge = PurgeRequest(key=key, recurse=key.endswith("/"))
                 await cluster.ask("KVS.HistoryPurge", purge)
             states[cluster.log.index] = cluster.values()
+            if step % 20 == 5:  # Later writes extend the list that this read builds.
+                await cluster.changes()
             if step == 35:
                 snapshot = cluster.state.snapshot()
                 log.clear()
@@ -130,12 +134,24 @@ def test_every_earlier_state_is_exact_or_unknown(seed, bounds, monkeypatch):
             replica.apply(*entry)
         saved = b"".join(cluster.state.snapshot().chunks())
         assert b"".join(replica.snapshot().chunks()) == saved
+        listed = await cluster.changes()
         cluster.state.restore([saved])
 
         history = cluster.state.kv_history.prefixes["a/"]
         assert history.size <= history.retention.max_bytes
         changes = await cluster.changes()
-        assert changes == await cluster.changes(limit=3)
+        assert changes == listed == await cluster.changes(limit=3)
+        if not bounds:
+            replayed = {}
+            for change in sorted(changes, key=lambda c: (c.stamp.index, -c.count)):
+                if change.operation == "set":
+                    replayed[change.key] = change.value
+                elif change.operation == "delete":
+                    replayed.pop(change.key, None)
+                else:
+                    for key in [k for k in replayed if k.startswith(change.key)]:
+                        del replayed[key]
+            assert replayed == cluster.values()
         times = {change.stamp.index: change.stamp.time for change in changes}
         known = unknown = 0
         for index, values in states.items():
@@ -263,5 +279,138 @@ def test_invalid_requests_name_the_problem():
         ):
             with pytest.raises(BadRequestError, match=text):
                 await call()
+
+    test()
+
+
+@pytest.mark.parametrize("others", [0, kv_versions.LARGE_DELETION])
+def test_a_write_and_a_deletion_in_one_transaction_end_with_the_deletion(others):
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        ops = [op("set", f"a/{number}", b"1") for number in range(others + 1)]
+        await cluster.log.propose(commands.encode_txn(TxnRequest(ops=ops)))
+        await cluster.txn(op("set", "a/0", b"2"), op("delete-tree", "a/"))
+        changes = await cluster.changes("a/0", False)
+        assert [(c.operation, c.value) for c in changes] == [
+            ("delete", b""),
+            ("set", b"1"),
+        ]
+        assert changes[0].stamp.index == cluster.log.index
+        assert changes[0].stamp.time
+
+    test()
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 9), (9, 0), (9, 5)])
+def test_a_rollback_restores_the_ttl_of_an_unchanged_value(first, second):
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        await cluster.put("a/b", ttl=first * SECOND)
+        index = cluster.log.index
+        for _ in range(2):  # The renewal is not a version.
+            await cluster.put("a/b", ttl=second * SECOND)
+            await asyncio.sleep(1)
+        ttls = [change.ttl // SECOND for change in await cluster.changes()]
+        assert ttls == [second, first]
+        assert (await cluster.roll_back(index)).written == 1
+        await asyncio.sleep(8)
+        assert cluster.state.get_key("a/b").record.ttl == first * SECOND
+        await asyncio.sleep(2)
+        assert (cluster.state.get_key("a/b") is None) == bool(first)
+
+    test()
+
+
+async def new_session(cluster):
+    await cluster.node()
+    request = SessionRequest(op="create", session=Session(node="n1"))
+    return (await cluster.ask("Session.Apply", request)).value
+
+
+def test_a_rollback_changes_held_keys_only_if_it_is_forced():
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        session = await new_session(cluster)
+        await cluster.put("a/old", b"1")
+        index = cluster.log.index
+        await cluster.put("a/free")
+        for key in ("a/old", "a/new"):
+            assert await cluster.put(key, b"2", op="lock", session=session)
+        result = await cluster.roll_back(index)
+        assert (result.written, result.deleted, result.locked) == (0, 1, 2)
+        assert cluster.values() == {"a/old": b"2", "a/new": b"2"}
+        result = await cluster.roll_back(index, force=True)
+        assert (result.written, result.deleted, result.locked) == (1, 1, 0)
+        assert cluster.values() == {"a/old": b"1"}
+        assert cluster.state.get_key("a/old").record.session == session
+
+    test()
+
+
+@pytest.mark.parametrize("verb", ["set", "delete"])
+def test_a_lock_that_overtakes_a_rollback_is_left_alone(verb):
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        session = await new_session(cluster)
+        await cluster.put("a/b", b"1")
+        index = cluster.log.index
+        await cluster.put("a/b", b"2", op=verb)
+        propose = cluster.log.propose
+
+        def lock_first(command):
+            cluster.log.propose = propose
+            lock = op("lock", "a/b", b"mine", session=session)
+            propose(commands.encode_txn(TxnRequest(ops=[lock])))
+            return propose(command)
+
+        cluster.log.propose = lock_first
+        assert (await cluster.roll_back(index)).locked == 1
+        assert cluster.values() == {"a/b": b"mine"}
+
+    test()
+
+
+def test_a_page_looks_only_at_its_own_changes(monkeypatch):
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        for first in range(0, 3000, 10):
+            await cluster.txn(*(op("set", f"a/{first + n}") for n in range(10)))
+        await cluster.ask("KVS.History", HistoryQuery(key="a/", recurse=True, limit=1))
+        looked_at = []
+        monkeypatch.setattr(
+            "pyconsul.endpoints.kv.changes.written",
+            lambda entry: looked_at.append(entry) or kv_versions.written(entry),
+        )
+        for after in ("", f"{cluster.log.index - 200}:a/"):
+            await cluster.put("a/0", after.encode() + b".")
+            query = HistoryQuery(key="a/", recurse=True, limit=50, after=after)
+            assert len((await cluster.ask("KVS.History", query)).value.changes) == 50
+        assert 100 <= len(looked_at) < 300
+
+    test()
+
+
+def test_the_list_of_changes_does_not_outgrow_the_history(monkeypatch):
+    monkeypatch.setattr("pyconsul.endpoints.kv.changes.FEW_KEYS", 0)
+
+    @with_history
+    async def test(cluster):
+        await cluster.enable(max_versions=1)
+        await cluster.put("a/b")
+        await cluster.changes()
+        history = cluster.state.kv_history.prefixes["a/"]
+        assert history.changes is not None
+        for number in range(1100):
+            await cluster.put("a/b", b"%d" % number)
+        assert history.changes is None
+        assert [change.value for change in await cluster.changes()] == [
+            b"1099",
+            b"1098",
+        ]
 
     test()

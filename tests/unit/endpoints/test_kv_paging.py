@@ -44,8 +44,13 @@ def test_pages_add_up_to_the_filtered_listing(seed):
     authz = authorizer(text, seed % 3 == 0)
     for prefix in ("", "a", "é"):
         for separator in ("", "/", "ab"):
-            listing = state.kv_keys(prefix, separator).value
-            readable = [key for key in listing if authz.key_read(key)]
+            # As in Consul, the keys are filtered first, and then truncated.
+            keys = state.kv_keys(prefix, "").value
+            allowed = [key for key in keys if authz.key_read(key)]
+            readable = store_with(allowed).kv_keys(prefix, separator).value
+            whole = Page(state, authz, prefix, "", None, separator)
+            assert run_to_end(whole.work) == readable
+            assert whole.removed_any == (allowed != keys)
             names, after, limit = [], "", random.randint(1, 9)
             while True:
                 items = run_to_end(
@@ -69,3 +74,14 @@ def test_a_page_checks_few_keys_whatever_the_token_cannot_read():
     rows = Page(state, authz, "", "", 2).read().value
     assert [row.record.key for row in rows] == ["a/2000", "c/0000", "c/0001"]
     assert authz.trace["!key:read"] == ["a/0000", "a/2001"]
+
+
+def test_a_listing_with_a_separator_checks_few_keys_of_each_prefix():
+    state = store_with(f"{folder}/{n:04}" for folder in "abc" for n in range(3000))
+    authz = authorizer(
+        'key_prefix "b/" { policy = "read" } key_prefix "b/0" { policy = "deny" }'
+        'key_prefix "c/" { policy = "deny" } key "c/" { policy = "read" }'
+    )
+    authz.trace = {}
+    assert Page(state, authz, "", "", None, "/").read().value == ["b/"]
+    assert sum(map(len, authz.trace.values())) == 4

@@ -306,3 +306,40 @@ def test_samples_are_averaged_and_overwritten_after_a_day():
         [MISSING] * 3,
         [5, 5, MISSING],
     ]
+
+
+def times(world):
+    return [change.at // SECOND for change in world.history.changes("deployments")]
+
+
+def jump(world, seconds):
+    world.now += seconds * SECOND
+    world.history.on_clock_jump(seconds * SECOND)
+    world.history.tick(0)
+
+
+@pytest.mark.parametrize("step", [-400_000, 400_000])
+def test_a_jump_and_its_correction_lose_and_misdate_nothing(step):
+    world = started()
+    world.register(1_000_000)
+    jump(world, step)
+    world.register(1_000_010 + step)
+    jump(world, -step)
+    world.register(1_000_020)
+    assert times(world) == [1_000_000, 1_000_010, 1_000_020]
+
+
+@pytest.mark.parametrize(("error", "saved_at"), [(400_000, 500_000), (-9000, 500_060)])
+def test_a_boot_with_a_wrong_clock_keeps_the_saved_history_in_order(error, saved_at):
+    before, after = started(), World()
+    before.register(500_000)
+    after.now = (500_060 + error) * SECOND
+    after.history = ChangeHistory(
+        StateStore(), lambda: after.now, is_settled=lambda: False
+    )
+    after.copy_from(before)
+    after.history.on_leader_change("a:8300", 1, 2)
+    after.history.tick(1)
+    after.register(500_070 + error)
+    jump(after, -error)
+    assert times(after) == [saved_at, 500_070]

@@ -45,6 +45,7 @@ from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.config.tls import issues_agent_certificates
 from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
+from pyconsul.endpoints.clock_watch import watch_clocks
 from pyconsul.endpoints.context import AclOptions, ConnectOptions, ServerOptions
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.bootstrap import Bootstrap
@@ -419,6 +420,7 @@ class ServerDelegate:
         tasks = Tasks()
         tasks.start(self.areas.run())
         tasks.start(self.server.history_copies.run())
+        tasks.start(watch_clocks(self.server))
         if history_file is not None:
             tasks.start(history_file.run())
             closing.push_async_callback(history_file.save)

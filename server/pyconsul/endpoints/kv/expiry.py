@@ -2,8 +2,8 @@
 
 Every server measures a TTL on its own monotonic clock, from when it applied the write.
 A new leader therefore neither restarts the TTLs nor depends on its predecessor's clock.
-Only a write that a server replays at startup or loads from a snapshot needs the system
-clock.
+Only a write that a server replays at startup or loads from a snapshot is compared with
+the wall time, when it seems due and only if ``ClusterClock.has_passed`` agrees.
 """
 
 from __future__ import annotations
@@ -28,11 +28,14 @@ _BATCH_KEYS, _BATCH_BYTES = 250, 256 << 10
 _PAUSE_S = 0.05
 """The shortest wait, so that keys which expire close together share a Raft entry."""
 _RETRY_S = 0.5
+_RECHECK_S = 10.0
 _SPARE_DEADLINES = 1024
 _log = logging.getLogger("server")
 
-_Deadline = tuple[float, int, str]
-"""A monotonic time, the ``expires_at`` that identifies the write, and the key."""
+_Deadline = tuple[float, int, str, float]
+"""When to look at a key, the ``expires_at`` that identifies the write, the key, and
+when its TTL has certainly passed. Both times are monotonic.
+"""
 
 
 class KeyExpiry:
@@ -56,12 +59,14 @@ class KeyExpiry:
             asyncio.get_running_loop().call_soon(run_sliced, self._prune())
 
     def _add(self, entry: DirEntry, *, is_recent: bool) -> None:
-        left = entry.ttl
+        now = self._server.now()
+        due = latest = now + entry.ttl / SECOND
         if not is_recent:
-            left = min(
-                left, entry.expires_at + CLOCK_SKEW - self._server.clock.now_ns()
-            )
-        self._push((self._server.now() + left / SECOND, entry.expires_at, entry.key))
+            due = min(latest, now + self._left_s(entry))
+        self._push((due, entry.expires_at, entry.key, latest))
+
+    def _left_s(self, entry: DirEntry) -> float:
+        return (entry.expires_at + CLOCK_SKEW - self._server.clock.now_ns()) / SECOND
 
     def _push(self, deadline: _Deadline) -> None:
         heappush(self._heap, deadline)
@@ -134,9 +139,16 @@ class KeyExpiry:
             if not self._heap or self._heap[0][0] > now or size > _BATCH_BYTES:
                 break
             deadline = heappop(self._heap)
-            if (entry := self._current(deadline)) is not None:
+            if (entry := self._current(deadline)) is None:
+                continue
+            latest, ends = deadline[3], entry.expires_at + CLOCK_SKEW
+            if now >= latest or self._server.clock.has_passed(ends, entry.ttl):
                 due[deadline] = entry
                 size += len(entry.key)
+            else:
+                left_s = self._left_s(entry)
+                wait_s = max(left_s, _PAUSE_S) if left_s > 0 else _RECHECK_S
+                self._push((min(now + wait_s, latest), *deadline[1:]))
         return due
 
     async def _delete(self, entries: list[DirEntry]) -> None:

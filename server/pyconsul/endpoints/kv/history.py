@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import Future
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.kv.changes import ChangeReader
+from pyconsul.endpoints.kv.rollback import roll_back
 from pyconsul.endpoints.kv.timelines import HistoryView
-from pyconsul.endpoints.kv.writes import stamp_of, stamped
+from pyconsul.endpoints.kv.writes import new_stamp
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.lengths import check_key
 from pyconsul.lib.tasks import Tasks
-from pyconsul.lib.timeslice import SlicedWork, await_sliced, for_each, value_or_lazy
+from pyconsul.lib.timeslice import value_or_lazy
 from pyconsul.state import commands
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.state.tables.kv_versions import PrefixHistory
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import (
     BadRequestError,
@@ -28,12 +31,7 @@ from pyconsul.types.errors import (
     PermissionDeniedError,
 )
 from pyconsul.types.kv.history import (
-    DELETE,
-    INCOMPLETE,
     NOT_ENABLED,
-    NOT_ROLLED_BACK,
-    SET,
-    Difference,
     DiffQuery,
     HistoryCommand,
     HistoryQuery,
@@ -44,26 +42,17 @@ from pyconsul.types.kv.history import (
     Retention,
     RetentionRequest,
     RollbackRequest,
-    RollbackResult,
 )
 from pyconsul.types.messages import (
     DCSpecificRequest,
     Reply,
-    TxnKVOp,
-    TxnOp,
-    TxnRequest,
-    TxnResponse,
 )
-from pyconsul.types.records import DirEntry, Stamp
 from pyconsul_support.limits import Limit
 
 PAGE_ITEMS = Limit(1000, "kv_history_page_items")
 """The `limit` of a page of KV history; a larger one gets status 400."""
 DEFAULTS = Retention(max_versions=20, max_age=720 * HOUR, max_bytes=256 << 20)
 _VERSIONS_MAX, _AGE_MAX, _BYTES_MAX = 1000, 87_600 * HOUR, 256 << 20
-_BATCH_KEYS, _BATCH_BYTES = 250, 256 << 10
-_CALL_S = 20.0
-"""A rollback returns after this time, so that the RPC does not time out."""
 _TRIM_S = 1.0
 _log = logging.getLogger("server")
 
@@ -92,8 +81,7 @@ class HistoryTasks:
     async def _trim(self) -> None:
         server = self._server
         while (history := server.state.kv_history).prefixes:
-            now = server.clock.now_ns()
-            if history.undated or any(h.excess(now) for h in history.prefixes.values()):
+            if history.needs_trim(server.log.applied_index + 1, new_stamp(server)):
                 try:
                     await _propose(server, "trim")
                     continue
@@ -109,7 +97,7 @@ class HistoryContext(Context, Protocol):
 
 
 async def _propose(server: Context, op: str, **fields: Any) -> int:
-    command = HistoryCommand(op=op, stamp=Stamp(time=server.clock.now_ns()), **fields)
+    command = HistoryCommand(op=op, stamp=new_stamp(server), **fields)
     proposal = server.log.propose(commands.encode_kv_history(command))
     result = await asyncio.shield(proposal)
     if not isinstance(result, int):
@@ -131,10 +119,21 @@ def _check_write(authz: Authorizer, key: str, recurse: bool) -> None:
 
 
 def _view(server: Context, authz: Authorizer, key: str, recurse: bool) -> HistoryView:
+    history, now = _history(server, authz, key, recurse), new_stamp(server)
+    # The clock might have jumped since the last command.
+    dating, _ = server.state.kv_history.dating_at(server.log.applied_index + 1, now)
+    jumps = dating.jumps if dating else []
+    return HistoryView(
+        server.state, history, key, recurse, authz.key_read, jumps, now.time
+    )
+
+
+def _history(
+    server: Context, authz: Authorizer, key: str, recurse: bool
+) -> PrefixHistory:
     histories = server.state.kv_history
-    history = histories.covering(to_byte_key(key))
-    if history is not None:
-        return HistoryView(server.state, history, key, recurse, authz.key_read)
+    if (history := histories.covering(to_byte_key(key))) is not None:
+        return history
     advice = "select a prefix with 'pyconsul kv history -enable PREFIX'"
     for history in histories.prefixes.values():
         prefix = history.retention.prefix
@@ -211,9 +210,7 @@ def configure(
 # -- reads
 
 
-def _readable_view(
-    server: Context, args: HistoryQuery, authz: Authorizer
-) -> HistoryView:
+def _check_read(server: Context, args: HistoryQuery, authz: Authorizer) -> None:
     _check_key(args.key, args.recurse)
     if not args.recurse:
         is_allowed = authz.key_read(args.key)
@@ -223,22 +220,26 @@ def _readable_view(
         raise PermissionDeniedError
     if args.limit < 1 or PAGE_ITEMS.is_below(args.limit):
         raise BadRequestError(f"Invalid limit: it must be from 1 to {PAGE_ITEMS}")
-    return _view(server, authz, args.key, args.recurse)
 
 
 def changes(server: Context, args: HistoryQuery, authz: Authorizer) -> Read:
     """``KVS.History``: return a page of a key's or prefix's changes, newest first."""
-    view = _readable_view(server, args, authz)
+    _check_read(server, args, authz)
+    history = _history(server, authz, args.key, args.recurse)
     index, _, key = (args.after or "9" * 20).partition(":")
     if not (index.isascii() and index.isdecimal() and len(index) <= 20):
         raise BadRequestError("Invalid after: use the cursor of the previous page")
-    page = view.changes((-int(index), to_byte_key(key)), args.limit)
+    if int(index) > server.log.applied_index:
+        index, key = server.log.applied_index, ""
+    reader = ChangeReader(server.state.kv_rows, history, authz, args.key, args.recurse)
+    page = reader.page(int(index), key, args.limit)
     return server.state.kv_history_read(value_or_lazy(page), args.key)
 
 
 def diff(server: Context, args: DiffQuery, authz: Authorizer) -> Read:
     """``KVS.Diff``: return a page of the keys that differ between two points."""
-    view = _readable_view(server, args, authz)
+    _check_read(server, args, authz)
+    view = _view(server, authz, args.key, args.recurse)
     _check_point(server, view, args.old)
     _check_point(server, view, args.new)
     new = None if args.old_only else args.new
@@ -258,7 +259,7 @@ def purge(
     _check_write(authz, args.key, args.recurse)
     histories, name = server.state.kv_history, to_byte_key(args.key)
     if not (args.recurse and any(p.startswith(name) for p in histories.prefixes)):
-        _view(server, authz, args.key, False)
+        _history(server, authz, args.key, False)
 
     async def write() -> PurgeResult:
         total = 0
@@ -283,78 +284,7 @@ def rollback(
         raise BadRequestError("Missing at: give a Raft index or a time")
     view = _view(server, authz, args.key, args.recurse)
     _check_point(server, view, args.at)
-    return server.kv_history.run(_roll_back(server, args, view))
-
-
-def _plan(
-    view: HistoryView, at: Point
-) -> SlicedWork[tuple[list[Difference], list[str]]]:
-    """Return the keys to change, and those whose earlier value is unknown."""
-    plan, unknown = list[Difference](), list[str]()
-
-    def add(difference: Difference | None) -> None:
-        if difference is not None and difference.unknown:
-            unknown.append(difference.key)
-        elif difference is not None:
-            plan.append(difference)
-
-    yield from for_each(view.each_difference(at, Point()), add)
-    return plan, unknown
-
-
-async def _roll_back(
-    server: Context, args: RollbackRequest, view: HistoryView
-) -> RollbackResult:
-    plan, unknown = await await_sliced(_plan(view, args.at))
-    if unknown and not args.skip_unknown:
-        others = f" and {len(unknown) - 1} more keys" if len(unknown) > 1 else ""
-        raise BadRequestError(
-            f'The history no longer has the value of "{unknown[0]}"{others} at that '
-            f"point, so {NOT_ROLLED_BACK}. Choose a later point, or use skip-unknown"
-        )
-    total, written, deleted = len(plan), 0, 0
-    until = server.now() + _CALL_S
-    while plan and server.now() < until:
-        ops = [*_next_batch(server, plan, stamp_of(server, args.token))]
-        try:
-            command = commands.encode_txn(TxnRequest(ops=[TxnOp(kv=op) for op in ops]))
-            result = await server.log.propose(command)
-            if not isinstance(result, TxnResponse) or result.errors:
-                raise ConsulError(f"unexpected transaction result: {result!r}")
-        except ConsulError as error:
-            raise ConsulError(
-                f"{INCOMPLETE}: at least {written + deleted} of {total} keys were "
-                f"changed; repeat it to change the rest: {error}"
-            ) from None
-        count = sum(op.verb == SET for op in ops)
-        written, deleted = written + count, deleted + len(ops) - count
-    return RollbackResult(
-        written=written, deleted=deleted, skipped=len(unknown), remaining=len(plan)
-    )
-
-
-def _next_batch(
-    server: Context, plan: list[Difference], stamp: Stamp | None
-) -> Iterator[TxnKVOp]:
-    """Remove the keys of one transaction from ``plan``, and yield their operations."""
-    size = 0
-    for _ in range(min(len(plan), _BATCH_KEYS)):
-        difference = plan.pop()
-        key, old, current = difference.key, difference.old, difference.new
-        if old is None:
-            yield TxnKVOp(verb=DELETE, dir_ent=DirEntry(key=key, stamp=stamp))
-        else:
-            entry = DirEntry(
-                key=key,
-                value=old.value,
-                flags=old.flags,
-                ttl=old.ttl,
-                lock_index=current.lock_index if current else 0,
-            )
-            yield TxnKVOp(verb=SET, dir_ent=stamped(server, entry, stamp))
-        size += len(key) + (len(old.value) if old else 0)
-        if size > _BATCH_BYTES:
-            return
+    return server.kv_history.run(roll_back(server, args, view))
 
 
 HANDLERS = {

@@ -33,11 +33,15 @@ class Page(LazyFilter[Any]):
         authz: Authorizer,
         prefix: str,
         after: str,
-        limit: int,
+        limit: int | None,
         separator: str | None = None,
     ) -> None:
-        """``separator`` is ``None`` for a page of rows instead of names."""
-        check_limit(limit)
+        """``separator`` is ``None`` for a page of rows instead of names.
+
+        Without a ``limit``, the page has the whole listing.
+        """
+        if limit is not None:
+            check_limit(limit)
         if prefix.startswith(HIDDEN_PREFIX):
             raise InternalKeyError(HIDDEN_PREFIX)
         self._state, self._authz, self._prefix = state, authz, prefix
@@ -61,13 +65,13 @@ class Page(LazyFilter[Any]):
         self,
         first_from: Callable[[str], tuple[str, Row] | None],
         after: str,
-        limit: int,
+        limit: int | None,
         separator: str | None,
     ) -> SlicedWork[list[Any]]:
         items: list[Any] = []
         prefix, cut_at = to_byte_key(self._prefix), to_byte_key(separator or "")
         start, steps, authz = max(prefix, after), 0, self._authz
-        while len(items) <= limit and (first := first_from(start)):
+        while (limit is None or len(items) <= limit) and (first := first_from(start)):
             name, row = first
             if not name.startswith(prefix):
                 break
@@ -75,17 +79,23 @@ class Page(LazyFilter[Any]):
             if name.startswith(HIDDEN_PREFIX):
                 start = prefix_end(HIDDEN_PREFIX) or _AFTER_ALL
                 continue
+            key, item = from_byte_key(name), name
             if cut_at and (cut := name.find(cut_at, len(prefix))) >= 0:
-                name = name[: cut + len(cut_at)]
-                start = prefix_end(name) or _AFTER_ALL
-            key = from_byte_key(name)
-            if name <= after:
-                continue
-            if authz.allows_all or authz.key_read(key):
-                items.append(row if separator is None else key)
-            else:
-                self.removed_any = True
+                item = name[: cut + len(cut_at)]
+            is_readable = authz.allows_all or authz.key_read(key)
+            if is_readable and item > after:
+                items.append(row if separator is None else from_byte_key(item))
+                after = item
+            self.removed_any = self.removed_any or not is_readable
+            if not is_readable:
                 start = max(start, to_byte_key(authz.end_of_key_rule(key)))
+            if cut_at and item <= after and item.endswith(cut_at, len(prefix)):
+                # One readable key shows a prefix. The others matter only for
+                # ``removed_any``, which can change only where another rule begins.
+                end = prefix_end(item) or _AFTER_ALL
+                if not (authz.allows_all or self.removed_any):
+                    end = min(end, to_byte_key(authz.end_of_key_rule(key)))
+                start = max(start, end)
             steps += 1
             if not steps % _STEPS_PER_SLICE:
                 yield

@@ -1,4 +1,4 @@
-"""Compute changes and differences from a copy of a prefix's KV history."""
+"""Compute earlier values and differences from a copy of a prefix's KV history."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, repeat
-from math import inf
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from pyconsul.endpoints.kv.changes import PAGE_BYTES
+from pyconsul.endpoints.kv.points import PRESENT, Cut, ambiguous, cuts_of
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.state.memdb.key_encoding import from_byte_key, to_byte_key
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.state.tables.kv_dates import ClockJump
 from pyconsul.state.tables.kv_versions import (
     PastVersion,
     PrefixHistory,
@@ -24,19 +26,12 @@ from pyconsul.state.tables.kv_versions import (
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
 from pyconsul.types.kv.history import (
-    DELETE,
-    DELETE_TREE,
-    SET,
     Difference,
     Differences,
-    KeyChange,
-    KeyChanges,
     Point,
 )
-from pyconsul.types.records import DirEntry, Stamp
+from pyconsul.types.records import DirEntry
 
-PAGE_BYTES = 2 << 20
-"""A page ends with the item at which its keys and values reach this size."""
 _KEYS_PER_SLICE = 128
 _CURRENT, _VERSIONS, _GAP = -1, -2, -3
 
@@ -47,20 +42,13 @@ class _Timeline(NamedTuple):
     name: str
     past: list[PastVersion]
     current: DirEntry | None
-    trees: dict[int, int]
-    """The number of the large deletion that ended a version, by its Raft index."""
 
 
 class _Unknown:
     """The value of a key at a point for which its versions have been dropped."""
 
 
-def _is_after(stamp: Stamp, point: Point) -> bool:
-    return stamp.time > point.time if point.time else stamp.index > point.index
-
-
-def _ends_after(ended: Stamp, point: Point) -> bool:
-    return (ended.time or inf) > point.time if point.time else _is_after(ended, point)
+_UNKNOWN = _Unknown()
 
 
 class HistoryView:
@@ -73,7 +61,10 @@ class HistoryView:
         key: str,
         recurse: bool,
         may_read: Callable[[str], bool],
+        jumps: Sequence[ClockJump],
+        now: int,
     ) -> None:
+        self._jumps, self._now = jumps, now
         name = to_byte_key(key)
         self._recurse, self._may_read, self._since = recurse, may_read, history.since
         self._name = name
@@ -113,7 +104,7 @@ class HistoryView:
                 yield None
                 continue
             past: list[PastVersion] = []
-            current, trees = None, dict[int, int]()
+            current = None
             for _, kind, item in group:
                 if kind == _CURRENT:
                     current = item.record
@@ -122,41 +113,57 @@ class HistoryView:
                 elif kind != _GAP:
                     ended = self._trees[kind].ended
                     past.append(PastVersion(item, ended, True))
-                    trees[ended.index] = kind
-            if trees:
+            if self._trees:
                 past.sort(key=lambda version: version.ended.index)
-            yield _Timeline(name, past, current, trees)
+            yield _Timeline(name, past, current)
 
     # -- values at a point
 
     def check_point(self, point: Point) -> None:
         """Raise ``BadRequestError`` if a prefix's history does not reach a point."""
-        since = self._since
-        if self._recurse and point != Point() and _is_after(since, point):
+        since, cuts = self._since, self._cuts(point)
+        if self._recurse and all(cut.precedes(since) for cut in cuts):
             raise BadRequestError(
                 f"The history of this prefix starts at index {since.index} "
                 f"({time_text(since.time)}); choose that point or a later one"
             )
 
-    def _value_at(self, line: _Timeline, point: Point) -> DirEntry | _Unknown | None:
-        if not (point.index or point.time):
+    def _cuts(self, point: Point) -> list[Cut]:
+        return cuts_of(point, self._jumps, self._now)
+
+    def _value_at(
+        self, line: _Timeline, point: Point, cuts: list[Cut]
+    ) -> DirEntry | _Unknown | None:
+        """Return a key's value, unless it changed between the meanings of a time."""
+        value = self._value_at_cut(line, cuts[0])
+        for cut in cuts[1:]:
+            # A key can be absent at both cuts, and exist between them.
+            if self._value_at_cut(line, cut) is not value or any(
+                cut.precedes_end(v.ended) != cuts[0].precedes_end(v.ended)
+                for v in line.past
+            ):
+                raise ambiguous(point, self._jumps, from_byte_key(line.name))
+        return value
+
+    def _value_at_cut(self, line: _Timeline, cut: Cut) -> DirEntry | _Unknown | None:
+        if cut is PRESENT:
             return line.current
-        ended_later = (v.entry for v in line.past if _ends_after(v.ended, point))
+        ended_later = (v.entry for v in line.past if cut.precedes_end(v.ended))
         entry = next(ended_later, line.current)
-        is_complete = not _is_after(self._since, point)
-        stamp = None if entry is None else written(entry)
-        # A value from before the history has an index, but no time.
-        is_comparable = is_complete or not point.time or (stamp and stamp.time)
-        if stamp is not None and is_comparable and not _is_after(stamp, point):
-            return entry
+        is_complete = not cut.precedes(self._since)
+        if entry is not None:
+            stamp = written(entry)
+            # A value from before the history has no time, or that of another clock.
+            if is_complete and stamp.index <= self._since.index:
+                return entry
+            if (stamp.time or not cut.time) and not cut.precedes(stamp):
+                return entry
         gaps = [until for name, until in self._tree_gaps if line.name.startswith(name)]
         gaps.append(self._key_gaps.get(line.name, self._since))
-        gaps += [
-            v.lost[1] for v in line.past if v.lost and not _is_after(v.lost[0], point)
-        ]
-        if is_complete and not any(_ends_after(until, point) for until in gaps):
+        gaps += [v.lost[1] for v in line.past if v.lost and not cut.precedes(v.lost[0])]
+        if is_complete and not any(cut.precedes_end(until) for until in gaps):
             return None
-        return _Unknown()
+        return _UNKNOWN
 
     def each_difference(
         self, old: Point, new: Point | None, after: str | None = None
@@ -165,12 +172,13 @@ class HistoryView:
 
         If ``new`` is ``None``, the keys are compared with an empty store.
         """
+        old_cuts, new_cuts = self._cuts(old), self._cuts(new or Point())
         for line in self._timelines(after):
             if line is None:
                 yield None
                 continue
-            before = self._value_at(line, old)
-            later = None if new is None else self._value_at(line, new)
+            before = self._value_at(line, old, old_cuts)
+            later = None if new is None else self._value_at(line, new, new_cuts)
             if isinstance(before, _Unknown) or isinstance(later, _Unknown):
                 yield Difference(key=from_byte_key(line.name), unknown=True)
             elif _content(before) == _content(later):
@@ -195,62 +203,6 @@ class HistoryView:
                 yield
         return Differences(differences=page)
 
-    # -- changes
 
-    def changes(self, after: tuple[int, str], limit: int) -> SlicedWork[KeyChanges]:
-        """Return a page of changes. ``after`` is a negated index and a key."""
-        newest: list[tuple[tuple[int, str], Stamp, DirEntry | int]] = []
-        deleted = [0] * len(self._trees)
-        last = (1, "")
-
-        def add(name: str, stamp: Stamp, what: DirEntry | int) -> None:
-            if after < (order := (-stamp.index, name)) < last:
-                newest.append((order, stamp, what))
-
-        for count, line in enumerate(self._timelines(), 1):
-            if line is not None:
-                entries = [version.entry for version in line.past]
-                entries += [line.current] if line.current else []
-                writes = {written(entry).index: entry for entry in entries}
-                for entry in writes.values():
-                    add(line.name, written(entry), entry)
-                for version in line.past:
-                    index = version.ended.index
-                    if self._recurse and index in line.trees:
-                        deleted[line.trees[index]] += 1
-                    elif version.is_deleted and index not in writes:
-                        add(line.name, version.ended, 0)
-            if len(newest) > 2 * limit + _KEYS_PER_SLICE:
-                newest.sort(key=itemgetter(0))
-                last = newest[limit + 1][0]
-                del newest[limit + 1 :]
-            if not count % _KEYS_PER_SLICE:
-                yield
-        for tree, count in zip(self._trees, deleted, strict=True):
-            if count:
-                add(max(tree.prefix, self._name), tree.ended, count)
-        newest.sort(key=itemgetter(0))
-        page: list[KeyChange] = []
-        size = 0
-        for (_, name), stamp, what in newest:
-            if len(page) >= limit or size >= PAGE_BYTES:
-                return KeyChanges(
-                    changes=page, next=f"{page[-1].stamp.index}:{page[-1].key}"
-                )
-            page.append(_change(from_byte_key(name), stamp, what))
-            size += len(name) + len(page[-1].value)
-        return KeyChanges(changes=page)
-
-
-def _content(entry: DirEntry | None) -> tuple[bytes, int] | None:
-    return None if entry is None else (entry.value, entry.flags)
-
-
-def _change(key: str, stamp: Stamp, what: DirEntry | int) -> KeyChange:
-    """Describe the write of an entry, or a deletion; a tree's has a count of keys."""
-    if isinstance(what, DirEntry):
-        return KeyChange(
-            operation=SET, key=key, stamp=stamp, flags=what.flags, value=what.value
-        )
-    operation = DELETE_TREE if what else DELETE
-    return KeyChange(operation=operation, key=key, stamp=stamp, count=what)
+def _content(entry: DirEntry | None) -> tuple[bytes, int, int] | None:
+    return None if entry is None else (entry.value, entry.flags, entry.ttl)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
+from pyconsul.state.features import CLOCK_RECORDS
 from pyconsul.types.durations import HOUR, SECOND, format_duration
-from pyconsul.types.records import DirEntry, Stamp
+from pyconsul.types.records import ClockReading, DirEntry, Stamp
 
 TTL_MIN, TTL_MAX = SECOND, 87_600 * HOUR
 _STORING_VERBS = frozenset(("set", "cas", "lock", "unlock"))
@@ -29,7 +30,19 @@ def stamp_of(server: Context, token: str | None) -> Stamp | None:
     if not server.state.kv_history.prefixes:
         return None
     accessor_id = "" if token is None else server.resolver.accessor_id(token)
-    return Stamp(time=server.clock.now_ns(), accessor_id=accessor_id)
+    return new_stamp(server, accessor_id)
+
+
+def new_stamp(server: Context, accessor_id: str = "") -> Stamp:
+    """Return a stamp with the time, and the clock's state if all servers can use it."""
+    clock, reading = server.clock, None
+    time = clock.now_ns()
+    is_in_use = server.state.kv_history.dating is not None
+    if is_in_use or server.older_servers.without(CLOCK_RECORDS) is None:
+        reading = ClockReading(
+            id=clock.started_at, shift=clock.shift, is_settled=clock.is_settled
+        )
+    return Stamp(time=time, accessor_id=accessor_id, clock=reading)
 
 
 def stamped(server: Context, entry: DirEntry, stamp: Stamp | None) -> DirEntry:

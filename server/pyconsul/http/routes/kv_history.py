@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from msgspec.structs import replace
+
 from pyconsul.acl.permissions import OPERATOR_READ, requires
 from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.decoding import TIME, DecodeError
@@ -108,8 +110,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("kv-history/diff/", GET=diff, acl=_READ)
     """
     GET /v1/kv-history/diff/{key}
-    Lists the keys whose value or flags differ between two points, with the `Old` and
-    `New` entries. `Unknown` is true if the history no longer has one of them.
+    Lists the keys whose value, flags or TTL differ between two points, with the `Old`
+    and `New` entries. `Unknown` is true if the history no longer has one of them.
     ?from: A Raft index or an RFC 3339 time.
     ?to: The second point. The default is the present.
     Shared: history, blocking, consistency, dc
@@ -119,10 +121,12 @@ def add_routes(routes: Routes) -> None:
     """
     PUT /v1/kv-history/rollback/{key}
     Restores a key's earlier value, or deletes the key if it did not exist. Returns the
-    numbers of `Written`, `Deleted` and `Skipped` keys. If the rollback stops after some
-    keys, the error says so, and the same request completes it.
+    numbers of `Written`, `Deleted` and `Skipped` keys. `Locked`, if present, counts the
+    keys that were left unchanged because a session holds them. If the rollback stops
+    after some keys, the error says so, and the same request completes it.
     ?at: A Raft index or an RFC 3339 time.
     ?recurse: Selects all keys that start with `key`.
+    ?force: Also changes and deletes the keys that a session holds.
     ?skip-unknown: Leaves a key unchanged if the history no longer has its value.
         Otherwise such a key fails the request before anything is written.
     Shared: dc
@@ -247,7 +251,7 @@ def _changes(request: Request, reply: Reply, headers: bytes) -> Response:
 def _change_dict(change: KeyChange) -> dict[str, Any]:
     fields = {"Operation": change.operation, "Key": change.key}
     if change.operation == SET:
-        content = {"Flags": change.flags, "Value": change.value or None}
+        content = _content_dict(change)
     else:
         content = {"Count": change.count or 1}
     return {**fields, **_stamp_dict(change.stamp), **content}
@@ -295,8 +299,12 @@ def _differences(request: Request, reply: Reply, headers: bytes) -> Response:
 def _version_dict(entry: DirEntry | None) -> dict[str, Any] | None:
     if entry is None:
         return None
-    content = {"Flags": entry.flags, "Value": entry.value or None}
-    return {**_stamp_dict(written(entry)), **content}
+    return {**_stamp_dict(written(entry)), **_content_dict(entry)}
+
+
+def _content_dict(version: DirEntry | KeyChange) -> dict[str, Any]:
+    ttl = {"TTL": format_duration(version.ttl)} if version.ttl else {}
+    return {"Flags": version.flags, "Value": version.value or None, **ttl}
 
 
 # -- purge and rollback
@@ -313,6 +321,7 @@ def rollback(request: Request) -> HandlerResult:
     args = RollbackRequest(
         at=_point(request, "at"),
         skip_unknown="skip-unknown" in request.query,
+        force="force" in request.query,
         **_selection(request),
         **write_options(request),
     )
@@ -320,7 +329,8 @@ def rollback(request: Request) -> HandlerResult:
     async def respond() -> Response:
         result = await roll_back(request.app.caller, args)
         counts = {"Written": result.written, "Deleted": result.deleted}
-        return json_response(request, {**counts, "Skipped": result.skipped})
+        locked = {"Locked": result.locked} if result.locked else {}
+        return json_response(request, {**counts, "Skipped": result.skipped, **locked})
 
     return asyncio.ensure_future(respond())
 
@@ -346,6 +356,4 @@ async def roll_back(caller: Caller, args: RollbackRequest) -> RollbackResult:
             raise ConsulError(f"{problem}; repeat it: {error}") from None
         written, deleted = written + result.written, deleted + result.deleted
         if not result.remaining:
-            return RollbackResult(
-                written=written, deleted=deleted, skipped=result.skipped
-            )
+            return replace(result, written=written, deleted=deleted)

@@ -79,7 +79,7 @@ class KVTable:
         self.locks_by_session: dict[str, dict[str, None]] = {}
         """The keys that each session has locked, by session ID."""
         self._lock_count = 0
-        self.history = KVHistory(journal, HIDDEN_PREFIX)
+        self.history = KVHistory(journal, HIDDEN_PREFIX, self.rows)
         self.expiring: OrderedTable[DirEntry] = OrderedTable(attrgetter("modify_index"))
         """The entries that have a TTL, with the keys of ``rows``."""
         self.on_expiring: Callable[[DirEntry], None] | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import Chunk
+from pyconsul.state.tables.kv_dates import Dating
 from pyconsul.state.tables.kv_versions import (
     LARGE_DELETION,
+    TREE,
     VERSION_BYTES,
     PastVersion,
     PrefixHistory,
@@ -32,13 +34,15 @@ TABLE = "kv-history"
 """The name of the index and the watch cell of changes that are not KV writes."""
 PREFIXES_MAX = 64
 """The most prefixes with a history; it determines the effect of a Raft command."""
+_SPARE_HINTS = 1024
 _RECORD = attrgetter("record")
 
 
 class KVHistory:
     """The histories of all selected prefixes, which do not overlap."""
 
-    def __init__(self, journal: Journal, hidden_prefix: str) -> None:
+    def __init__(self, journal: Journal, hidden_prefix: str, rows: Sized) -> None:
+        self._rows = rows
         self._journal = journal
         self._hidden = hidden_prefix
         self.prefixes: dict[str, PrefixHistory] = {}
@@ -47,6 +51,8 @@ class KVHistory:
         """The steps that record the current command's writes once it has succeeded."""
         self.undated: list[PastVersion] = []
         """The keys that a session's end deleted, whose command had no time."""
+        self.dating: Dating | None = None
+        """``None`` while the commands follow the original rule."""
         self._last = Stamp()
         self._loading: PrefixHistory | None = None
 
@@ -57,20 +63,45 @@ class KVHistory:
                 return None if name.startswith(self._hidden) else history
         return None
 
+    def dating_at(self, index: int, given: Stamp | None) -> tuple[Dating | None, int]:
+        """Return the ``dating`` after a command with a stamp, and its stored time."""
+        if given is None or given.clock is None:
+            return self.dating, max(given.time if given else 0, self._last.time + 2)
+        dating = self.dating or Dating()
+        return dating.advance(self._last, index, given.time, given.clock)
+
     def _stamp(self, index: int, given: Stamp | None) -> Stamp:
-        """Return a command's stamp. Times rise with indexes, whatever the clocks do."""
+        """Return the stamp to store for a command."""
         last = self._last
         if last.index == index:
             return last
-        time = max(given.time if given else 0, last.time + 2)
+        self.dating, time = self.dating_at(index, given)
         accessor_id = given.accessor_id if given else ""
         self._last = Stamp(index=index, time=time, accessor_id=accessor_id)
         if self.undated:
+            jumps = self.dating.jumps if self.dating else ()
+            until = jumps[-1].before if jumps and jumps[-1].index == index else time
             for version in self.undated:
-                version.ended = replace(version.ended, time=time - 1)
+                version.ended = replace(version.ended, time=until - 1)
             self.undated = []
             self._journal.bump(TABLE, index)
         return self._last
+
+    def _age(self, stamp: Stamp) -> int:
+        now = self._last.time
+        return now - stamp.time if self.dating is None else self.dating.age(stamp, now)
+
+    def needs_trim(self, index: int, now: Stamp) -> bool:
+        """Return whether a ``trim`` command would record or drop anything."""
+        dating, time = self.dating_at(index, now)
+        known = self.dating.jumps if self.dating else []
+        if self.undated or (dating is not None and dating.jumps != known):
+            return True
+
+        def age(stamp: Stamp) -> int:
+            return time - stamp.time if dating is None else dating.age(stamp, time)
+
+        return any(history.excess(age) for history in self.prefixes.values())
 
     # -- KV writes
 
@@ -82,8 +113,12 @@ class KVHistory:
         if history is None:
             return None
         if old is not None and old.value == new.value and old.flags == new.flags:
-            return written(old)  # Locks and TTL renewals are not versions.
+            has_second_rule = new.stamp is not None and new.stamp.clock is not None
+            if old.ttl == new.ttl or not has_second_rule:
+                return written(old)  # Locks and TTL renewals are not versions.
         stamp = self._stamp(index, new.stamp)
+        if history.changes is not None:
+            self._hint(history, index, name)
         if old is not None:
             self._defer(partial(self._record, history, name, old, stamp, False))
         return stamp
@@ -122,7 +157,22 @@ class KVHistory:
             history.record(name, version)
             if not ended.time:
                 self.undated.append(version)
+        elif is_deleted and self.dating is not None:
+            history.mark_deleted(name, ended.index)
+        if is_deleted:
+            self._hint(history, ended.index, name)
         return history
+
+    def _hint(self, history: PrefixHistory, index: int, name: str) -> None:
+        """Extend a history's list of changes, or drop one that is mostly outdated."""
+        if history.changes is None:
+            return
+        hints = history.changes.hints
+        hints.append((index, name))
+        most = len(self._rows) + 2 * history.size // VERSION_BYTES
+        if len(hints) > 2 * most + _SPARE_HINTS:
+            history.drop_changes()
+            self._release(history)
 
     def _record_tree(
         self, history: PrefixHistory, prefix: str, removed: list[Chunk[Row]], at: Stamp
@@ -142,6 +192,7 @@ class KVHistory:
             tree.size += size_of(entries)
         if len(tree.names) > LARGE_DELETION:
             history.record_tree(tree)
+            self._hint(history, at.index, TREE)
         else:
             for name, entry in zip(tree.names, tree.entries, strict=True):
                 self._record(history, name, entry, at, True)
@@ -157,7 +208,7 @@ class KVHistory:
                 self._release(history)
 
     def _trim(self, index: int, history: PrefixHistory) -> None:
-        if history.trim(self._last.time):
+        if history.trim(self._age):
             self._journal.bump(TABLE, index)
 
     def _release(self, history: PrefixHistory) -> None:
@@ -173,6 +224,8 @@ class KVHistory:
             raise UnknownCommandError(f"KV history operation {command.op!r}")
         if command.op == "enable" and (problem := self.conflict(command.retention)):
             raise CommandError(problem)
+        if command.stamp.clock is not None:
+            self._reset_if_unused()
         stamp = self._stamp(index, command.stamp)
         if command.op == "enable":
             new = PrefixHistory(command.retention, stamp)
@@ -184,10 +237,17 @@ class KVHistory:
             if command.op == "purge" and not count:
                 count = history.purge(name, command.recurse, stamp)
             elif command.op == "trim":
-                history.trim(stamp.time)
+                history.trim(self._age)
             self._release(history)
         self._journal.bump(TABLE, index)
+        if self.dating is not None:
+            self._reset_if_unused()
         return count
+
+    def _reset_if_unused(self) -> None:
+        """Forget the times without a prefix, because a snapshot would lack them."""
+        if not self.prefixes:
+            self._last, self.dating = Stamp(), None
 
     def conflict(self, retention: Retention) -> str:
         """Return the reason why a prefix cannot be selected, or ``""``."""
@@ -222,6 +282,7 @@ class KVHistory:
         those commands are replayed.
         """
         last = self._last
+        dating = {} if self.dating is None else {"Dating": to_plain(self.dating)}
         copies = [
             (history.retention, history.since, {**history.gaps}, history.queue.values())
             for history in self.prefixes.values()
@@ -234,6 +295,7 @@ class KVHistory:
                     "Since": to_plain(since),
                     "Last": to_plain(last),
                     "Gaps": [[*key, to_plain(until)] for key, until in gaps.items()],
+                    **dating,
                 }
                 for item in items:
                     yield from _item_parts(item)
@@ -251,6 +313,8 @@ class KVHistory:
                 history.gaps[str(name), bool(recurse)] = from_plain(until, Stamp)
             self.prefixes[to_byte_key(retention.prefix)] = self._loading = history
             self._last = from_plain(part["Last"], Stamp)
+            if "Dating" in part:
+                self.dating = from_plain(part["Dating"], Dating)
             return
         if (history := self._loading) is None:
             raise ValueError("a KV version precedes its prefix")

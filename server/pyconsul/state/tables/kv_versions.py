@@ -7,9 +7,9 @@ the stamp of its write, and its version has the stamp of the command that ended 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -52,6 +52,20 @@ class TreeDeletion(msgspec.Struct, gc=False):
     position: str = ""
 
 
+Age = Callable[[Stamp], int]
+TREE = ""
+"""The name of a large deletion in a ``ChangeList``."""
+
+
+class ChangeList(NamedTuple):
+    """Where to look for changes. It is a cache of the server that serves a read."""
+
+    hints: list[tuple[int, str]]
+    """A Raft index and a name for each change, oldest first."""
+    building: Iterator[object]
+    """The work that adds the changes from before the list was started."""
+
+
 def written(entry: DirEntry) -> Stamp:
     """Return the stamp of an entry's value; it has no time if history was off."""
     return entry.stamp or Stamp(index=entry.modify_index)
@@ -91,6 +105,7 @@ class PrefixHistory:
         """The point before which a key, or with ``True`` a prefix, lacks versions."""
         self.discarded: list[list[Any]] = []
         """Batches of removed records, which the caller frees in time slices."""
+        self.changes: ChangeList | None = None
         self._count = 0
 
     def _enqueue(self, item: PastVersion | TreeDeletion) -> None:
@@ -117,6 +132,11 @@ class PrefixHistory:
             first = oldest.lost[0] if oldest.lost else written(oldest.entry)
             versions[0].lost = first, oldest.ended
         self.versions.put(name, versions)
+
+    def mark_deleted(self, name: str, index: int) -> None:
+        """Record that the command which replaced a key has also deleted it."""
+        for version in (self.versions.get(name) or ())[-1:]:
+            version.is_deleted = version.is_deleted or version.ended.index == index
 
     def add_tree(self, tree: TreeDeletion) -> None:
         """Add a large deletion whose ``size`` is set."""
@@ -164,18 +184,18 @@ class PrefixHistory:
             records[at : at + step] for at in range(0, len(records), step)
         ]
 
-    def excess(self, now: int) -> PastVersion | TreeDeletion | None:
+    def excess(self, age: Age) -> PastVersion | TreeDeletion | None:
         """Return the oldest item if the history exceeds its size or age."""
         first = self.queue.first_from("")
-        if first is None or not (ended := first[1].ended.time):
+        if first is None or not (ended := first[1].ended).time:
             return None
         is_large = self.size > self.retention.max_bytes
-        return first[1] if is_large or now - ended > self.retention.max_age else None
+        return first[1] if is_large or age(ended) > self.retention.max_age else None
 
-    def trim(self, now: int) -> bool:
+    def trim(self, age: Age) -> bool:
         """Drop a limited number of the oldest items; return whether there were any."""
         left = _REMOVED_PER_COMMAND
-        while left > 0 and (oldest := self.excess(now)) is not None:
+        while left > 0 and (oldest := self.excess(age)) is not None:
             self._advance(oldest.ended)
             if isinstance(oldest, TreeDeletion):
                 left -= len(oldest.entries)
@@ -233,11 +253,18 @@ class PrefixHistory:
             return len(purged)
         return 0
 
+    def drop_changes(self) -> None:
+        """Forget the list of changes, which a query can still be reading."""
+        if self.changes is not None:
+            self._discard(self.changes.hints)
+            self.changes = None
+
     def clear(self) -> Iterable[list[Any]]:
         """Remove everything, and return it in batches that are cheap to free."""
         for tree in self.trees.values():
             self._discard(tree.entries)
         self.trees = {}
+        self.drop_changes()
         for table in (self.versions, self.queue):
             self.discarded += [chunk.values for chunk in table.pop_prefix("")]
         batches, self.discarded = self.discarded, []

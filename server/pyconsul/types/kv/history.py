@@ -79,6 +79,8 @@ class RollbackRequest(WriteOptions, frozen=True, kw_only=True):
     recurse: bool = False
     at: Point = Point()
     skip_unknown: bool = False
+    force: bool = False
+    """Whether to change the keys that a session holds."""
 
 
 class KeyChange(Record, frozen=True, kw_only=True):
@@ -89,6 +91,7 @@ class KeyChange(Record, frozen=True, kw_only=True):
     stamp: Stamp = Stamp()
     flags: int = 0
     value: bytes = b""
+    ttl: int = msgspec.field(name="TTL", default=0)
     count: int = 0
 
 
@@ -128,6 +131,7 @@ class RollbackResult(Record, frozen=True, kw_only=True):
     written: int = 0
     deleted: int = 0
     skipped: int = 0
+    locked: int = 0
     remaining: int = 0
 
 

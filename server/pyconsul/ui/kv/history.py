@@ -118,7 +118,13 @@ def _comparison(difference: Difference, shows_secrets: bool) -> dict[str, Any]:
     lines = None
     if not is_hidden and current is not None and earlier is not None:
         lines = diff(current, earlier)
-    return {"difference": difference, "hidden": is_hidden, "lines": lines}
+    is_locked = bool(difference.new and difference.new.session)
+    return {
+        "difference": difference,
+        "hidden": is_hidden,
+        "lines": lines,
+        "locked": is_locked,
+    }
 
 
 async def roll_back(
@@ -133,6 +139,7 @@ async def roll_back(
                 **_selection(name, is_prefix),
                 at=parse_point(visit.query.get("at"), "at"),
                 skip_unknown=bool(form.get("skip")),
+                force=bool(form.get("force")),
                 rule=rule(name),
             )
         except ConsulError as error:
@@ -149,6 +156,8 @@ async def roll_back(
         if not result.remaining:
             break
     counts = f"{written:,} written, {deleted:,} deleted, {result.skipped:,} skipped"
+    if result.locked:
+        counts += f", {result.locked:,} left unchanged because a session holds them"
     done = UNDO_STORE.put(visit, f"Rolled back: {counts}.")
     rest = name if is_prefix else f"{name}/edit"
     return Redirect(visit.link("kv", rest=rest, do="history", done=done))

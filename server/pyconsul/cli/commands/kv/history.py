@@ -230,6 +230,8 @@ def _diff_lines(difference: Record) -> Iterator[str]:
         yield f"{mark} {key} ({label})"
     if old and new and old["Flags"] != new["Flags"]:
         yield f"Flags changed from {old['Flags']} to {new['Flags']}"
+    if old and new and old.get("TTL") != new.get("TTL"):
+        yield f"TTL changed from {old.get('TTL', 'none')} to {new.get('TTL', 'none')}"
     try:
         texts = [_value(v).decode().split("\n") if v else [] for v in (old, new)]
     except UnicodeDecodeError:
@@ -248,6 +250,7 @@ def _diff_lines(difference: Record) -> Iterator[str]:
     "  exist then. To preview the changes in reverse, use 'kv diff -from=POINT'.\n\n"
     "      $ pyconsul kv rollback -at=10m -recurse config/",
     Flag("at", f"The point to restore: {_POINT}.", placeholder="point"),
+    Flag("force", "Also change and delete the keys that a session holds.", BOOL),
     _RECURSE,
     Flag(
         "skip-unknown",
@@ -264,8 +267,7 @@ def _rollback(flags: Flags) -> int:
     if "at" not in flags.given:
         raise CommandError("Error! Missing -at", f"Give {_POINT}.")
     query["at"] = _point(flags.text("at"))
-    if flags.switch("skip-unknown"):
-        query["skip-unknown"] = ""
+    query |= {name: "" for name in ("skip-unknown", "force") if flags.switch(name)}
     client, failing = AgentClient(flags), f"Error rolling back {key}"
     try:
         result = client.put(
@@ -282,4 +284,6 @@ def _rollback(flags: Flags) -> int:
         return print_json(result)
     counts = ", ".join(f"{n} {what.lower()}" for what, n in (result or {}).items())
     line(f"Success! Rolled back {key} to {query['at']}: {counts}")
+    if (result or {}).get("Locked"):
+        hint("Keys that a session holds were left unchanged. -force changes them.")
     return 0

@@ -1,0 +1,90 @@
+"""Find the positions in the Raft log that a time can mean.
+
+Jumps of the clock divide the log into periods, in each of which times rise. A time can
+mean what the clock showed in a period, or be counted back from the present clock.
+Either clock might be the wrong one, so a read must give one result for all meanings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import inf
+from typing import NamedTuple
+
+from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gotime import time_text
+from pyconsul.types.kv.history import Point
+from pyconsul.types.records import CLOCK_TOLERANCE, Stamp
+
+
+class Cut(NamedTuple):
+    """A position in the log. Between the two indexes, ``time`` decides."""
+
+    first_index: float
+    end_index: float
+    time: float = 0
+
+    def precedes(self, stamp: Stamp) -> bool:
+        """Return whether a write came later. One without a time is from before."""
+        if stamp.index >= self.end_index:
+            return True
+        return stamp.index >= self.first_index and stamp.time > self.time
+
+    def precedes_end(self, ended: Stamp) -> bool:
+        """Return whether a version ended later. An end without a time is recent."""
+        return self.precedes(ended) if ended.time else ended.index >= self.first_index
+
+
+PRESENT = Cut(inf, inf)
+
+
+def cuts_of(point: Point, jumps: Sequence[ClockJump], now: int) -> list[Cut]:
+    """Return the meanings of a point; raises ``BadRequestError`` if it has none."""
+    if not point.time:
+        return [Cut(point.index + 1, point.index + 1) if point.index else PRESENT]
+    if not jumps:
+        return [Cut(0, inf, point.time)]
+    shown = [*_as_shown(point.time, jumps, now)]
+    cuts = [*{*shown, *_as_elapsed(point.time, jumps)}]
+    is_forgotten = len(jumps) >= JUMPS_MAX and any(not c.first_index for c in cuts)
+    if is_forgotten or not shown:
+        raise ambiguous(point, jumps)
+    return cuts
+
+
+def ambiguous(
+    point: Point, jumps: Sequence[ClockJump], key: str = ""
+) -> BadRequestError:
+    """Return the error for a time with several meanings."""
+    subject = f' for "{key}"' if key else ""
+    return BadRequestError(
+        f"The time {time_text(point.time)} is ambiguous{subject}, because the servers' "
+        f"clock jumped, last at index {jumps[-1].index}; use a Raft index from "
+        "'pyconsul kv history' instead"
+    )
+
+
+def _as_shown(time: int, jumps: Sequence[ClockJump], now: int) -> Iterator[Cut]:
+    """Yield a cut for each period in which the clock showed a time."""
+    end_index, last, began = inf, now + CLOCK_TOLERANCE, 0
+    # A period that hides a jump between two boots can appear to span years. That must
+    # not make every time on the present clock ambiguous.
+    is_present = jumps[-1].after <= time <= last
+    for jump in (*reversed(jumps), ClockJump()):
+        if max(jump.after, began if is_present else 0) <= time <= last:
+            yield Cut(jump.index, end_index, time)
+        end_index, last, began = jump.index, jump.before, jump.began
+
+
+def _as_elapsed(time: int, jumps: Sequence[ClockJump]) -> Iterator[Cut]:
+    """Yield the cuts for a time on the present clock, extended into the past."""
+    end_index, skipped = inf, 0
+    for jump in (*reversed(jumps), ClockJump()):
+        shown = time - skipped if abs(skipped) > CLOCK_TOLERANCE else time
+        if shown >= jump.after or not jump.index:
+            yield Cut(jump.index, end_index, shown)
+            return
+        if not jump.is_measured:
+            yield Cut(jump.index, jump.index)
+        end_index, skipped = jump.index, skipped + jump.after - jump.before
