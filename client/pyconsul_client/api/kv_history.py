@@ -26,6 +26,7 @@ class KVVersion(Record, frozen=True, kw_only=True):
     flags: int = 0
     value: bytes | None = None
     ttl: str = msgspec.field(name="TTL", default="")
+    """The TTL of a value in a ``KVDifference``."""
 
 
 class KVChange(KVVersion, frozen=True, kw_only=True):

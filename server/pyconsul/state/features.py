@@ -116,7 +116,7 @@ CLOCK_RECORDS = Feature(
     level=4,
     is_used_by={},  # The leader starts to use it when every server has it.
     is_stored_in=lambda state: state.kv_history.dating is not None,
-    loss="the record of clock jumps in the KV history",
+    loss="the KV history",
 )
 FEATURES: list[Feature] = [
     SAMENESS_GROUPS,

@@ -57,7 +57,8 @@ def test_a_read_by_time_is_right_or_fails(seed):
             await asyncio.sleep(random.choice([0.1, 2, 40]))
             if step > 3 and random.random() < 0.15:
                 error = random.choice([0, 0, 0, -7200, -20, 20, 7200, YEAR_S])
-                if seed % 2 and random.random() < 0.5:
+                # Nothing reveals a boot whose clock is less slow than the pause.
+                if seed % 2 and random.random() < 0.5 and error != -20:
                     cluster = reboot(cluster, error)
                     moments = [(*m[:4], False) for m in moments]
                 set_error(cluster, error)

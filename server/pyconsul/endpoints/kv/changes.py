@@ -222,5 +222,4 @@ def _change(key: str, what: DirEntry | Stamp) -> KeyChange:
         stamp=written(what),
         flags=what.flags,
         value=what.value,
-        ttl=what.ttl,
     )

@@ -22,6 +22,7 @@ from pyconsul.state import commands
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.state.tables.kv_dates import Dating
 from pyconsul.state.tables.kv_versions import PrefixHistory
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import (
@@ -122,9 +123,14 @@ def _view(server: Context, authz: Authorizer, key: str, recurse: bool) -> Histor
     history, now = _history(server, authz, key, recurse), new_stamp(server)
     # The clock might have jumped since the last command.
     dating, _ = server.state.kv_history.dating_at(server.log.applied_index + 1, now)
-    jumps = dating.jumps if dating else []
     return HistoryView(
-        server.state, history, key, recurse, authz.key_read, jumps, now.time
+        server.state,
+        history,
+        key,
+        recurse,
+        authz.key_read,
+        dating or Dating(),
+        now.time,
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import NamedTuple
 
-from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump
+from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
 from pyconsul.types.kv.history import Point
@@ -39,13 +39,13 @@ class Cut(NamedTuple):
 PRESENT = Cut(inf, inf)
 
 
-def cuts_of(point: Point, jumps: Sequence[ClockJump], now: int) -> list[Cut]:
+def cuts_of(point: Point, dating: Dating, now: int) -> list[Cut]:
     """Return the meanings of a point; raises ``BadRequestError`` if it has none."""
     if not point.time:
         return [Cut(point.index + 1, point.index + 1) if point.index else PRESENT]
-    if not jumps:
+    if not (jumps := dating.jumps):
         return [Cut(0, inf, point.time)]
-    shown = [*_as_shown(point.time, jumps, now)]
+    shown = [*_as_shown(point.time, dating, now)]
     cuts = [*{*shown, *_as_elapsed(point.time, jumps)}]
     is_forgotten = len(jumps) >= JUMPS_MAX and any(not c.first_index for c in cuts)
     if is_forgotten or not shown:
@@ -65,16 +65,18 @@ def ambiguous(
     )
 
 
-def _as_shown(time: int, jumps: Sequence[ClockJump], now: int) -> Iterator[Cut]:
+def _as_shown(time: int, dating: Dating, now: int) -> Iterator[Cut]:
     """Yield a cut for each period in which the clock showed a time."""
     end_index, last, began = inf, now + CLOCK_TOLERANCE, 0
     # A period that hides a jump between two boots can appear to span years. That must
     # not make every time on the present clock ambiguous.
-    is_present = jumps[-1].after <= time <= last
-    for jump in (*reversed(jumps), ClockJump()):
+    is_present = dating.began <= time <= last
+    for jump in (*reversed(dating.jumps), ClockJump()):
         if max(jump.after, began if is_present else 0) <= time <= last:
             yield Cut(jump.index, end_index, time)
         end_index, last, began = jump.index, jump.before, jump.began
+        if not (jump.is_measured or is_present):
+            last = inf  # The clock ran on for an unknown time after its last write.
 
 
 def _as_elapsed(time: int, jumps: Sequence[ClockJump]) -> Iterator[Cut]:

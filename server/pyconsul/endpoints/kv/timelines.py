@@ -15,7 +15,7 @@ from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.state.memdb.key_encoding import from_byte_key, to_byte_key
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
-from pyconsul.state.tables.kv_dates import ClockJump
+from pyconsul.state.tables.kv_dates import Dating
 from pyconsul.state.tables.kv_versions import (
     PastVersion,
     PrefixHistory,
@@ -61,10 +61,10 @@ class HistoryView:
         key: str,
         recurse: bool,
         may_read: Callable[[str], bool],
-        jumps: Sequence[ClockJump],
+        dating: Dating,
         now: int,
     ) -> None:
-        self._jumps, self._now = jumps, now
+        self._dating, self._now = dating, now
         name = to_byte_key(key)
         self._recurse, self._may_read, self._since = recurse, may_read, history.since
         self._name = name
@@ -129,7 +129,7 @@ class HistoryView:
             )
 
     def _cuts(self, point: Point) -> list[Cut]:
-        return cuts_of(point, self._jumps, self._now)
+        return cuts_of(point, self._dating, self._now)
 
     def _value_at(
         self, line: _Timeline, point: Point, cuts: list[Cut]
@@ -142,7 +142,7 @@ class HistoryView:
                 cut.precedes_end(v.ended) != cuts[0].precedes_end(v.ended)
                 for v in line.past
             ):
-                raise ambiguous(point, self._jumps, from_byte_key(line.name))
+                raise ambiguous(point, self._dating.jumps, from_byte_key(line.name))
         return value
 
     def _value_at_cut(self, line: _Timeline, cut: Cut) -> DirEntry | _Unknown | None:

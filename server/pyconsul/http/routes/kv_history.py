@@ -251,7 +251,7 @@ def _changes(request: Request, reply: Reply, headers: bytes) -> Response:
 def _change_dict(change: KeyChange) -> dict[str, Any]:
     fields = {"Operation": change.operation, "Key": change.key}
     if change.operation == SET:
-        content = _content_dict(change)
+        content = {"Flags": change.flags, "Value": change.value or None}
     else:
         content = {"Count": change.count or 1}
     return {**fields, **_stamp_dict(change.stamp), **content}
@@ -299,12 +299,9 @@ def _differences(request: Request, reply: Reply, headers: bytes) -> Response:
 def _version_dict(entry: DirEntry | None) -> dict[str, Any] | None:
     if entry is None:
         return None
-    return {**_stamp_dict(written(entry)), **_content_dict(entry)}
-
-
-def _content_dict(version: DirEntry | KeyChange) -> dict[str, Any]:
-    ttl = {"TTL": format_duration(version.ttl)} if version.ttl else {}
-    return {"Flags": version.flags, "Value": version.value or None, **ttl}
+    content = {"Flags": entry.flags, "Value": entry.value or None}
+    ttl = {"TTL": format_duration(entry.ttl)} if entry.ttl else {}
+    return {**_stamp_dict(written(entry)), **content, **ttl}
 
 
 # -- purge and rollback

@@ -91,7 +91,6 @@ class KeyChange(Record, frozen=True, kw_only=True):
     stamp: Stamp = Stamp()
     flags: int = 0
     value: bytes = b""
-    ttl: int = msgspec.field(name="TTL", default=0)
     count: int = 0
 
 

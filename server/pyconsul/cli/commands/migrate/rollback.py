@@ -53,7 +53,7 @@ def rollback_limits(state: Callable[[], Iterable[bytes]]) -> Rollback:
             needs.update(_needs(number, unpack_for_display(packed)))
     features = features_in_snapshot(state())
     needs.update({f.loss: f.consul_since for f in features if f.consul_since})
-    losses = [feature.loss for feature in features if feature.consul_since is None]
+    losses = [*dict.fromkeys(f.loss for f in features if f.consul_since is None)]
     version = max(OLDEST_MIXED, *needs.values())
     needed_by = [what for what, since in needs.items() if since == version]
     return Rollback(
