@@ -134,6 +134,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/fuzz_parsers.py
 	$(BIN)/python tests/simulation/acl_writes.py
 	FEED_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/net/test_net_subscription_feed.py
+	ALERT_SEEDS=500 $(BIN)/python -m pytest -q tests/simulation/test_simulation_alerts.py
 	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
 	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
 	$(BIN)/python tests/simulation/autopilot_sim.py

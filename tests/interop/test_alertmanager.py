@@ -1,8 +1,11 @@
 """`pyconsul watch alerts` with Debian's Alertmanager."""
 
 import json
+import shutil
+import subprocess
 import time
 from datetime import datetime
+from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
@@ -13,6 +16,18 @@ from typed_docs import ROOT
 
 pytestmark = [pytest.mark.interop, needs("prometheus-alertmanager")]
 CONFIG = "route: {receiver: none}\nreceivers: [{name: none}]\n"
+
+
+def alertmanager():
+    """Return the command. Debian's build reads its templates only from /usr/share."""
+    program = Path(shutil.which("prometheus-alertmanager")).resolve()
+    if Path("/usr/share/prometheus/alertmanager/default.tmpl").exists():
+        return [program]
+    private = ["unshare", "--map-root-user", "--mount"]
+    if not shutil.which("unshare") or subprocess.call([*private, "true"]):
+        pytest.skip("an unpacked Alertmanager needs a private mount namespace")
+    script = 'mount --bind "$0" /usr/share && exec "$@"'
+    return [*private, "sh", "-c", script, program.parents[1] / "share", program]
 
 
 def test_alerts_keep_their_start_across_a_restart_and_end(tmp_path):
@@ -32,7 +47,7 @@ def test_alerts_keep_their_start_across_a_restart_and_end(tmp_path):
     with (
         running(
             tmp_path / "am.log",
-            *("prometheus-alertmanager", "--config.file=am.yml", "--storage.path=am"),
+            *(*alertmanager(), "--config.file=am.yml", "--storage.path=am"),
             *(f"--web.listen-address={address}", "--cluster.listen-address="),
         ),
         AclAgent(RunningAgent, tmp_path, ROOT / "docs/how-to/use/alerts.md") as agent,

@@ -190,7 +190,7 @@ def test_an_undecided_alert_is_repeated_so_that_it_does_not_expire():
 
 def test_retries_back_off_and_alertmanager_gets_repeats():
     log = messages({0: [check("a", "web")]}, repeat=60, down=range(45))
-    assert [time for time, _ in log] == [50, 95, 155]
+    assert [time for time, _ in log] == [50, 65, 125, 185]
 
 
 def test_many_alerts_are_split():
