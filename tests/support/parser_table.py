@@ -404,6 +404,7 @@ def _text_parsers() -> dict[str, Parser]:
             errors=(ValueError,),
             samples=[b"# c\na.b = 1\\\n  2\nc: \\u00e9\\n\n"],
             largest=[partial(numbered, "k{}=1\n", 20_000)],
+            limited_by="kv_sync_directory_bytes",
             is_on_loop=False,
             cpu_s=1,
             memory_mib=32,

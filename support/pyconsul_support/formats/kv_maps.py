@@ -108,6 +108,8 @@ def parse_yaml_map(text: str) -> object:
     line = "".join(text.split("\n")[number - 1 : number])
     if line.lstrip(" ").startswith("\t"):
         reason += "; indent with spaces instead of tabs"
+    elif line.startswith("```"):
+        reason += "; remove the Markdown code fence"
     elif "\xa0" in text:
         number = text.count("\n", 0, text.index("\xa0")) + 1
         reason += f"; line {number} has a non-breaking space"
@@ -133,6 +135,8 @@ def parse_json_map(text: str) -> object:
         reason = reason[0].lower() + reason[1:]
         if text.startswith(("//", "/*"), error.pos):
             reason = "JSON has no comments"
+        elif text.startswith("```", error.pos):
+            reason += "; remove the Markdown code fence"
         elif text[: error.pos].rstrip().endswith(",") and text.startswith(
             ("}", "]"), error.pos
         ):

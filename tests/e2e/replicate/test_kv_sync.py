@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import io
 import json
 import os
 import signal
@@ -208,6 +209,15 @@ def test_properties_are_expanded_only_on_request(cluster, source, sync):
     assert cluster.values() == {"a.properties/db.host": b"h"}
 
 
+def test_a_plan_is_printed_in_an_ascii_locale(cluster, source, sync, monkeypatch):
+    (source / "a.properties").write_bytes("näme=Zoë".encode())
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", output := io.TextIOWrapper(io.BytesIO(), "ascii"))
+        sync("-expand-properties")
+    assert b"+ apps/a/n\\xe4me" in output.buffer.getvalue()
+    assert cluster.values() == {"a/näme": "Zoë".encode()}
+
+
 def test_deleting_most_of_a_prefix_needs_consent(cluster, source, sync, monkeypatch):
     def on_terminal(answer, *flags, status=0):
         keyboard, device = os.openpty()
@@ -312,6 +322,26 @@ def test_watch_follows_a_url(cluster, source, tmp_path, monkeypatch):
         wait_for({"a": b"1", "b": b"1"}, first)
         process.terminate()
         assert process.wait(30) == 0
+    assert list((tmp_path / "tmp").iterdir()) == []
+
+
+@needs("git")
+def test_a_stop_signal_ends_a_fetch(cluster, tmp_path, monkeypatch):
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(60)
+        url = f"git://127.0.0.1:{silent.getsockname()[1]}/r.git"
+        with (
+            cluster.running("kv sync", url, "apps") as process,
+            silent.accept()[0] as peer,
+        ):
+            process.terminate()
+            assert process.wait(30) == 1
+            assert process.log() == ""
+            peer.settimeout(30)
+            while peer.recv(1024):  # Git's end closes the connection.
+                pass
     assert list((tmp_path / "tmp").iterdir()) == []
 
 

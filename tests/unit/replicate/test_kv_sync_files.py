@@ -58,6 +58,7 @@ def test_editors_do_not_change_the_values(tmp_path, encoding, newline):
         ("a.json", '{"a": {"b": "}"},\n"b": 1,\n"a": 2}', 'line 3: key "a" already'),
         ("a.json", '{"a": "NaN",\n"b": NaN}', "line 2: NaN is not"),
         ("a.json", '{"a": 1,}', "line 1: illegal trailing comma"),
+        ("a.json", "```\n{}\n```", "line 1: expecting value; remove the Markdown"),
         ("a.yaml", "\n", "line 1: the file is empty"),
         ("a.json", "[" * 100_000, "nested too deeply"),
         ("a.json", '{"a": {"": 1}}', 'key "a/a/" has an empty'),

@@ -7,6 +7,8 @@ import random
 import pytest
 
 from pyconsul.config.kv_files import entries
+from pyconsul.types.records import DirEntry
+from pyconsul.ui.kv.bulk import encode_export
 from pyconsul_replicate.sync.documents import expand
 
 ROUNDS = 20 * int(os.environ.get("SYNC_SEEDS", "18"))
@@ -101,6 +103,14 @@ def test_an_import_rejects_what_it_would_lose(text, message):
         entries(text.encode())
 
 
+def test_an_export_of_the_web_ui_keeps_ttls():
+    stored = [DirEntry(key="a", value=b"1", ttl=90 * 10**9), DirEntry(key="b")]
+    assert entries(encode_export(stored)) == [
+        ("a", 0, b"1", "1m30s"),
+        ("b", 0, b"", ""),
+    ]
+
+
 def test_properties_follow_java_s_rules():
     text = (
         "# note\n! note\ndb.host = db1\nzip: 01234\nv 3.10\nflag\n"
@@ -124,6 +134,7 @@ def test_properties_follow_java_s_rules():
         ("a=3", 'key "a" is already set'),
         ("p=C:\\users", "needs four hexadecimal digits"),
         ("p=\\ud83d", "half of a surrogate pair"),
+        ("```", "Markdown code fence"),
         ("[db]", "has no sections"),
         ("; note", "a comment must start with #"),
         ("export b=1", 'remove "export"'),

@@ -44,7 +44,6 @@ Usage: pyconsul kv sync [options] DIR|URL PREFIX
       $ pyconsul kv sync -undo apps"""
 BUSY_WAIT_S = 10.0
 """How long a single run waits for Git to finish changing the files."""
-_GIT_GROUP = "Git Options"
 DRIFT = 2
 """The exit status of ``-check`` if the prefix differs from the directory."""
 _CONFLICTS = (("watch", "check"), ("watch", "undo"))
@@ -117,21 +116,21 @@ _FLAGS = (
         "Key in which to record the synced commit, or an empty string for none. The "
         "default is service/kv-sync/PREFIX/commit for a URL, and none for a directory.",
         KEY,
-        group=_GIT_GROUP,
     ),
     Flag(
         "interval",
         "Time between fetches of the URL with -watch. SIGHUP fetches immediately.",
         DURATION,
         60.0,
-        group=_GIT_GROUP,
     ),
-    Flag("path", "Directory of the URL's repository to sync.", group=_GIT_GROUP),
+    Flag(
+        "path",
+        "Directory of the URL's repository to sync.",
+    ),
     Flag(
         "ref",
         "Branch or tag of the URL. With this flag, the URL can also be the path of a "
         "repository. The default is the repository's default branch.",
-        group=_GIT_GROUP,
     ),
     *CLIENT_FLAGS,
     *SERVER_FLAGS,
@@ -157,7 +156,7 @@ def _run(flags: Flags) -> int:
         return asyncio.run(_run_job(flags))
     except ClientError as error:
         _print_error(f"Error: {error}")
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, asyncio.CancelledError):
         pass
     return 1
 
@@ -246,6 +245,8 @@ async def _read_when_idle(source: Source) -> Snapshot:
 
 
 def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
+    import asyncio
+    import signal
     from posixpath import normpath
     from tempfile import TemporaryDirectory
 
@@ -265,6 +266,9 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
     except ValueError as error:
         raise OptionsError(f"-exclude: {error}") from error
     if _is_remote(flags):
+        # Stop Git and delete the clone, also if a CI job is cancelled.
+        if task := asyncio.current_task():
+            task.get_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         return Remote(
             flags.operands[0],
             selection,

@@ -197,7 +197,7 @@ class _Scan:
     def _keys(self, name: str, data: bytes) -> Iterator[tuple[str, bytes]]:
         selection = self._selection
         if not is_valid_key(name):
-            raise ValueError("the file name is not UTF-8")
+            raise ValueError("the file name or the locale is not UTF-8")
         if selection.is_backup(name, data):
             self.unknown[name] = _BACKUP
         elif data.startswith(_PLACEHOLDER_STARTS):

@@ -48,7 +48,11 @@ def expand(path: str, data: bytes) -> list[tuple[str, bytes]] | None:
 
 
 def _parse_properties(text: str) -> dict[str, str]:
-    from javaproperties import InvalidUEscapeError, KeyValue, parse
+    from javaproperties import (
+        InvalidUEscapeError,
+        KeyValue,
+        parse,  # pyright: ignore[reportUnknownVariableType]
+    )
 
     values: dict[str, str] = {}
     line = 1
@@ -75,6 +79,8 @@ def _check_property(key: str, value: str, source: str) -> None:
         raise ValueError("a properties file has no sections; write section.name=value")
     if source.startswith((";", "//", "/*")):
         raise ValueError("a comment must start with # or !")
+    if source.startswith("```"):
+        raise ValueError("remove the Markdown code fence")
     if source.startswith(("<<<<<<<", ">>>>>>>")):
         raise ValueError("unresolved merge conflict")
     if key == "export" and re.match(r"[\w.-]+=", value):

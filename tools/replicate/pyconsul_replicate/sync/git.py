@@ -94,8 +94,9 @@ class Checkout:
         """Raise BusyError if Git is busy, or has changed the files since the start."""
         lock = self._git_dir / "index.lock"
         # `git commit` holds the lock while its hooks run, and changes no file.
-        is_own = os.path.realpath(os.environ.get("GIT_INDEX_FILE", "")).startswith(
-            os.path.realpath(self._git_dir) + "/"
+        hook_index = os.environ.get("GIT_INDEX_FILE")
+        is_own = (
+            hook_index and Path(hook_index).resolve().parent == self._git_dir.resolve()
         )
         if os.path.exists(lock) and not is_own:
             raise BusyError(

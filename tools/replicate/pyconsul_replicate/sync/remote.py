@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import signal
+import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -118,27 +119,27 @@ class Remote:
     async def _git(self, *arguments: str) -> str:
         settings = [word for setting in _CONFIGURATION for word in ("-c", setting)]
         try:
-            # Without a terminal, neither Git nor SSH can wait for a password.
-            process = await asyncio.create_subprocess_exec(
-                *("git", "-C", self._clone, *settings, *arguments),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
+            # Unlike asyncio's subprocesses, this start cannot be cancelled halfway.
+            process = subprocess.Popen(  # noqa: ASYNC220
+                ["git", "-C", self._clone, *settings, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
                 env=git.environment() | {"GIT_TERMINAL_PROMPT": "0"},
-                start_new_session=True,
+                start_new_session=True,  # So that SSH cannot wait for a password.
             )
         except FileNotFoundError:
             raise SourceError(f"{self._name}: install git to sync a URL") from None
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                output, errors = await process.communicate()
+                output, errors = await asyncio.to_thread(process.communicate)
         except TimeoutError:
             raise SourceError(f"{self._name}: git {arguments[0]} timed out") from None
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-                await process.communicate()
+                process.wait()
                 self._remove_locks()
         if process.returncode:
             reason = _CREDENTIALS.sub("", " ".join(os.fsdecode(errors).split()))

@@ -18,7 +18,8 @@ class Terminal:
 
     def show(self, text: str) -> None:
         """Print a part of the result."""
-        print(text, flush=True)
+        encoding = sys.stdout.encoding  # The locale can be ASCII.
+        print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
 
     def warn(self, text: str) -> None:
         """Print a warning."""
