@@ -6,13 +6,16 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from pyconsul_support.redaction import SecretStr, hide_secrets
+
 from ..caller import PLAIN, Caller, Found, Read, encode
 from ..http.responses import error_of
 from ..records import Peering, Record
 
 
+@hide_secrets
 class _Token(Record, frozen=True):
-    peering_token: str
+    peering_token: SecretStr
 
 
 _TOKEN = msgspec.json.Decoder(_Token)

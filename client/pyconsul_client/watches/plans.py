@@ -13,6 +13,7 @@ import msgspec
 
 from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 from ..errors import OptionsError
 from .spec import AGENT_ONLY, make_spec
@@ -42,6 +43,7 @@ class HttpHandler(msgspec.Struct, frozen=True, kw_only=True):
     tls_skip_verify: bool = False
 
 
+@hide_secrets
 class WatchPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A validated watch definition: the API request to watch and the handler to invoke.
 
@@ -55,7 +57,7 @@ class WatchPlan(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     params: tuple[tuple[str, str], ...] = ()
     given: dict[str, Any] = {}
-    token: str = ""
+    token: SecretStr = ""
     argv: tuple[str, ...] = ()
     http: HttpHandler | None = None
 

@@ -23,6 +23,7 @@ from pyconsul.acl import jwts, method_config
 from pyconsul.types.acl import ACLAuthMethod
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 TYPE: Final = "oidc"
 LOGIN_TTL_S: Final = 600
@@ -35,11 +36,12 @@ They are part of the ``state`` parameter, and providers limit the length of URLs
 _IV: Final = bytes(12)  # Each login has its own encryption key.
 
 
+@hide_secrets
 class OidcConfig(jwts.JwtConfig, frozen=True, kw_only=True):
     """The ``Config`` of an ``oidc`` auth method."""
 
     client_id: str = msgspec.field(name="OIDCClientID", default="")
-    client_secret: str = msgspec.field(name="OIDCClientSecret", default="")
+    client_secret: SecretStr = msgspec.field(name="OIDCClientSecret", default="")
     redirect_uris: list[str] = msgspec.field(
         name="AllowedRedirectURIs", default_factory=list[str]
     )

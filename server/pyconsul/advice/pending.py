@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from pyconsul.acl.authorizer import Authorizer, Trace
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PENDING_NAMES_MAX = Limit(200_000, "advice_pending_names")
 """Names that wait to be recorded for least-privilege advice; further names are
@@ -34,6 +35,7 @@ Three nested lookups are faster than building and hashing a tuple.
 """
 
 
+@hide_secrets
 class Batch(NamedTuple):
     """The names on which a token needed the permission ``kind``, one per request.
 
@@ -41,7 +43,7 @@ class Batch(NamedTuple):
     ``was_denied`` means that at least one ACL check failed in each of the requests.
     """
 
-    token: str
+    token: SecretStr
     authz: Authorizer
     kind: str
     was_denied: bool

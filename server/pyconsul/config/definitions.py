@@ -20,6 +20,7 @@ from pyconsul.types.field_table import Details, Trait, ValueType, fields_of
 from pyconsul.types.proxy_config import ProxyConfig, Upstream
 from pyconsul.types.records import CheckId, Duration, Record, ServiceFields
 from pyconsul.types.service_validation import port_problem, weights_problem
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _DNS_LABEL = re.compile(r"[A-Za-z0-9-]+")
 _META_KEY = re.compile(r"[A-Za-z0-9_-]+")
@@ -41,6 +42,7 @@ _SnakeText = Annotated[str, Trait.SNAKE_CASE]
 _SnakeFlag = Annotated[bool, Trait.SNAKE_CASE]
 
 
+@hide_secrets
 class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     """A health check definition.
 
@@ -59,7 +61,7 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     service_id: Annotated[_SnakeText, Details(config_aliases=("serviceid",))] = (
         msgspec.field(name="ServiceID", default="")
     )
-    token: str = ""
+    token: SecretStr = ""
     status: str = ""
     args: Annotated[
         list[str] | None,
@@ -201,6 +203,7 @@ class ConnectDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     sidecar_service: Annotated[ServiceDefinition | None, Trait.SNAKE_CASE] = None
 
 
+@hide_secrets
 class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=True):
     """A service instance to register at an agent, with its checks."""
 
@@ -209,7 +212,7 @@ class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=
     checks: Annotated[
         list[CheckDefinition] | None, Details(go_type="structs.CheckTypes")
     ] = None
-    token: str = ""
+    token: SecretStr = ""
     connect: ConnectDefinition | None = None
 
     @property

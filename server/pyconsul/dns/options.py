@@ -7,7 +7,10 @@ from collections.abc import Mapping
 
 import msgspec
 
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
+
+@hide_secrets
 class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of the agent's DNS interface.
 
@@ -56,7 +59,7 @@ class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
     soa_retry: int = 600
     soa_expire: int = 86400
     soa_min_ttl: int = 0
-    token: str = ""
+    token: SecretStr = ""
 
     def ttl_for_service(self, service: str) -> int:
         """Return the DNS TTL for a service, in seconds.

@@ -7,11 +7,13 @@ from typing import ClassVar
 from pyconsul.entry_kinds.base import Entry, Role
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.wire_fields import Plain, Shown
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _RSA_BITS_MIN = 2048
 _CURVES = ("secp256r1", "secp384r1", "secp521r1")
 
 
+@hide_secrets
 class InlineCertificate(Entry, frozen=True, kw_only=True):
     """Holds a [certificate](how-to/mesh/api-gateway.md#tls-certificates) for API
     gateways, with its private key.
@@ -29,7 +31,7 @@ class InlineCertificate(Entry, frozen=True, kw_only=True):
     """Required. The name that listeners refer to."""
     certificate: Shown[str] = ""
     """Required. The certificate and its intermediates, in PEM format."""
-    private_key: Shown[str] = ""
+    private_key: Shown[SecretStr] = ""
     """Required. An unencrypted ECDSA key, or an RSA key of at least 2048 bits, in PEM
     format. Every token with `mesh:read` can read it.
     """

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-HIDDEN = "<hidden>"
+from pyconsul_support.redaction import HIDDEN
+
 _KEY = re.compile(
     r"-{1,5}BEGIN [A-Z ]{0,20}PRIVATE KEY.*?(END [A-Z ]{0,30}KEY-+|\Z)", re.DOTALL
 )

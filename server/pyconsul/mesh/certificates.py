@@ -24,6 +24,7 @@ from pyconsul.mesh.server_names import COMMON_NAME_MAX, ServerIdentity
 from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul_client.mesh.names import Name
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
@@ -49,12 +50,13 @@ class CertificateError(ValueError):
     """A key, certificate or certificate signing request is invalid."""
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Issuer:
     """A CA certificate and its private key."""
 
     certificate: str
-    private_key: str
+    private_key: SecretStr
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,6 +17,7 @@ import msgspec
 
 from pyconsul.types.durations import HOUR, DurationError, format_duration
 from pyconsul.types.durations import parse_duration as parse
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 BUILT_IN = "consul"
 """The name of the CA provider that stores its keys in the cluster state."""
@@ -72,6 +73,7 @@ class SettingsError(ValueError):
     """A CA setting has an invalid value."""
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Validated settings of the built-in CA; durations are in nanoseconds."""
@@ -85,7 +87,7 @@ class Settings:
 
     It does not apply to leaf certificates, whose keys the requesters generate.
     """
-    private_key: str = ""
+    private_key: SecretStr = ""
     root_cert: str = ""
     """An operator-supplied root certificate in PEM; if empty, one is generated."""
     csr_per_second: float = CSR_PER_SECOND

@@ -15,7 +15,7 @@ import contextlib
 import ssl
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from ipaddress import ip_address
@@ -26,6 +26,7 @@ import msgspec
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul_client.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
+from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.memory_certs import load_certificate
 
 TAG_TLS = 3
@@ -104,13 +105,14 @@ def server_context_without_tickets() -> ssl.SSLContext:
     return context
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True)
 class IssuedCertificate:
     """An in-memory certificate and key that the servers issued for this agent."""
 
     certificate: str
     """The certificate in PEM format, followed by its intermediate certificates."""
-    private_key: str = field(repr=False)
+    private_key: SecretStr
 
     def load_into(self, context: ssl.SSLContext) -> None:
         """Make a TLS context present this certificate."""

@@ -8,6 +8,7 @@ from typing import Annotated
 from pyconsul.lib.grpc import Status
 from pyconsul.types.peering.records import RemoteInfo
 from pyconsul.types.records import Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _PACKAGE = "hashicorp.consul.internal."
 _URL = "type.googleapis.com/" + _PACKAGE
@@ -35,11 +36,12 @@ class StreamError(Exception):
         self.status = status
 
 
+@hide_secrets
 class Open(Record, frozen=True, kw_only=True):
     """The dialer's first message; ``peer_id`` is the ID of the acceptor's record."""
 
     peer_id: Annotated[str, 1] = ""
-    secret: Annotated[str, 2] = ""
+    secret: Annotated[SecretStr, 2] = ""
     remote: Annotated[RemoteInfo | None, 3] = None
 
 

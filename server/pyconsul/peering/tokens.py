@@ -12,6 +12,7 @@ from pyconsul.types.peering.records import RemoteInfo
 from pyconsul.types.records import Record
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 ADDRESSES_MAX = Limit(256, "peering_addresses")
 """Server addresses of a cluster peer; a longer list is rejected."""
@@ -25,6 +26,7 @@ _LABEL = re.compile(r"[A-Za-z0-9_.-]{0,253}")
 _INFIX = ".peering."
 
 
+@hide_secrets
 class Token(Record, frozen=True, kw_only=True):
     """What the dialer needs to reach and authenticate the acceptor."""
 
@@ -33,7 +35,7 @@ class Token(Record, frozen=True, kw_only=True):
     server_addresses: list[str] | None = None
     server_name: str = ""
     peer_id: str = msgspec.field(name="PeerID", default="")
-    establishment_secret: str = ""
+    establishment_secret: SecretStr = ""
     remote: RemoteInfo = RemoteInfo()
 
 

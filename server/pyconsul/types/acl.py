@@ -12,6 +12,7 @@ import msgspec
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.records import Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 
 class ACLTokenPolicyLink(Record, frozen=True, kw_only=True):
@@ -68,6 +69,7 @@ class ACLTemplatedPolicy(Record, frozen=True, kw_only=True):
         return self.template_variables.name if self.template_variables else ""
 
 
+@hide_secrets
 class ACLToken(Record, frozen=True, kw_only=True):
     """An ACL token.
 
@@ -75,7 +77,7 @@ class ACLToken(Record, frozen=True, kw_only=True):
     """
 
     accessor_id: str = msgspec.field(name="AccessorID", default="")
-    secret_id: str = msgspec.field(name="SecretID", default="")
+    secret_id: SecretStr = msgspec.field(name="SecretID", default="")
     description: str = ""
     policies: list[ACLTokenPolicyLink] | None = None
     roles: list[ACLTokenRoleLink] | None = None
@@ -218,11 +220,12 @@ class ACLTokenListRequest(QueryOptions, frozen=True, kw_only=True):
     service_name: str = ""
 
 
+@hide_secrets
 class ACLTokenListStub(Record, frozen=True, kw_only=True):
     """A token as ``ACL.TokenList`` returns it; ``legacy`` marks a pre-1.4 token."""
 
     accessor_id: str = msgspec.field(name="AccessorID", default="")
-    secret_id: str = msgspec.field(name="SecretID", default="")
+    secret_id: SecretStr = msgspec.field(name="SecretID", default="")
     description: str = ""
     policies: list[ACLTokenPolicyLink] | None = None
     roles: list[ACLTokenRoleLink] | None = None
@@ -362,6 +365,7 @@ class ACLBindingRuleDeleteRequest(WriteOptions, frozen=True, kw_only=True):
     binding_rule_id: str = msgspec.field(name="BindingRuleID", default="")
 
 
+@hide_secrets
 class ACLLoginParams(Record, frozen=True, kw_only=True):
     """The auth method and bearer token of an ACL login.
 
@@ -369,7 +373,7 @@ class ACLLoginParams(Record, frozen=True, kw_only=True):
     """
 
     auth_method: str = ""
-    bearer_token: str = ""
+    bearer_token: SecretStr = ""
     meta: dict[str, str] | None = None
 
 

@@ -9,8 +9,10 @@ import msgspec
 from pyconsul.types.mesh import CARoots, IssuedCert
 from pyconsul.types.messages import WriteOptions
 from pyconsul.types.records import Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 
+@hide_secrets
 class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
     """A new agent's request for its configuration (``auto_config``).
 
@@ -20,7 +22,7 @@ class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
 
     node: str = ""
     segment: str = ""
-    jwt: str = msgspec.field(name="JWT", default="")
+    jwt: SecretStr = msgspec.field(name="JWT", default="")
     csr: str = msgspec.field(name="CSR", default="")
 
 

@@ -29,10 +29,12 @@ from pyconsul.types.records import (
     Record,
 )
 from pyconsul.types.wire_fields import wire_name
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 # -- the certificate authority
 
 
+@hide_secrets
 class CARoot(Record, frozen=True, kw_only=True):
     """A root certificate of the service mesh CA; keys and certificates are in PEM."""
 
@@ -46,7 +48,7 @@ class CARoot(Record, frozen=True, kw_only=True):
     root_cert: str = ""
     intermediate_certs: list[str] | None = None
     signing_cert: str = ""
-    signing_key: str = ""
+    signing_key: SecretStr = ""
     active: bool = False
     rotated_out_at: Time = Time(0)
     private_key_type: str = ""
@@ -75,6 +77,7 @@ class CAConfiguration(Record, frozen=True, kw_only=True):
     modify_index: int = 0
 
 
+@hide_secrets
 class CAProviderState(Record, frozen=True, kw_only=True):
     """The private key and certificates with which the built-in CA provider signs.
 
@@ -82,7 +85,7 @@ class CAProviderState(Record, frozen=True, kw_only=True):
     """
 
     id: str = msgspec.field(name="ID", default="")
-    private_key: str = ""
+    private_key: SecretStr = ""
     root_cert: str = ""
     intermediate_cert: str = ""
     create_index: int = 0
@@ -95,6 +98,7 @@ class CASignRequest(WriteOptions, frozen=True, kw_only=True):
     csr: str = msgspec.field(name="CSR", default="")
 
 
+@hide_secrets
 class IssuedCert(Record, frozen=True, kw_only=True):
     """A leaf certificate for a service or an agent.
 
@@ -104,7 +108,7 @@ class IssuedCert(Record, frozen=True, kw_only=True):
 
     serial_number: str = ""
     cert_pem: str = msgspec.field(name="CertPEM", default="")
-    private_key_pem: str = msgspec.field(name="PrivateKeyPEM", default="")
+    private_key_pem: SecretStr = msgspec.field(name="PrivateKeyPEM", default="")
     service: str = ""
     service_uri: str = msgspec.field(name="ServiceURI", default="")
     agent: str = ""

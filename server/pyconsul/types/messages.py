@@ -27,6 +27,7 @@ from pyconsul.types.records import (
     TxnError,
     TxnResult,
 )
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PeerName = Annotated[str, Trait.NEWER]
 """The cluster peer whose data a request is about."""
@@ -36,11 +37,12 @@ EXCLUDE_CRITICAL, ONLY_PASSING = 1, 2
 """The values of ``HealthFilterType``; 0 selects all instances."""
 
 
+@hide_secrets
 class QueryOptions(Record, frozen=True, kw_only=True):
     """The options common to all reads; ``max_query_time`` is in nanoseconds."""
 
     datacenter: str = ""
-    token: str = ""
+    token: SecretStr = ""
     min_query_index: int = 0
     max_query_time: int = 0
     allow_stale: bool = False
@@ -66,11 +68,12 @@ class QuerySource(Record, frozen=True, kw_only=True):
 NO_SOURCE = QuerySource()
 
 
+@hide_secrets
 class WriteOptions(Record, frozen=True, kw_only=True):
     """The options common to all writes."""
 
     datacenter: str = ""
-    token: str = ""
+    token: SecretStr = ""
 
 
 class KeyRequest(QueryOptions, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ import msgspec
 from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, WriteOptions
 from pyconsul.types.records import CheckServiceNode, Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 
 class QueryTemplate(Record, frozen=True, kw_only=True):
@@ -60,13 +61,14 @@ class QueryDns(Record, frozen=True, kw_only=True):
     ttl: str = msgspec.field(name="TTL", default="")
 
 
+@hide_secrets
 class PreparedQuery(Record, frozen=True, kw_only=True):
     """The stored definition of a prepared query."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
     session: str = ""
-    token: str = ""
+    token: SecretStr = ""
     template: QueryTemplate = QueryTemplate()
     service: ServiceQuery = ServiceQuery()
     dns: QueryDns = msgspec.field(name="DNS", default=QueryDns())

@@ -10,14 +10,17 @@ from typing import BinaryIO, Protocol
 
 import msgspec
 
+from pyconsul_support.redaction import SecretStr, hide_secrets
+
 SAVE, RESTORE = 0, 1
 
 
+@hide_secrets
 class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """A snapshot request; ``op`` is ``SAVE`` or ``RESTORE``."""
 
     datacenter: str = ""
-    token: str = ""
+    token: SecretStr = ""
     allow_stale: bool = False
     op: int = SAVE
     size: int = 0

@@ -24,6 +24,7 @@ from pyconsul.ui.diagnoses import TokenDiagnosis
 from pyconsul.ui.forms import Form
 from pyconsul.ui.urls import escape_path, relative_root, segment
 from pyconsul.ui.urls import query as query_text
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 T = TypeVar("T")
 OPTIONAL_READ_TIMEOUT_S = 1.0
@@ -98,6 +99,7 @@ class Page:
     write_acl: Permission | None = None
 
 
+@hide_secrets
 @dataclass(slots=True)
 class PageRequest:
     """A request for a UI page, with the user's ACL token and the URL.
@@ -113,7 +115,7 @@ class PageRequest:
     datacenter: str
     names: tuple[str, ...]
     query: Query
-    token: str = ""
+    token: SecretStr = ""
     logged_in: bool = False
     """Whether the token comes from the user's login cookie."""
     theme: str = ""

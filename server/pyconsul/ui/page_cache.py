@@ -28,6 +28,7 @@ from pyconsul.ui.page import Download, PageRequest, Redirect
 from pyconsul.ui.rendering import Rendered
 from pyconsul_support.bounded import estimate_bytes
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 MIN_RENDER_INTERVAL_S = 0.5
 LONG_POLL_S = 50.0
@@ -64,6 +65,7 @@ watches the data for changes.
 """
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True)
 class PageSource:
     """The inputs that the page cache needs for one UI page.
@@ -74,7 +76,7 @@ class PageSource:
 
     caller: Caller
     resolver: Resolver
-    token: str
+    token: SecretStr
     render: Renderer
 
 

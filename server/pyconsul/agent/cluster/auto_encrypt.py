@@ -30,6 +30,7 @@ from pyconsul.types.mesh import CARoots, CASignRequest, SignedResponse
 from pyconsul.types.messages import Caller
 from pyconsul_client.mesh.names import AgentName
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 log = logging.getLogger("agent.auto_config")
 DOMAIN = "dummy.trustdomain"
@@ -50,10 +51,11 @@ One long timer is not enough, because the clock can jump and the host can sleep.
 _RETRY_S_MAX = 300.0
 
 
+@hide_secrets
 class KeyAndCsr(msgspec.Struct, frozen=True):
     """An agent's private key and the certificate signing request for it."""
 
-    private_key: str
+    private_key: SecretStr
     csr: str
 
 

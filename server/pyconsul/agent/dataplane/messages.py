@@ -15,6 +15,7 @@ from pyconsul.types.acl import ACLToken
 from pyconsul.types.intentions import NAMESPACE
 from pyconsul.types.mesh import CARoot, CARoots
 from pyconsul.types.records import NodeService
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 DNS_TCP, DNS_UDP = 1, 2
 _FEATURES = {1: True, 2: True, 3: True, 4: False}
@@ -44,21 +45,23 @@ class BootstrapRequest(Struct, frozen=True):
     proxy_id: Annotated[str, 6] = ""
 
 
+@hide_secrets
 class LoginRequest(Struct, frozen=True):
     """Request for ``Login``."""
 
     auth_method: Annotated[str, 1] = ""
-    bearer_token: Annotated[str, 2] = ""
+    bearer_token: Annotated[SecretStr, 2] = ""
     meta: Annotated[dict[str, str] | None, 3] = None
     namespace: Annotated[str, 4] = ""
     partition: Annotated[str, 5] = ""
     datacenter: Annotated[str, 6] = ""
 
 
+@hide_secrets
 class LogoutRequest(Struct, frozen=True):
     """Request for ``Logout``."""
 
-    token: Annotated[str, 1] = ""
+    token: Annotated[SecretStr, 1] = ""
     datacenter: Annotated[str, 2] = ""
 
 

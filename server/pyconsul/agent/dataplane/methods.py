@@ -30,6 +30,7 @@ from pyconsul.types.intentions import NAMESPACE
 from pyconsul.types.internal import CatalogProxy, CatalogProxyRequest
 from pyconsul.types.mesh import CARoots, CASignRequest
 from pyconsul.types.messages import DCSpecificRequest
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _ANY_TOKEN = authenticated("any valid token")
 _NO_TOKEN = (
@@ -50,11 +51,12 @@ _STATUSES: dict[type[ConsulError], Status] = {
 }
 
 
+@hide_secrets
 class Context(NamedTuple):
     """One call of a public gRPC method."""
 
     backend: Backend
-    token: str
+    token: SecretStr
     send: Callable[[bytes], None]
 
 

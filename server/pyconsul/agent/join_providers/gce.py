@@ -25,6 +25,7 @@ from pyconsul.agent.join_providers import (
 )
 from pyconsul.types.errors import format_os_error
 from pyconsul_support.formats.goregex import RegexError, compile_regex
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 ENDPOINT = "https://compute.googleapis.com"
 METADATA = "http://169.254.169.254"
@@ -37,6 +38,7 @@ _FIELDS = (
 )
 
 
+@hide_secrets
 class _Credentials(msgspec.Struct):
     """The key file of a service account, or the file that ``gcloud`` writes."""
 
@@ -44,11 +46,11 @@ class _Credentials(msgspec.Struct):
     project_id: str = ""
     token_uri: str = "https://oauth2.googleapis.com/token"
     client_email: str = ""
-    private_key: str = ""
+    private_key: SecretStr = ""
     private_key_id: str = ""
     client_id: str = ""
-    client_secret: str = ""
-    refresh_token: str = ""
+    client_secret: SecretStr = ""
+    refresh_token: SecretStr = ""
 
 
 class _Tags(msgspec.Struct, frozen=True):

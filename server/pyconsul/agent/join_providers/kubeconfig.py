@@ -10,7 +10,7 @@ import asyncio
 import os
 import ssl
 import tempfile
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
@@ -21,6 +21,7 @@ from pyconsul.agent.join_providers import DiscoverError
 from pyconsul.types.errors import format_os_error
 from pyconsul_client.process import Tail, run
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 T = TypeVar("T")
 
@@ -30,13 +31,14 @@ _OUTPUT_BYTES_MAX = 64 << 10
 _STDERR_MAX = 200
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True)
 class Access:
     """An API server's address, and the credentials to present to it."""
 
     url: str
     tls: ssl.SSLContext
-    token: str = field(repr=False)
+    token: SecretStr
     server_name: str
 
 
@@ -62,8 +64,9 @@ class _Exec(msgspec.Struct, rename="camel"):
     env: list[_Variable] | None = None
 
 
+@hide_secrets
 class _User(msgspec.Struct, rename="kebab"):
-    token: str = ""
+    token: SecretStr = ""
     token_file: str = msgspec.field(name="tokenFile", default="")
     client_certificate: str = ""
     client_certificate_data: bytes = b""
@@ -91,8 +94,9 @@ class _File(msgspec.Struct, rename="kebab"):
     contexts: list[_Named] | None = None
 
 
+@hide_secrets
 class _Credential(msgspec.Struct, rename="camel"):
-    token: str = ""
+    token: SecretStr = ""
     client_certificate_data: str = ""
     client_key_data: str = ""
 

@@ -16,6 +16,7 @@ import httpx
 import msgspec
 
 from pyconsul.agent.join_providers import DiscoverError, Settings
+from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.proxies import ProxyTransport
 
 T = TypeVar("T")
@@ -26,10 +27,11 @@ RESPONSE_BYTES_MAX = 16 << 20
 _REASON_MAX = 300
 
 
+@hide_secrets
 class Token(msgspec.Struct):
     """The response of an OAuth 2.0 token endpoint."""
 
-    access_token: str
+    access_token: SecretStr
 
 
 class _Failure(msgspec.Struct):

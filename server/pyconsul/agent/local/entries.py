@@ -6,19 +6,22 @@ import msgspec
 
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, NodeService
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 
+@hide_secrets
 class ServiceEntry(msgspec.Struct):
     """A local service, its ACL token, and whether it is in sync with the catalog."""
 
     service: NodeService
-    token: str = ""
+    token: SecretStr = ""
     in_sync: bool = False
     deleted: bool = False
     denied: bool = False
     """Whether ACLs denied the latest registration, so that the catalog differs."""
 
 
+@hide_secrets
 class CheckEntry(msgspec.Struct):
     """A local check, its ACL token, and whether it is in sync with the catalog.
 
@@ -27,7 +30,7 @@ class CheckEntry(msgspec.Struct):
     """
 
     check: HealthCheck
-    token: str = ""
+    token: SecretStr = ""
     in_sync: bool = False
     deleted: bool = False
     critical_since: float | None = None

@@ -28,6 +28,7 @@ from pyconsul.config.definitions import CheckDefinition
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.atomic_files import (
     TEMP_SUFFIX,
     open_temp_file,
@@ -45,20 +46,22 @@ Concurrent writes let the disk batch their ``fsync`` calls.
 """
 
 
+@hide_secrets
 class StoredService(Record, frozen=True, kw_only=True):
     """A persisted service, stored as ``services/<sha256>``."""
 
-    token: str = ""
+    token: SecretStr = ""
     service: NodeService = NodeService()
     source: str = "remote"
 
 
+@hide_secrets
 class StoredCheck(Record, frozen=True, kw_only=True):
     """A check persisted as ``checks/<sha256>``; ``chk_type`` is its definition."""
 
     check: HealthCheck = HealthCheck()
     chk_type: CheckDefinition = CheckDefinition()
-    token: str = ""
+    token: SecretStr = ""
     source: str = "remote"
 
 

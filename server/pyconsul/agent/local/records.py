@@ -39,6 +39,7 @@ from pyconsul.types.service_validation import (
     weights_problem,
 )
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 SIDECAR_SUFFIX = "-sidecar-proxy"
 PROXY_KINDS = frozenset(
@@ -55,19 +56,21 @@ _SHARED_FIELDS = ServiceFields.__struct_fields__
 _shared_values = attrgetter(*_SHARED_FIELDS)
 
 
+@hide_secrets
 class PlannedCheck(msgspec.Struct, frozen=True):
     """A check to register: its catalog record, its definition and its token."""
 
     check: HealthCheck
     definition: CheckDefinition
-    token: str
+    token: SecretStr
 
 
+@hide_secrets
 class PlannedService(msgspec.Struct, frozen=True):
     """A service to register: its catalog record, its token and its embedded checks."""
 
     service: NodeService
-    token: str
+    token: SecretStr
     checks: list[PlannedCheck]
 
 

@@ -37,11 +37,13 @@ from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
 from pyconsul.types.records import HealthCheck, Locality, Node, NodeService, Weights
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
 
 
+@hide_secrets
 class LocalOptions(msgspec.Struct, kw_only=True):
     """The node's identity and anti-entropy settings.
 
@@ -57,8 +59,8 @@ class LocalOptions(msgspec.Struct, kw_only=True):
     locality: Locality | None = None
     check_update_interval: int = 300 * SECOND
     discard_check_output: bool = False
-    agent_token: str = ""
-    default_token: str = ""
+    agent_token: SecretStr = ""
+    default_token: SecretStr = ""
 
 
 @dataclass(slots=True)

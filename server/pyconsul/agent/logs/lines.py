@@ -18,8 +18,10 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
+from pyconsul.lib.private_keys import hide_private_keys
 from pyconsul_support.bounded import memoize
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import HIDDEN
 
 LINE_BYTES = Limit(16 << 10, "log_line_bytes")
 """Size of one log entry of an agent, including a traceback; the middle of its longest
@@ -45,6 +47,7 @@ _TEMPLATE = re.compile(
 _FIELD = re.compile(rf'({_NAME})=("?)([^\s"]+)"?')
 _PLACE = re.compile("%[^%]")
 _BLANK = re.compile(r"[ \t\n\r]")
+_UUID = re.compile(r"([0-9a-f]{8})(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -121,6 +124,10 @@ def _bounded(record: logging.LogRecord, render: Callable[[_Entry], str]) -> str:
     trace = (
         logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
     )
+    if trace:
+        trace = _hide_secrets(trace)
+        if record.name == "asyncio":  # Its message shows the callback's arguments.
+            message = _hide_secrets(message)
     chars = int(LINE_BYTES)
     while True:
         short = [
@@ -131,6 +138,11 @@ def _bounded(record: logging.LogRecord, render: Callable[[_Entry], str]) -> str:
         if chars <= _CHARS_MIN or not LINE_BYTES.is_below(size):
             return line
         chars //= 2
+
+
+def _hide_secrets(text: str) -> str:
+    """Hide what might be a token or a key in text that can quote any value."""
+    return _UUID.sub(rf"\1-{HIDDEN}", hide_private_keys(text))
 
 
 def _shorten(value: Any, chars: int) -> Any:

@@ -45,6 +45,7 @@ from pyconsul_client.mesh.names import (
 )
 from pyconsul_support.bounded import estimate_bytes
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _log = logging.getLogger("agent.leaf-certs")
 CERTIFICATES_MAX = Limit(8192, "leaf_certificates")
@@ -91,6 +92,7 @@ def is_valid_now(issued: IssuedCert) -> bool:
     return issued.valid_after <= time.time_ns() < issued.valid_before
 
 
+@hide_secrets
 class LeafKey(NamedTuple):
     """The cache key of a leaf certificate.
 
@@ -99,7 +101,7 @@ class LeafKey(NamedTuple):
 
     service: str
     datacenter: str
-    token: str
+    token: SecretStr
     dns_names: tuple[str, ...] = ()
     """Additional DNS names, for gateways that clients find through DNS."""
     is_mesh_gateway: bool = False

@@ -11,6 +11,7 @@ from pyconsul.acl import method_config
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 T = TypeVar("T")
 _API: Final = "authentication.k8s.io/v1"
@@ -18,6 +19,7 @@ _NAME: Final = "consul.hashicorp.com/service-name"
 """The service account annotation that overrides the service name."""
 
 
+@hide_secrets
 class AccountConfig(msgspec.Struct, frozen=True):
     """The ``Config`` of a ``kubernetes`` auth method.
 
@@ -26,7 +28,7 @@ class AccountConfig(msgspec.Struct, frozen=True):
 
     host: str = msgspec.field(name="Host", default="")
     ca_cert: str = msgspec.field(name="CACert", default="")
-    token: str = msgspec.field(name="ServiceAccountJWT", default="")
+    token: SecretStr = msgspec.field(name="ServiceAccountJWT", default="")
 
 
 class _User(msgspec.Struct, frozen=True):

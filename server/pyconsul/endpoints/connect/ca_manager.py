@@ -49,6 +49,7 @@ from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import CAConfiguration, CAProviderState, CARequest, CARoot
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.mesh.names import trust_domain
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 if TYPE_CHECKING:
     from pyconsul.mesh.certificates import Issuer
@@ -67,6 +68,7 @@ _EXPIRY_WARNING = 30 * _DAY
 _ROOT_NAME = "Consul CA Primary Cert"
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signer:
     """The certificate and private key that currently sign leaf certificates."""
@@ -74,7 +76,7 @@ class Signer:
     trust_domain: str
     settings: Settings
     certificate: str
-    private_key: str
+    private_key: SecretStr
     chain: str
     """The intermediate certificates that link a leaf to the trusted roots, as PEM."""
 

@@ -24,6 +24,7 @@ from pyconsul.types.prepared_queries import QueryResult
 from pyconsul.types.proxy_config import ProxyConfig
 from pyconsul.types.records import CheckServiceNode, NodeService
 from pyconsul_client.mesh.names import ServiceName
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 Plain = dict[str, Any]
 T = TypeVar("T")
@@ -31,6 +32,7 @@ ADS: Plain = {"ads": {}, "resource_api_version": "V3"}
 """The config source for resources that arrive on the proxy's own xDS stream."""
 
 
+@hide_secrets
 class InputKey(NamedTuple):
     """Identifies data that xDS resources are built from, such as a certificate.
 
@@ -41,7 +43,7 @@ class InputKey(NamedTuple):
     name: str = ""
     datacenter: str = ""
     detail: tuple[Any, ...] = ()
-    token: str = ""
+    token: SecretStr = ""
     scope: Scope = LOCAL
 
 
@@ -107,11 +109,12 @@ class Exposed(NamedTuple):
     """Whether only the agent may request the path."""
 
 
+@hide_secrets
 class Proxy(Struct, frozen=True, dict=True):
     """A proxy service with its effective settings."""
 
     service: NodeService
-    token: str
+    token: SecretStr
     """The ACL token that reads the data for this proxy's configuration."""
     checked: tuple[Exposed, ...] = ()
     """The paths that are exposed for health checks."""

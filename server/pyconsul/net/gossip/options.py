@@ -14,10 +14,12 @@ from pyconsul.serf.delegate import MergeCheck
 from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.serf.outputs import QueryEvent
 from pyconsul.serf.settings import CONSUL, Settings
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PoolEvent = MemberEvent | UserEvent | QueryEvent
 
 
+@hide_secrets
 class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of one gossip pool. Times are in seconds and sizes in bytes."""
 
@@ -37,7 +39,7 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     memberlist: MemberlistSettings | None = None
     """The memberlist settings; ``None`` selects the LAN or WAN defaults."""
     serf: Settings = CONSUL
-    encrypt: str = ""
+    encrypt: SecretStr = ""
     """A base64 gossip encryption key that seeds a missing keyring file."""
     keyring_file: Path | None = None
     """The keyring's path; ``None`` keeps the keyring only in memory."""

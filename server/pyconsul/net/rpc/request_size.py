@@ -10,6 +10,7 @@ import msgspec
 
 from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 VALUES_MAX = Limit(1_000_000, "rpc_request_values")
 """Values in one RPC request; the request is rejected before it is decoded.
@@ -27,8 +28,9 @@ VALUE_BYTES = 100
 _TOKEN_SEARCH_BYTES = 2 << 20  # Searching takes up to 5 ms per MiB.
 
 
+@hide_secrets
 class _WithToken(msgspec.Struct):
-    token: str = msgspec.field(default="", name="Token")
+    token: SecretStr = msgspec.field(default="", name="Token")
 
 
 _decode_token = msgspec.msgpack.Decoder(_WithToken).decode

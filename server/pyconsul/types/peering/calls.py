@@ -12,6 +12,7 @@ import msgspec
 from pyconsul.types.errors import NO_SERVICE, UNKNOWN_METHOD_PREFIX, ConsulError
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.records import Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 DISABLED = "peering must be enabled to use this endpoint"
 ALL_PEERS = "mesh-gateway"
@@ -33,11 +34,12 @@ class GenerateTokenRequest(WriteOptions, frozen=True, kw_only=True):
     server_external_addresses: Annotated[list[str] | None, 6] = None
 
 
+@hide_secrets
 class EstablishRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``Peering.Establish``."""
 
     peer_name: Annotated[str, 1] = ""
-    peering_token: Annotated[str, 2] = ""
+    peering_token: Annotated[SecretStr, 2] = ""
     partition: Annotated[str, 3] = ""
     meta: Annotated[dict[str, str] | None, 4] = None
 
@@ -49,11 +51,12 @@ class PeeringDeleteRequest(WriteOptions, frozen=True, kw_only=True):
     partition: Annotated[str, 2] = ""
 
 
+@hide_secrets
 class ExchangeSecretRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``Peering.ExchangeSecret``, which a dialer sends to the acceptor."""
 
     peer_id: Annotated[str, 1] = msgspec.field(name="PeerID", default="")
-    establishment_secret: Annotated[str, 2] = ""
+    establishment_secret: Annotated[SecretStr, 2] = ""
 
 
 class PeeringQuery(QueryOptions, frozen=True, kw_only=True):

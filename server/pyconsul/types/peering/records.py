@@ -9,6 +9,7 @@ import msgspec
 
 from pyconsul.types.gotime import Time
 from pyconsul.types.records import Record
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 UNHEALTHY_AFTER_S = 120
 """Seconds without a stream after which a peering counts as unhealthy, as in Consul."""
@@ -120,10 +121,11 @@ class PeerMeta(Record, frozen=True, kw_only=True):
     protocol: Annotated[str, 3] = ""
 
 
+@hide_secrets
 class Secret(Record, frozen=True, kw_only=True):
     """A message that holds one secret."""
 
-    secret: Annotated[str, 1] = ""
+    secret: Annotated[SecretStr, 1] = ""
 
 
 class StreamSecrets(Record, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from time import monotonic
 from pyconsul.ui.kv.edits import Edit
 from pyconsul.ui.page import PageRequest
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 UNDO_TTL_S = 600.0
 
@@ -19,13 +20,14 @@ first.
 """
 
 
+@hide_secrets
 @dataclass(frozen=True, slots=True)
 class UndoEntry:
     """A message that describes a completed operation, and the edits that undo it."""
 
     said: str
     back: Sequence[Edit]
-    token: str
+    token: SecretStr
     datacenter: str
     size: int
     until: float

@@ -14,7 +14,7 @@ from pyconsul.entry_kinds.base import Role
 from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name
 from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
-from pyconsul.lib.private_keys import HIDDEN, hide_private_keys
+from pyconsul.lib.private_keys import hide_private_keys
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import Row
@@ -22,6 +22,7 @@ from pyconsul.ui.editors.common import DELETE_CONFLICT, SAVE_CONFLICT, attempt
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
+from pyconsul_support.redaction import HIDDEN
 
 _PURPOSES = {name: kind.PURPOSE for name, kind in KINDS.items()}
 _COMPUTED = [name for name, kind in KINDS.items() if kind.IS_COMPUTED]

@@ -17,6 +17,7 @@ import msgspec
 
 from pyconsul_client.caller import decode
 from pyconsul_client.errors import ApiError, ClientError, ProtocolError, TransportError
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 from ..vault.credentials import read_file
 from .issuer import Issuer
@@ -26,8 +27,9 @@ REPLACE_AFTER = (0.55, 0.65)
 DELAY_MIN_S = 0.25
 
 
+@hide_secrets
 class _Token(msgspec.Struct, rename="pascal"):
-    secret_id: str = msgspec.field(name="SecretID")
+    secret_id: SecretStr = msgspec.field(name="SecretID")
     create_time: datetime
     expiration_time: datetime | None = None
 

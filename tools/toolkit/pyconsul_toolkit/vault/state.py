@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import (
     decrypt,
@@ -29,12 +30,13 @@ STATE_BYTES_MAX = Limit(128 * 1024 * 1024, "vault_state_bytes")
 _PURPOSE = b"pyconsul vault state 1"
 
 
+@hide_secrets
 class SavedToken(Struct, frozen=True):
     """A stored Vault token that was obtained by logging in or by unwrapping."""
 
     identity: str
     """The digest of the credential with which the token was obtained."""
-    token: str
+    token: SecretStr
 
 
 class SavedSecret(Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from pyconsul.cli.agent_client import Record
 from pyconsul.cli.errors import CommandError
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 from .proxy_lookup import text
 
@@ -77,6 +78,7 @@ SocketAddress = tuple[str, int] | str
 """A ``(host, port)`` pair, or the path of a Unix socket."""
 
 
+@hide_secrets
 @dataclass(kw_only=True)
 class BootstrapInputs:
     """The inputs from which Envoy's bootstrap configuration is generated."""
@@ -85,7 +87,7 @@ class BootstrapInputs:
     service: str
     datacenter: str
     agent: SocketAddress
-    token: str
+    token: SecretStr
     admin: tuple[str, int]
     admin_log: str
     version: str

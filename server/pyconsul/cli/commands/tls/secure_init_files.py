@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from pyconsul.lib.ip_addresses import is_ip
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 from .certificates import CertificateAuthority, issue_certificate
 
@@ -45,6 +46,7 @@ def _gossip_key() -> str:
     return b2a_base64(os.urandom(32), newline=False).decode()
 
 
+@hide_secrets
 @dataclass(slots=True, kw_only=True)
 class Cluster:
     """The settings and secrets shared by all machines; stored as ``cluster.json``.
@@ -57,7 +59,7 @@ class Cluster:
     founders: list[str]
     """Addresses of the initial servers, which bootstrap the cluster."""
     servers: list[str]
-    encrypt: str = field(default_factory=_gossip_key)
+    encrypt: SecretStr = field(default_factory=_gossip_key)
     management: str = field(default_factory=_uuid)
     agents: str = field(default_factory=_uuid)
     dns: str = field(default_factory=_uuid)

@@ -37,6 +37,7 @@ from pyconsul.types.records import (
     Node,
     NodeService,
 )
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 SERVICE_HEALTH, SERVICE_HEALTH_CONNECT = 1, 2
 RESUME_INDEX, RESUME_DIGEST = 1000, 1001
@@ -63,12 +64,13 @@ _REQUEST_FIELDS = {
 }
 
 
+@hide_secrets
 class Subscription(msgspec.Struct, frozen=True, kw_only=True):
     """A client's request to subscribe to the events of one topic and key."""
 
     topic: int = 0
     key: str = ""
-    token: str = ""
+    token: SecretStr = ""
     index: int = 0
     datacenter: str = ""
     namespace: str = ""
