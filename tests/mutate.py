@@ -64,7 +64,7 @@ class Mutant:
 
 
 def mutants_of(path: Path) -> Iterator[Mutant]:
-    """Yield the mutants of a file, apart from those of type annotations."""
+    """Yield the mutants of a file, apart from those of annotations and ``*``."""
     source = path.read_text()
     tree = list(ast.walk(ast.parse(source)))
     annotations = [
@@ -83,9 +83,10 @@ def mutants_of(path: Path) -> Iterator[Mutant]:
     nodes, operators = list(ast_nodes(get_ast(source))), OperatorProvider()
     for name in filter(PLAUSIBLE.fullmatch, operators):
         operator = operators[name]()
-        starts = (at for node in nodes for at, _ in operator.mutation_positions(node))
-        for occurrence, start in enumerate(starts):
-            if not any(first <= start < last for first, last in annotations):
+        found = ((n, at) for n in nodes for at, _ in operator.mutation_positions(n))
+        for occurrence, (node, start) in enumerate(found):
+            in_signature = node.parent.type in ("parameters", "typedargslist")
+            if not in_signature and not any(a <= start < b for a, b in annotations):
                 line = start[0]
                 lines = statements.get(line, range(line, line + 1))
                 yield Mutant(path, line, lines, name, occurrence)
