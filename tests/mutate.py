@@ -113,6 +113,8 @@ def run_pytest(request: dict[str, Any], words: list[str], timeout_s: float) -> i
         file.flush()
         command = [sys.executable, "-m", "pytest", "-q", "-p", "mutant_plugin"]
         command += ["-p", "no:cacheprovider", "--tb=no"]
+        # An event loop can swallow the exception of the default method.
+        command += ["--timeout-method=thread"]
         return subprocess.run(
             [*command, f"--timeout={timeout_s:.0f}", *words],
             env=os.environ | {"PYCONSUL_MUTATION": file.name},
