@@ -92,13 +92,13 @@ class GrpcListener:
             for closed in [one for one in self._addresses if one.fileno() < 0]:
                 self._forget(closed)
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        for limit, count, parts in (
-            (CLIENT_CONNECTIONS, len(self._by_address.get(address, ())), 4),
-            (CONNECTIONS, len(self._addresses), 2),
-        ):
-            if count >= limit or 0 < files <= count * parts:
-                limit.reached()
-                return False
+        own, total = len(self._by_address.get(address, ())), len(self._addresses)
+        if own >= CLIENT_CONNECTIONS or 0 < files <= 4 * own:
+            CLIENT_CONNECTIONS.reached()
+            return False
+        if total >= CONNECTIONS or 0 < files <= 2 * total:
+            CONNECTIONS.reached()
+            return False
         self._addresses[sock] = address
         self._by_address.setdefault(address, set()).add(sock)
         return True
