@@ -73,6 +73,7 @@ def records(pairs):
     values = {
         pair["Key"]: json.loads(base64.b64decode(pair["Value"])) for pair in pairs or ()
     }
+    values.pop(f"{PREFIX}/.ledger", None)
     state = values.pop(f"{PREFIX}/.lock", {})
     return state, {record["Host"]: record for record in values.values()}
 

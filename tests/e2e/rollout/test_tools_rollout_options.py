@@ -23,6 +23,16 @@ def as_flags(port):
         "-rollout-host=first",
         "-rollout-limit=3",
         "-rollout-canary=1h",
+        "-rollout-steps=1,50%",
+        "-rollout-bake=1m",
+        "-rollout-promote=manual",
+        "-rollout-templates=false",
+        "-rollout-probe-command=touch probed",
+        "-rollout-probe-interval=1s",
+        f"-rollout-probe-prometheus=http://{address}",
+        "-rollout-probe-query=errors",
+        "-rollout-probe-max=0.5",
+        "-rollout-healthy-check-interval=1h",
         "-rollout-max-delay=1s",
         "-rollout-on-halted-start=start",
         "-rollout-healthy-command=touch healthy",
@@ -49,6 +59,7 @@ def as_flags(port):
 def as_keys(port):
     probes = {"http": f"http://127.0.0.1:{port}/", "tcp": f"127.0.0.1:{port}"}
     healthy = {"service": "web", "check": "service:web-a", "command": "touch healthy"}
+    healthy |= {"check_interval": "1h"}
     return {
         "cache": "cache",
         "rollout": {
@@ -56,6 +67,17 @@ def as_keys(port):
             "host": "first",
             "limit": 3,
             "canary": "1h",
+            "steps": [1, "50%"],
+            "bake": "1m",
+            "promote": "manual",
+            "templates": False,
+            "probe": {
+                "command": "touch probed",
+                "interval": "1s",
+                "prometheus": probes["http"],
+                "query": "errors",
+                "max": 0.5,
+            },
             "max_delay": "1s",
             "on_halted_start": "start",
             "healthy": {"stable": "2s", "timeout": "50s", **healthy, **probes},
@@ -107,5 +129,10 @@ def test_every_option_takes_effect(tmp_path, agent, tool, has_flags):
         assert (list(hosts), state["Limit"], slot["ReservedS"]) == (["first"], 3, 57)
         until("the probe", (tmp_path / "healthy").exists)
         assert (tmp_path / "cache").exists()
+        process.said("the query returned no instant vector or scalar")
+        assert (tmp_path / "probed").exists()
+        assert (
+            json.loads(agent.get(f"/v1/kv/{PREFIX}/.ledger?raw"))["Trial"]["Steps"] == 2
+        )
     finally:
         process.end()

@@ -7,8 +7,8 @@ from pyconsul.testing import run_agent
 from pyconsul_client.options import resolve
 from pyconsul_toolkit.agent_link import AgentLink
 from pyconsul_toolkit.daemon import background
-from pyconsul_toolkit.rollout.core import Candidate
 from pyconsul_toolkit.rollout.driver import Rollout, make_host
+from pyconsul_toolkit.rollout.stamps import Candidate, Input, Mark, Memory
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 
@@ -27,14 +27,19 @@ def test_a_timer_that_expires_during_a_step_is_not_lost():
     async def roll_out(url):
         block, target = RolloutBlock({"lock": "r"}), Target()
         link = AgentLink(resolve({}, address=url), lambda *_: None)
-        host = make_host(block, None, 0, Candidate("old", 1), 0)
+        old, new = (
+            Candidate(text, {"templates": Input(Mark(text), text)})
+            for text in ("old", "new")
+        )
+        host = make_host(block, None, old, Memory(), splay_s=0, is_brief=False)
+        host.adopt(old)
         rollout = Rollout(block, host, target, link, None)
         # Each reading is later than the random delay before a claim.
         rollout._now = itertools.count(0, 0.02).__next__
         # A session's requests would wake the driver, and hide a lost timer.
         rollout._keep_session, host.session = asyncio.Event().wait, "session"
         async with link.client, background(rollout.run()), asyncio.timeout(60):
-            rollout.propose("new", 2)
+            rollout.propose(new)
             await target.accepted.wait()
         return host.accepted.data
 

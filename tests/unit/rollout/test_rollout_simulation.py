@@ -1,4 +1,4 @@
-"""The rollout protocol, on simulated fleets. ``ROLLOUT_SEEDS`` sets the seed count."""
+"""The rollout protocol in chosen situations, on simulated fleets."""
 
 from __future__ import annotations
 
@@ -8,25 +8,40 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import SESSION_TTL, Fleet, Machine
+from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet, OlderHost
+from rollout_tools import APP, COUNTED, EXTRA, ROTATED, VERSIONED
 
-from pyconsul_toolkit.rollout.core import Rules
+from pyconsul_toolkit.rollout.rules import Rules, Step
 
-SEEDS = int(os.environ.get("ROLLOUT_SEEDS", "0"))
+pytestmark = pytest.mark.own_logic
+
+IS_SOAK = "ROLLOUT_SEEDS" in os.environ
 QUICK = Rules(limit=1, timeout_s=10, stable_s=1)
+CANARY = replace(QUICK, limit=4, steps=(Step(1, bake_s=60),))
+STEPS = replace(
+    QUICK, limit=3, steps=(Step(1, False, 30), Step(20, True, 30), Step(50, True, 30))
+)
 
 
-def roll_out(fleet, data, seconds=600, **how):
-    fleet.change(data, **how)
-    assert fleet.run(seconds, lambda: fleet.all_run(data)), Counter(fleet.running())
+def roll_out(fleet, value, seconds=600):
+    fleet.put(value)
+    is_done = fleet.run(seconds, lambda: fleet.all_run(value) and fleet.is_complete)
+    assert is_done, Counter(fleet.running())
 
 
-def tries(fleet, data):
-    return [host for _, host, tried in fleet.tried if tried == data]
+def tries(fleet, *values):
+    return [host for _, host, tried in fleet.tried if tried == values]
 
 
 def statuses(fleet):
-    return Counter(host.core.record().status for host in fleet.hosts)
+    return Counter(record.status for record in fleet.overview.hosts)
+
+
+def canary(fleet, value):
+    """Write a value, and return the first host that runs it."""
+    fleet.put(value)
+    assert fleet.run(20, lambda: (value,) in fleet.running())
+    return next(host for host in fleet.hosts if host.running[APP] == (value,))
 
 
 def disturb(fleet, seconds, count):
@@ -36,8 +51,8 @@ def disturb(fleet, seconds, count):
     def strike():
         busy = sorted(fleet.applying, key=lambda host: host.name)
         host = random.choice(busy if busy and random.random() < 0.6 else fleet.hosts)
-        if random.random() < 0.3 and host.is_alive:
-            host.kill()
+        if random.random() < 0.3:
+            host.stop(is_graceful=False, back_in=5)
         else:
             host.cut_off(random.uniform(1, 90))
 
@@ -45,66 +60,40 @@ def disturb(fleet, seconds, count):
         fleet.after(random.uniform(0, seconds), strike)
 
 
-@pytest.mark.own_logic
-@pytest.mark.parametrize("seed", range(SEEDS // 50 or 1))
-def test_1000_hosts_with_kills_and_partitions_stay_within_the_limit(seed):
-    rules = Rules(limit=5, is_percent=True, canary_s=10, timeout_s=40, stable_s=2)
-    fleet = Fleet(1000, rules, seed)
-    disturb(fleet, 150, 120)
-    roll_out(fleet, "good 1", 1200)
-    assert 40 <= fleet.peak <= 50
-    assert max(host.restarts for host in fleet.hosts) == 1
-    # The load on the cluster grows with the number of hosts, not with its square.
-    assert fleet.writes < 8 * 1000
-    fleet.run(100)
-    fleet.change("bad 2")
+def test_the_number_of_writes_is_linear_in_the_hosts():
+    """The count includes the hosts' own records, and writes that lose a race."""
+    steps = (Step(1, bake_s=10), Step(10, True, 10))
+    rules = Rules(limit=5, is_percent=True, steps=steps, timeout_s=40, stable_s=2)
+    per_host = {}
+    small, large = 50, 1000 if IS_SOAK else 200
+    for size in (small, large):
+        fleet = Fleet(size, rules, probe_s=3)
+        roll_out(fleet, "good 1", 1200)
+        per_host[size] = fleet.writes / size
+        assert size * 0.04 <= fleet.peak <= size * 0.05
+        assert {host.restarts for host in fleet.hosts} == {1}
+    assert per_host[large] < min(12, 1.5 * per_host[small]), per_host
+
+
+@pytest.mark.parametrize("size", [1000 if IS_SOAK else 100])
+def test_kills_and_partitions_stay_within_the_limit(size):
+    rules = replace(CANARY, limit=5, is_percent=True, timeout_s=40)
+    fleet = Fleet(size, rules, probe_s=3)
+    fleet.after(90, disturb, fleet, 150, size // 8)
+    roll_out(fleet, "good 1", 1500)
+    assert fleet.peak <= size * 0.05
     fleet.run(200)
+    fleet.put("bad 2")
+    fleet.run(100)
     assert len(tries(fleet, "bad 2")) == 1
     assert fleet.all_run("good 1")
 
 
-@pytest.mark.parametrize("seed", range(SEEDS or 30))
-def test_random_changes_faults_and_operators_never_exceed_the_limit(seed):
-    limit = 1 + seed % 3
-    rules = Rules(limit=limit, timeout_s=40, stable_s=seed % 2)
-    fleet = Fleet(15, rules, seed)
-    random = fleet.random
-    disturb(fleet, 300, 20)
-    for number in range(12):
-        data = f"{random.choice(['good', 'bad'])} {number}"
-        fleet.change(data, versioned=random.random() < 0.7, lag=5)
-        fleet.run(random.uniform(0, 40))
-        state = fleet.state
-        operations = [state.aborted(), state.resumed(), replace(state, paused=True)]
-        if random.random() < 0.4:
-            fleet.store(random.choice(operations))
-    fleet.run(400)
-    fleet.store(replace(fleet.state, paused=False))
-    roll_out(fleet, "good at last", 1500)
-    assert fleet.peak <= limit
-
-
-def test_a_host_that_is_cut_off_keeps_its_slot_until_its_verdict():
-    fleet = Fleet(3, replace(QUICK, timeout_s=8 * SESSION_TTL))
-    fleet.change("bad 1")
-    fleet.run(5, lambda: fleet.applying)
-    (first,) = fleet.applying
-    first.cut_off(1000)
-    fleet.run(500)
-    assert fleet.peak == 1
-    assert first.running == "good 0"
-
-
-def test_a_killed_host_frees_its_slot():
-    fleet = Fleet(3, replace(QUICK, stable_s=5))
-    fleet.change("good 1")
-    fleet.run(5, lambda: fleet.applying)
-    next(iter(fleet.applying)).kill()
-    assert fleet.run(2 * SESSION_TTL + 25, lambda: fleet.all_run("good 1"))
+# Trials
 
 
 def test_the_canary_runs_alone_for_its_period():
-    fleet = Fleet(10, replace(QUICK, limit=4, canary_s=60))
+    fleet = Fleet(10, CANARY)
     roll_out(fleet, "good 1")
     (first, *_), (second, *_) = fleet.tried[:2]
     assert second - first > 60
@@ -112,150 +101,348 @@ def test_the_canary_runs_alone_for_its_period():
 
 
 def test_a_canary_that_becomes_unhealthy_halts_the_rollout():
-    fleet = Fleet(4, replace(QUICK, limit=4, canary_s=60))
-    fleet.change("good at first")
+    fleet = Fleet(4, CANARY)
+    host = canary(fleet, "good at first")
     fleet.run(30)
-    next(iter(fleet.applying)).running = "bad now"
+    host.is_broken = True
     fleet.run(100)
     assert fleet.all_run("good 0")
-    assert "canary period" in fleet.state.reason
+    assert "canary period" in fleet.shared.state.reason
 
 
-@pytest.mark.parametrize("versioned", [True, False], ids=["key", "secret"])
-def test_a_failure_halts_the_others_until_a_later_change(versioned):
-    fleet = Fleet(6, QUICK)
-    roll_out(fleet, "good 1")
-    fleet.change("bad 2", versioned=versioned, lag=60)
+@pytest.mark.parametrize("is_graceful", [True, False], ids=["stopped", "killed"])
+@pytest.mark.parametrize("has_caches", [True, False], ids=["cache", "no cache"])
+def test_a_restarted_canary_retries_once(is_graceful, has_caches):
+    fleet = Fleet(4, replace(CANARY, timeout_s=60), has_caches=has_caches)
+    host = canary(fleet, "bad 1")
+    for _ in range(2):
+        assert fleet.run(40, lambda: ("bad 1",) in fleet.running())
+        host.stop(is_graceful=is_graceful, back_in=1)
     fleet.run(300)
-    assert [fleet.state.failed_host] == tries(fleet, "bad 2")
-    assert fleet.all_run("good 1")
-    assert statuses(fleet) == {"failed": 1, "held": 5}
-    assert fleet.state.blocks(fleet.version)
-    roll_out(fleet, "good 3", versioned=versioned)
-    assert statuses(fleet) == {"current": 6}
+    assert tries(fleet, "bad 1") == [host.name] * 2
+    assert fleet.overview.explanation.endswith("stopped twice during its trial.")
 
 
-@pytest.mark.parametrize("versioned", [True, False], ids=["key", "secret"])
-def test_undoing_a_failed_change_ends_the_halt_without_restarts(versioned):
-    fleet = Fleet(4, QUICK)
-    fleet.change("bad 1", versioned=versioned)
-    fleet.run(60)
-    fleet.change("good 0", versioned=versioned)
-    fleet.run(60)
-    assert not fleet.state.blocks(fleet.version)
-    assert sum(host.restarts for host in fleet.hosts) == 2
+def test_a_good_change_survives_one_restart_of_its_canary():
+    fleet = Fleet(3, CANARY)
+    canary(fleet, "good 1").stop(is_graceful=False, back_in=1)
+    assert fleet.run(200, lambda: fleet.all_run("good 1") and fleet.is_complete)
 
 
-def test_a_host_with_outdated_data_does_not_apply_a_failed_version():
-    fleet = Fleet(3, QUICK)
-    late = fleet.hosts.pop()
-    fleet.change("bad 1")
-    failed_version = fleet.version
-    fleet.run(60)
+def test_a_canary_that_does_not_return_fails_the_change():
+    fleet = Fleet(3, CANARY)
+    canary(fleet, "good 1").stop(is_graceful=False)
+    fleet.run(300)
+    assert fleet.running() == [("good 0",)] * 2
+    assert "did not return" in fleet.overview.explanation
+
+
+def test_a_host_that_is_cut_off_keeps_its_slot_until_its_verdict():
+    fleet = Fleet(3, replace(QUICK, timeout_s=8 * SESSION_TTL))
+    first = canary(fleet, "bad 1")
+    first.cut_off(1000)
+    fleet.put("good 2")
+    fleet.run(500)
+    assert fleet.peak == 1
+    assert sorted(fleet.running()) == [("good 0",), ("good 2",), ("good 2",)]
+
+
+def test_hosts_that_are_stopped_while_unhealthy_halt_a_released_change():
+    fleet = Fleet(6, replace(QUICK, timeout_s=60))
+    first = canary(fleet, "good here")
+    for host in fleet.hosts:
+        host.is_broken = host is not first
+
+    def supervise():
+        for host in [*fleet.applying]:
+            if host.core.turn.failed_probes > 3:
+                host.stop(is_graceful=True, back_in=1)
+
+    fleet.run(200, supervise)
+    assert len(tries(fleet, "good here")) == 3
+    assert "stopped while they were unhealthy" in fleet.overview.explanation
+
+
+def test_a_later_change_replaces_the_canarys_without_a_rollback():
+    fleet = Fleet(4, CANARY)
+    host = canary(fleet, "good 1")
+    fleet.run(30)
     roll_out(fleet, "good 2")
-    late.core.propose("bad 1", failed_version)
-    late.step()
-    fleet.run(60)
-    assert late.running == "good 0"
+    assert tries(fleet, "good 1") == [host.name] == tries(fleet, "good 2")[:1]
+    assert host.restarts == 2
 
 
-def test_a_host_that_failed_with_outdated_data_ends_its_halt():
-    fleet = Fleet(2, replace(QUICK, stable_s=20))
-    late = fleet.hosts.pop()
-    fleet.raft_index += 1
-    roll_out(fleet, "good 3")
-    late.core.propose("bad 2", fleet.version - 1)
-    late.step()
+def test_a_deletion_that_restores_an_older_state_needs_a_trial():
+    fleet = Fleet(4, CANARY)
+    fleet.put("needed", "extra")
+    assert fleet.run(200, lambda: len(fleet.tried) == 4 and fleet.is_complete)
+    fleet.put(None, "extra")
+    fleet.run(50)
+    assert sum(host.running[EXTRA] == () for host in fleet.hosts) == 1
+
+
+def test_an_agents_check_counts_only_after_it_has_run_again():
+    fleet = Fleet(4, QUICK, check_s=30)
+    fleet.put("bad 1")
+    fleet.run(200)
+    assert len(tries(fleet, "bad 1")) == 1
+    roll_out(fleet, "good 2")
+
+
+# Halts
+
+
+def edit(fleet, source, value):
+    if source == APP:
+        fleet.put(value, lag=60)
+    else:
+        fleet.put_secret(source, value, lag=60)
+    fleet.run(200)
+    return {host.running[source] for host in fleet.hosts}
+
+
+@pytest.mark.parametrize("source", [APP, VERSIONED, COUNTED])
+def test_a_failure_halts_the_others_until_a_later_change(source):
+    fleet = Fleet(6, QUICK, secrets=(VERSIONED, COUNTED))
+    assert edit(fleet, source, "good 1") == {("good 1",)}
+    assert edit(fleet, source, "bad 2") == {("good 1",)}
+    assert [name for _, name, _ in fleet.tried[6:]] == [fleet.shared.state.failed_host]
+    assert statuses(fleet) == {"failed": 1, "held": 5}
+    assert edit(fleet, source, "good 3") == {("good 3",)}
+    assert fleet.is_complete
+
+
+@pytest.mark.parametrize("source", [APP, VERSIONED, COUNTED])
+def test_undoing_a_failed_change_ends_the_halt_without_restarts(source):
+    fleet = Fleet(4, CANARY, secrets=(VERSIONED, COUNTED))
+    (before,) = fleet.hosts[0].running[source]
+    edit(fleet, source, "bad 1")
+    edit(fleet, source, before)
+    assert fleet.is_complete
+    assert sum(host.restarts for host in fleet.hosts) == 2
+    new = fleet.add()
+    assert fleet.run(3, lambda: new.running)
+    assert len(fleet.tried) == 1
+
+
+def test_a_good_change_that_failed_with_a_bad_one_continues_when_that_is_deleted():
+    fleet = Fleet(4, QUICK, wait_s=5)
+    fleet.put("good 1")
+    fleet.put("bad 2", "extra")
     fleet.run(60)
-    assert fleet.state.failed_host == late.name
-    fleet.hosts.append(late)
-    late.read_data()
-    assert fleet.run(60, lambda: fleet.all_run("good 3"))
+    assert fleet.overview.phase == "failed"
+    fleet.put(None, "extra")
+    assert fleet.run(100, lambda: fleet.all_run("good 1") and fleet.is_complete)
+
+
+def test_a_restore_does_not_release_the_failed_change():
+    fleet = Fleet(4, CANARY, wait_s=5)
+    snapshot = fleet.snapshot()
+    fleet.put("bad 1")
+    fleet.run(60)
+    fleet.restore(snapshot, lag=30)
+    fleet.run(100)
+    assert (len(fleet.tried), fleet.is_complete) == (1, True)
 
 
 def test_resume_retries_a_failed_version():
     fleet = Fleet(3, QUICK)
-    fleet.change("bad 1")
+    fleet.put("bad 1")
     fleet.run(60)
-    fleet.store(fleet.state.resumed())
+    assert fleet.operate("resumed")
     fleet.run(60)
     assert len(tries(fleet, "bad 1")) == 2
 
 
-def test_a_pause_also_holds_later_changes():
+def test_a_pause_also_holds_later_changes_and_an_abort_fails_them():
     fleet = Fleet(3, QUICK)
-    fleet.store(replace(fleet.state, paused=True))
-    for data in ("good 1", "good 2"):
-        fleet.change(data)
-        fleet.run(60)
-    assert not fleet.tried
-    fleet.store(fleet.state.resumed())
-    assert fleet.run(60, lambda: fleet.all_run("good 2"))
+    fleet.operate("paused")
+    fleet.put("good 1")
+    fleet.run(60)
+    assert fleet.operate("aborted")
+    fleet.operate("resumed")
+    fleet.run(60)
+    assert (fleet.tried, fleet.overview.phase) == ([], "aborted")
+    roll_out(fleet, "good 2")
 
 
 def test_an_abort_rolls_back_the_canary():
-    fleet = Fleet(3, replace(QUICK, canary_s=600))
-    fleet.change("good 1")
-    fleet.run(30)
-    fleet.store(fleet.state.aborted())
+    fleet = Fleet(3, CANARY)
+    canary(fleet, "good 1")
+    fleet.operate("aborted")
     fleet.run(700)
     assert fleet.all_run("good 0")
-    assert (fleet.state.halt, fleet.state.holders) == ("aborted", {})
+    assert (fleet.shared.state.halt, fleet.shared.state.holders) == ("aborted", {})
 
 
-def test_a_refresh_passes_a_halt_and_keeps_the_previous_data():
-    fleet = Fleet(4, QUICK)
-    fleet.change("bad 1")
-    fleet.run(60)
-    before = [host.restarts for host in fleet.hosts]
-    for host in fleet.hosts:
-        host.core.refresh(math.inf)
-        host.step()
-    fleet.run(1)
-    assert sum(host.restarts for host in fleet.hosts) == sum(before) + 1
-    fleet.run(60)
-    assert [host.restarts - 1 for host in fleet.hosts] == before
-    assert fleet.all_run("good 0")
+def test_older_hosts_obey_a_halt_and_are_obeyed():
+    fleet = Fleet(2, QUICK)
+    older = OlderHost(fleet)
+    fleet.put("bad 1")
+    older.read_data()
+    assert fleet.run(10, lambda: fleet.shared.state.halt or fleet.tried)
+    fleet.run(100)
+    assert len(fleet.tried) + (fleet.shared.state.reason == "older") == 1
+    roll_out(fleet, "good 2")
+    assert older.accepted[0][APP] == ("good 2",)
 
 
-def test_a_refresh_needs_no_cluster_after_its_deadline():
-    fleet = Fleet(1, QUICK)
-    (host,) = fleet.hosts
-    host.cut_off(1000)
-    host.core.refresh(30)
-    host.step()
-    fleet.run(29)
-    assert host.restarts == 0
+# Starts
+
+
+def test_a_new_host_waits_for_the_canary_and_says_so():
+    fleet = Fleet(2, CANARY)
+    canary(fleet, "good 1")
+    new = fleet.add()
+    fleet.run(30)
+    assert new.running is None
+    waiting = fleet.records[new.core.session].waiting
+    assert waiting == "waits to start, for the trial on another host"
+    assert fleet.run(40, lambda: new.running)
+
+
+def test_a_new_host_starts_with_the_released_keys_from_history():
+    fleet = Fleet(2, CANARY, has_history=True)
+    canary(fleet, "good 1")
+    hosts = fleet.add(), fleet.add()
     fleet.run(2)
-    assert host.restarts == 1
-
-
-def test_a_refresh_does_not_fail_the_canary_that_it_restarts():
-    fleet = Fleet(2, replace(QUICK, canary_s=100))
-    fleet.change("good 1")
-    fleet.run(50)
-    (canary,) = fleet.applying
-    canary.core.refresh(fleet.now)
-    canary.step()
+    assert [host.running[APP] for host in hosts] == [("good 0",)] * 2
     assert fleet.run(100, lambda: fleet.all_run("good 1"))
-    assert canary.restarts == 2
 
 
-def test_unknown_health_is_no_reason_for_a_rollback():
-    fleet = Fleet(1, QUICK)
-    fleet.change("bad 1")
-    fleet.run(5)
-    core = fleet.hosts[0].core
-    for now in range(5, 100):
-        core.probed(now, None)
-        core.tick(now)
-    assert not core.actions
+@pytest.mark.parametrize("value", ["good 1", "bad 1"])
+def test_a_fleet_that_starts_with_a_change_proves_it_on_one_host(value):
+    fleet = Fleet(4, CANARY)
+    for host in fleet.hosts:
+        host.stop(is_graceful=True, back_in=5)
+    fleet.put(value)
+    fleet.run(200)
+    assert len(fleet.tried) == 1
+    assert fleet.running() == [(value,)] * (4 if value == "good 1" else 0)
+
+
+# Steps
+
+
+def test_steps_grow_after_each_bake_time():
+    fleet = Fleet(20, STEPS)
+    counts = Counter()
+    fleet.put("good 1")
+    fleet.run(200, lambda: counts.update([fleet.running().count(("good 1",))]))
+    assert [count for count, seconds in counts.items() if seconds >= 30] == [
+        1,
+        4,
+        10,
+        20,
+    ]
+    assert fleet.peak == 3
+
+
+def test_a_late_failure_rolls_back_all_members_within_the_limit():
+    fleet = Fleet(20, STEPS)
+    fleet.put("good 1")
+    assert fleet.run(200, lambda: fleet.running().count(("good 1",)) == 10)
+    fleet.run(10)
+    next(h for h in fleet.hosts if h.running[APP] == ("good 1",)).is_broken = True
+    turns = []
+
+    def count():
+        turns.append(
+            sum(h.core.turn.kind == "rollback" for h in fleet.hosts if h.core.turn)
+        )
+
+    fleet.run(100, count)
+    assert (fleet.all_run("good 0"), len(fleet.tried)) == (True, 10)
+    assert max(turns) <= STEPS.limit + 1  # The unhealthy host takes no slot.
+
+
+def test_a_pause_stops_the_bake_time():
+    fleet = Fleet(10, STEPS)
+    canary(fleet, "good 1")
+    fleet.operate("paused")
+    fleet.run(300)
+    fleet.operate("resumed")
+    fleet.run(25)
+    assert len(fleet.tried) == 1
+
+
+def test_a_canary_waits_for_its_promotion():
+    fleet = Fleet(5, replace(STEPS, needs_promotion=True))
+    canary(fleet, "good 1")
+    assert not fleet.operate("promoted")
+    fleet.run(1000)
+    assert len(fleet.tried) == 1
+    assert fleet.operate("promoted")
+    assert fleet.run(200, lambda: fleet.all_run("good 1") and fleet.is_complete)
+
+
+def test_the_fleet_wide_probe_holds_or_fails_a_step():
+    fleet = Fleet(10, replace(STEPS, has_probe=True))
+    fleet.fleet_probe = lambda: None
+    fleet.put("good 1")
+    fleet.run(500)
+    assert (len(fleet.tried), fleet.overview.trial.awaits) == (1, "probe")
+    fleet.fleet_probe = lambda: "too many errors" * (len(fleet.tried) == 5)
+    fleet.run(500)
+    assert (fleet.all_run("good 0"), len(fleet.tried)) == (True, 5)
+    assert fleet.shared.state.reason == "too many errors"
 
 
 def test_a_percentage_follows_the_size_of_the_fleet():
     fleet = Fleet(3, replace(QUICK, limit=25, is_percent=True))
     roll_out(fleet, "good 1")
     assert fleet.peak == 1
-    fleet.hosts += [Machine(fleet, f"new-{number}") for number in range(13)]
+    for _ in range(13):
+        fleet.add()
+    fleet.run(5)
     roll_out(fleet, "good 2")
     assert fleet.peak == 4
+
+
+# Refreshes
+
+
+def test_a_refresh_passes_a_halt_and_keeps_the_previous_data():
+    fleet = Fleet(4, QUICK, secrets=(ROTATED,))
+    fleet.put("bad 1")
+    fleet.run(60)
+    before = [host.restarts for host in fleet.hosts]
+    fleet.put_secret(ROTATED, "1")
+    fleet.run(1)
+    assert sum(host.restarts for host in fleet.hosts) == sum(before) + 1
+    fleet.run(MAX_DELAY)
+    assert [host.restarts - 1 for host in fleet.hosts] == before
+    assert [host.running[ROTATED] for host in fleet.hosts] == [("1",)] * 4
+    assert fleet.all_run("good 0")
+
+
+def test_a_refresh_needs_no_cluster_after_its_deadline():
+    fleet = Fleet(1, QUICK, secrets=(ROTATED,))
+    (host,) = fleet.hosts
+    fleet.put_secret(ROTATED, "1", lag=0)
+    fleet.after(1e-4, host.cut_off, 1000)
+    fleet.run(MAX_DELAY - 1)
+    assert host.restarts == 0
+    fleet.run(2)
+    assert host.running[ROTATED] == ("1",)
+
+
+def test_a_refresh_does_not_fail_the_trial_that_it_restarts():
+    fleet = Fleet(10, replace(STEPS, steps=(Step(50, True, 100),)), secrets=(ROTATED,))
+    host = canary(fleet, "good 1")
+    fleet.run(30)
+    fleet.put_secret(ROTATED, "1")
+    fleet.run(1)
+    assert sum(host.running[ROTATED] == ("1",) for host in fleet.hosts) <= STEPS.limit
+    assert fleet.run(200, lambda: fleet.all_run("good 1"))
+    assert host.restarts == 2
+
+
+def test_unknown_health_is_no_reason_for_a_rollback():
+    fleet = Fleet(1, QUICK)
+    core = canary(fleet, "bad 1").core
+    fleet.run(4)
+    for now in range(math.ceil(fleet.now), 100):
+        core.probed(now, None)
+        core.tick(now)
+    assert not core.actions

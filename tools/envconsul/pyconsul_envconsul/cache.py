@@ -32,6 +32,7 @@ MAX_CACHE = Limit(64 * 1024 * 1024, "envconsul_cache_bytes")
 """Bytes in the cache file of `-start-without-consul`; a larger file is ignored."""
 _PURPOSE = b"pyconsul envconsul cache 1"
 _SECRETS_PURPOSE = b"pyconsul envconsul secrets 1"
+_ROLLOUT_PURPOSE = b"pyconsul envconsul rollout 1"
 
 
 class Cache:
@@ -46,11 +47,15 @@ class Cache:
         self._key = read_key(key_file) if key_file else b""
 
     def write(
-        self, variables: Mapping[bytes, bytes], secrets: Mapping[str, str] | None = None
+        self,
+        variables: Mapping[bytes, bytes],
+        secrets: Mapping[str, str] | None = None,
+        memory: bytes = b"",
     ) -> None:
         """Replace the cache file with these variables; raises OSError.
 
-        The Vault ``secrets`` are stored only if the cache is encrypted.
+        The Vault ``secrets`` are stored only if the cache is encrypted. ``memory`` is
+        the JSON text that a rollout keeps about the variables.
         """
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
@@ -62,6 +67,10 @@ class Cache:
             if secrets:
                 data = json.dumps(secrets).encode()
                 content["secrets"] = encrypt(self._key, data, _SECRETS_PURPOSE)
+        if memory:
+            key = self._key
+            sealed = encrypt(key, memory, _ROLLOUT_PURPOSE) if key else memory.decode()
+            content["rollout"] = sealed
         directory = os.path.dirname(self.path)
         if directory and not os.path.isdir(directory):
             os.makedirs(directory, 0o700, exist_ok=True)
@@ -103,6 +112,15 @@ class Cache:
             return json.loads(decrypt(self._key, sealed, _SECRETS_PURPOSE))
         except (ValueError, KeyError, TypeError, RecursionError):
             return {}
+
+    def read_memory(self) -> bytes:
+        """Return what a rollout has kept, or ``b""`` on any error."""
+        try:
+            text = json.loads(read_trusted(self.path, MAX_CACHE) or "")["rollout"]
+            key = self._key
+            return decrypt(key, text, _ROLLOUT_PURPOSE) if key else text.encode()
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            return b""
 
 
 def default_path(

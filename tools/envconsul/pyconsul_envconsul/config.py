@@ -260,6 +260,8 @@ class Config(Settings):
             return
         if self.restart_lock:
             raise ValueError("rollout replaces restart_lock; set only one of them")
+        if self.rollout.templates:
+            raise ValueError("rollout.templates: only pyconsul-template has templates")
         if not self.restarts:
             raise ValueError("rollout: on_change must be restart or signal:NAME")
         lock = f"/v1/kv/{self.rollout.lock}/"

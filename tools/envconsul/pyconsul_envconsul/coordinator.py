@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import math
+import threading
+import time
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from pyconsul_toolkit import exits
+from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 from .background import BackgroundTask
 
 if TYPE_CHECKING:
+    from pyconsul_client.records import KVPair
     from pyconsul_toolkit.agent_link import AgentLink
     from pyconsul_toolkit.registration import Registration
     from pyconsul_toolkit.rollout.driver import Rollout
+    from pyconsul_toolkit.rollout.stamps import Candidate
+    from pyconsul_toolkit.rollout.status import RolloutStatus
     from pyconsul_toolkit.supervisor import Supervisor
 
     from .config import Config
-    from .environment import Variables
-    from .held_variables import HeldVariables
+    from .held_variables import Held, HeldVariables
+    from .secret_store import SecretStore
 
 T = TypeVar("T")
 
@@ -28,71 +35,136 @@ JOIN_S = 5.0
 SETTLE_POLL_S = 0.02
 
 
+class Tool(Protocol):
+    """What the coordinator needs of the runner; it calls the methods in its thread."""
+
+    secrets: SecretStore | None
+
+    @property
+    def is_child_outdated(self) -> bool:
+        """Whether the child lacks variables that it may have."""
+        ...
+
+    def restart_if_changed(self) -> bool:
+        """Restart or signal the child unless it has its variables; return which."""
+        ...
+
+    def write_cache(self) -> None:
+        """Save the accepted variables."""
+        ...
+
+
 class Coordinator(BackgroundTask):
     """Passes events between the supervisor in the main thread and the other thread."""
 
     _link: AgentLink
     _registration: Registration
-    _rollout: Rollout[Variables]
+    _rollout: Rollout[Held]
 
     def __init__(
         self,
         config: Config,
-        supervisor: Supervisor,
+        tool: Tool,
         held: HeldVariables | None,
+        fallback: Candidate[Held] | None = None,
         *,
-        restart: Callable[[], bool],
-        on_accept: Callable[[], None],
+        is_brief: bool = False,
+        registers: bool = True,
     ) -> None:
         """Prepare the thread; without ``held``, it only registers the child.
 
-        ``restart`` passes the child its variables and returns whether they differed.
+        If ``held`` has accepted nothing, the rollout decides about the child's start.
         """
         super().__init__("coordinator", JOIN_S)
         self._config = config
-        self._supervisor = supervisor
+        self._register = config.register if registers else None
+        self._tool = tool
         self._held = held
-        self._restart = restart
-        self._on_accept = on_accept
+        self._is_brief = is_brief
+        self._initial = held and (held.newest, held.accepted, fallback)
+        self._quiet = held and held.newest
+        """The last data that the ``wait`` setting has let through."""
         self._events: deque[Callable[[], object]] = deque()
         self._is_ready = False
-        if held is not None:
-            version = held.version if held.is_current else None
-            self._initial = (held.shown, version, held.number)
-        if config.register is not None:
-            supervisor.on_running = self._running
-            supervisor.on_drain = self._drain
-            if supervisor.pid:
-                self._running(True)
+        self._supervisor: Supervisor | None = None
+        self._early_calls: deque[Callable[[], None]] = deque()
+        """The calls for the main thread while it has no supervisor."""
+        self._has_call = threading.Condition()
+        self._may_start = self._starts_on_trial = False
+        self._error = ""
+        self._after_reload: Callable[[], None] | None = None
 
     # The main thread
 
-    def announce(self) -> None:
-        """Report the newest variables to the rollout."""
-        held = self._held
-        assert held is not None
-        newest, version, lease_s = held.newest, held.version, held.lease_s
-        self._post(lambda: self._rollout.propose(newest, version))
-        if held.live == held.given_live:
-            self._post(lambda: self._rollout.cancel_refresh())
-        else:
-            self._post(lambda: self._rollout.refresh(lease_s))
+    def wait_for_start(self, seconds: float) -> bool:
+        """Return whether the child can start within ``seconds``; raises ToolError."""
+        deadline = time.monotonic() + seconds
+        while not (self._may_start or self._error):
+            with self._has_call:
+                left = deadline - time.monotonic()
+                if not self._has_call.wait_for(lambda: self._early_calls, left):
+                    return False
+            self._early_calls.popleft()()
+        if self._error:
+            raise ToolError(exits.FAILED, self._error)
+        return True
 
-    def reloaded(self, config: Config, *, adopt: bool) -> None:
-        """Use reloaded connection settings; ``adopt`` skips the rollout of the rest."""
+    def attach(self, supervisor: Supervisor) -> None:
+        """Use the supervisor of the child, which can be running already."""
+        with self._has_call:
+            self._supervisor = supervisor
+            while self._early_calls:
+                supervisor.call(self._early_calls.popleft())
+        if self._starts_on_trial:
+            supervisor.core.begin_trial()
+        if self._register is not None:
+            supervisor.on_running = self._running
+            supervisor.on_drain = lambda: self._drain(supervisor)
+            if supervisor.pid:
+                self._running(True)
+
+    def announce(
+        self, fallback: Candidate[Held] | None = None, *, is_quiet: bool = True
+    ) -> None:
+        """Report the newest variables, which must be quiet before they are applied."""
+        assert self._held is not None
+        newest = self._held.newest
+        if is_quiet:
+            self._quiet = newest
+            self._announce_live()
+        is_quiet = newest is self._quiet
+        self._post(lambda: self._rollout.propose(newest, fallback, is_quiet=is_quiet))
+
+    def _announce_live(self) -> None:
+        assert self._held is not None
+        lease_s = self._held.lease_s
+        if self._supervisor is not None and self._tool.is_child_outdated:
+            self._post(lambda: self._rollout.refresh(lease_s))
+        else:
+            self._post(lambda: self._rollout.cancel_refresh())
+
+    def reconnect(self, config: Config) -> None:
+        """Use reloaded connection settings."""
         self._post(
             lambda: self._tasks.create_task(self._link.reconnect(config.options))
         )
-        if adopt and self._held is not None:
-            newest, version = self._held.newest, self._held.version
-            self._post(lambda: self._rollout.host.adopt(newest, version))
+
+    def reload(self, proceed: Callable[[], None]) -> None:
+        """Call ``proceed`` when the rollout has chosen the variables of a reload."""
+        assert self._held is not None
+        newest = self._quiet = self._held.newest
+        self._after_reload = proceed
+        self._post(lambda: self._rollout.reload(newest))
+
+    def status(self) -> RolloutStatus | None:
+        """Return the status of the rollout, if there is one."""
+        has_rollout = self._is_ready and self._held and self._config.rollout
+        return self._rollout.status() if has_rollout else None
 
     def _running(self, is_running: bool) -> None:
         self._post(lambda: self._registration.running(is_running))
 
-    def _drain(self) -> None:
-        supervisor = self._supervisor
-
+    def _drain(self, supervisor: Supervisor) -> None:
         def done() -> None:
             supervisor.call(supervisor.drained)
 
@@ -132,20 +204,31 @@ class Coordinator(BackgroundTask):
         import asyncio
 
         from pyconsul_toolkit.registration import Registration
-        from pyconsul_toolkit.rollout.core import Candidate
         from pyconsul_toolkit.rollout.driver import Rollout, make_host
 
         config, link, registration = self._config, self._link, None
         async with asyncio.TaskGroup() as self._tasks:
-            if config.register is not None:
-                registration = self._registration = Registration(config.register, link)
+            if self._register is not None:
+                registration = self._registration = Registration(self._register, link)
                 self._tasks.create_task(registration.run())
-            if self._held is not None:
-                block = config.rollout or _restart_lock(config)
-                data, version, number = self._initial
-                running = Candidate(data, version)
-                splay_s = config.rules.splay
-                host = make_host(block, config.register, splay_s, running, number)
+            if self._held is not None and self._initial is not None:
+                block, memory = (
+                    config.rollout or _restart_lock(config),
+                    self._held.memory,
+                )
+                newest, accepted, fallback = self._initial
+                host = make_host(
+                    block,
+                    config.register,
+                    newest,
+                    memory,
+                    splay_s=config.rules.splay,
+                    is_brief=self._is_brief,
+                )
+                if accepted is not None:
+                    host.adopt(accepted)
+                else:
+                    host.start(fallback, fallback and memory.accepted)
                 self._rollout = Rollout(block, host, self, link, registration)
                 self._tasks.create_task(self._rollout.run())
             self._is_ready = True
@@ -154,14 +237,31 @@ class Coordinator(BackgroundTask):
     def _ended(self, error: Exception | None) -> None:
         if error is None:
             return
-        self._config.logger.error(f"rollouts and registration have stopped: {error!r}")
-        supervisor = self._supervisor
+        problem = f"rollouts and registration have stopped: {error!r}"
 
         def stop_draining() -> None:
+            if (supervisor := self._supervisor) is None:
+                self._error = problem
+                return
+            self._config.logger.error(problem)
             supervisor.core.rules = supervisor.core.rules._replace(drains=False)
             supervisor.drained()
 
-        supervisor.call(stop_draining)
+        self._call(stop_draining)
+
+    def _call(self, function: Callable[[], None]) -> None:
+        """Run a function in the main thread, unless a reload replaces this object."""
+
+        def call() -> None:
+            if not self._stopped:
+                function()
+
+        with self._has_call:
+            if self._supervisor is not None:
+                self._supervisor.call(call)
+            else:
+                self._early_calls.append(call)
+                self._has_call.notify()
 
     async def _in_main_thread(self, function: Callable[[], T]) -> T:
         import asyncio
@@ -173,23 +273,43 @@ class Coordinator(BackgroundTask):
             if future.set_running_or_notify_cancel():
                 future.set_result(function())
 
-        self._supervisor.call(call)
+        self._call(call)
         return await asyncio.wrap_future(future)
 
-    async def apply(self, data: Variables, *, on_trial: bool) -> bool:
-        """Restart or signal the child with ``data``; return whether that was needed."""
-        import asyncio
+    # The target of the rollout
 
-        supervisor, core = self._supervisor, self._supervisor.core
+    def begin(self, candidate: Candidate[Held]) -> None:
+        """Let the child start, or the reload proceed, with the accepted variables."""
+
+        def begin() -> None:
+            proceed, self._after_reload, self._may_start = (
+                self._after_reload,
+                None,
+                True,
+            )
+            if proceed is not None:
+                proceed()
+
+        self._call(begin)
+
+    async def apply(self, candidate: Candidate[Held], *, on_trial: bool) -> bool:
+        """Start, restart or signal the child; return whether that was needed."""
+        import asyncio
 
         def begin() -> bool:
             assert self._held is not None
-            self._held.shown = data
+            self._held.shown = candidate.data.variables
+            if (supervisor := self._supervisor) is None:
+                self._may_start, self._starts_on_trial = True, on_trial
+                return True
             if on_trial:
-                core.begin_trial()
-            return self._restart() or not core.is_settled
+                supervisor.core.begin_trial()
+            return self._tool.restart_if_changed() or not supervisor.core.is_settled
 
         def is_settled() -> bool:
+            if (supervisor := self._supervisor) is None:
+                return False
+            core = supervisor.core
             if core.trial_exit is not None and not on_trial:
                 supervisor.restart()
             if core.is_settled and not on_trial:
@@ -205,20 +325,59 @@ class Coordinator(BackgroundTask):
         """Raise ApplyError if the child has exited during its trial."""
         from pyconsul_toolkit.rollout.driver import exit_error
 
-        core = self._supervisor.core
-        if (status := await self._in_main_thread(lambda: core.trial_exit)) is not None:
+        def trial_exit() -> int | None:
+            return self._supervisor and self._supervisor.core.trial_exit
+
+        if (status := await self._in_main_thread(trial_exit)) is not None:
             raise exit_error(status)
 
-    def accept(self, data: Variables) -> None:
-        """Keep the variables that have passed their trial."""
+    def accept(self, candidate: Candidate[Held]) -> None:
+        """Keep the variables that have passed their trial, or need none."""
 
         def accept() -> None:
             assert self._held is not None
-            self._held.accepted = data
-            self._supervisor.end_trial()
-            self._on_accept()
+            shown = self._held.shown
+            self._held.accept(candidate)
+            self._tool.write_cache()
+            if self._supervisor is not None:
+                self._supervisor.end_trial()
+                if shown != self._held.shown and self._after_reload is None:
+                    self._announce_live()
 
-        self._supervisor.call(accept)
+        self._call(accept)
+
+    def remember(self) -> None:
+        """Write the cache again."""
+        self._call(self._tool.write_cache)
+
+    def give_up(self, reason: str) -> None:
+        """Stop the child, and exit with an error."""
+
+        def stop() -> None:
+            if self._supervisor is None:
+                self._error = reason
+            else:
+                self._config.logger.error(reason)
+                self._supervisor.stop(exits.FAILED)
+
+        self._call(stop)
+
+    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Candidate[Held]:
+        """Return the newest variables, but with keys from KV history."""
+        assert self._held is not None
+        return self._held.recalled(keys)
+
+    async def secret_digest(self, source: str) -> str | None:
+        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
+        from pyconsul_toolkit.vault.errors import VaultError
+
+        held, store = self._held, self._tool.secrets
+        if held is None or store is None or source not in held.requests:
+            return None
+        try:
+            return held.digest(await store.reread(held.requests[source]))
+        except VaultError:
+            return None
 
 
 def _restart_lock(config: Config) -> RolloutBlock:

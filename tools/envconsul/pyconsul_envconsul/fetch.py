@@ -97,17 +97,11 @@ def fetch_one(
         return rows
     try:
         keys = KeyValues((row["Key"], a2b_base64(row["Value"] or "")) for row in rows)
-        keys.newest = max((row.get("ModifyIndex", 0) for row in rows), default=0)
+        keys.indexes = [row.get("ModifyIndex", 0) for row in rows]
         keys.read_index = int(headers.get("x-consul-index", 0))
     except (ValueError, KeyError, TypeError) as error:
         raise ProtocolError(f"unexpected response: {error}") from error
     return keys
-
-
-def fetch_entries(key: str, options: Options) -> list[dict[str, Any]]:
-    """Fetch a key's entry from the leader, as a list of raw JSON objects."""
-    status, _, body = _get((f"/v1/kv/{key}", ()), options, stale=False)
-    return _rows(status, body, is_key=True)
 
 
 def _rows(status: int, body: bytes, *, is_key: bool) -> list[dict[str, Any]]:

@@ -1,49 +1,76 @@
 """Keep the child's variables apart from the newest ones during a rollout.
 
 Variables from keys and static secrets are *held*: they reach the child only through the
-rollout. Variables from services and leased secrets are *live*: every start of the child
+rollout. Variables from services and credentials are *live*: every start of the child
 gets the newest. With ``-restart-lock``, all variables are live.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from pyconsul_client.advice import explained
-from pyconsul_client.errors import ClientError
+import msgspec
+
+from pyconsul_toolkit.rollout.stamps import (
+    Candidate,
+    Input,
+    Inputs,
+    KeySource,
+    Mark,
+    Memory,
+    secret_input,
+    secret_source,
+    stamp_of_keys,
+)
 from pyconsul_toolkit.rollout.versions import Versions
+from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
 from .environment import collect
-from .fetch import fetch_entries
 from .sources import KeyValues, Service
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.rollout.records import State
+    from pyconsul_client.records import KVPair
 
     from .config import Config
     from .environment import Variables
     from .sources import Source, SourceQuery
 
+    Results = Mapping[SourceQuery, Any]
+
+
+class Held(NamedTuple):
+    """The held data at one time."""
+
+    variables: Variables
+    keys: Variables | None = None
+    """The variables that are not from Vault; ``None`` if they cannot be told apart."""
+    secrets: Mapping[str, str] = {}
+    """The static secrets as JSON, by query."""
+
 
 class HeldVariables:
     """The newest, the accepted and the child's variables. Use it in the main thread."""
 
-    def __init__(self) -> None:
-        self.newest: Variables = {}
-        self.version = 0
-        self.live: Variables = {}
-        self.given_live: Variables = {}
-        """The live variables that the child has."""
-        self._from_vault: Variables = {}
-        self.lease_s = 0.0
-        """The shortest lease of a secret, or 0."""
-        self.accepted: Variables | None = None
-        """The last held variables that passed; ``None`` before the first start."""
+    def __init__(self, config: Config, memory: bytes = b"") -> None:
+        """``memory`` is what ``dumped_memory`` returned in an earlier process."""
+        try:
+            self.memory = msgspec.json.decode(memory, type=Memory)
+        except msgspec.MsgspecError:
+            self.memory = Memory()
+        self.newest = Candidate(Held({}))
+        self.accepted: Candidate[Held] | None = None
+        """The last data that passed; ``None`` before the first start."""
         self.shown: Variables = {}
         """The held variables that the child gets."""
-        self.number: int | None = None
-        """The rollout in which the child was first started with the newest data."""
+        self.live: Variables = {}
+        self.lease_s = 0.0
+        """The shortest lease of a credential, or 0."""
+        self.requests: dict[str, Request] = {}
+        """The request for each static secret, by source."""
+        self._config = config
+        self._results: Results = {}
+        self._inputs: Inputs = {}
         self._versions = Versions()
 
     @property
@@ -51,89 +78,144 @@ class HeldVariables:
         """The variables with which the child would start now."""
         return self.shown | self.live
 
-    @property
-    def is_current(self) -> bool:
-        """Whether the child has the newest variables, and they have passed."""
-        return self.newest == self.accepted == self.shown
-
-    def update(
-        self, config: Config, variables: Variables, results: Mapping[SourceQuery, Any]
-    ) -> None:
-        """Record the newest ``variables``, which were built from ``results``."""
+    def update(self, config: Config, from_consul: Variables, results: Results) -> None:
+        """Record the newest ``results``, which lack Consul's if it is unreachable."""
+        self._config, self._results = config, results
+        variables = from_consul | self._collect(config.secrets, results)
         if config.rollout is None:
-            self.newest, self.live = {}, variables
+            self.live = variables
             return
-
-        def variables_of(sources: Sequence[Source]) -> Variables:
-            return collect(
-                [source for source in sources if source.query in results],
-                results,
-                sanitize=config.sanitize,
-                upcase=config.upcase,
-                dropped=lambda _: None,
-            )
-
-        services = [source for source in config.sources if isinstance(source, Service)]
-        leased = [
+        credentials = [
             source
             for source in config.secrets
-            if (secret := results.get(source.query)) is not None and secret.is_leased
+            if is_credential(source.request, results.get(source.query))
         ]
-        leases: list[int] = [results[source.query].lease_duration for source in leased]
-        self.lease_s = min((lease for lease in leases if lease), default=0.0)
-        live = variables_of([*services, *leased])
-        self._from_vault = variables_of(config.secrets)
+        secrets: list[Secret | None] = [results.get(s.query) for s in credentials]
+        leases = (secret.lease_duration for secret in secrets if secret)
+        self.lease_s = min(filter(None, leases), default=0.0)
+        services = [source for source in config.sources if isinstance(source, Service)]
+        live = self._collect([*services, *credentials], results)
         # A later source can override a live variable.
         self.live = {k: v for k, v in variables.items() if live.get(k) == v}
-        self.newest = {k: v for k, v in variables.items() if k not in self.live}
+        requests: dict[str, Request] = {}
+        for source in config.secrets:
+            if source not in credentials and source.request not in requests.values():
+                name = secret_source(source.request.target, requests)
+                requests[name] = source.request
+        self.requests = requests
         for query, keys in results.items():
             # The indexes of another datacenter are not comparable.
             if isinstance(keys, KeyValues) and "dc" not in dict(query[1]):
-                self._versions.update(query, len(keys), keys.newest, keys.read_index)
-        self.version = self._versions.of(results)
+                newest = max(keys.indexes, default=0)
+                self._versions.update(query, len(keys), newest, keys.read_index)
+        candidate = self._candidate(from_consul, results, self._versions.of(results))
+        if (candidate.data, candidate.inputs) != (self.newest.data, self._inputs):
+            self.newest, self._inputs = candidate, dict(candidate.inputs)
 
-    def accept_newest(self) -> None:
-        """Give the child the newest variables without a rollout."""
-        self.accepted = self.shown = self.newest
+    def accept(self, candidate: Candidate[Held]) -> None:
+        """Give the child ``candidate``, and keep it for rollbacks and restarts."""
+        self.accepted, self.shown = candidate, candidate.data.variables
 
-    def admit(self, config: Config, cached: Variables | None) -> tuple[bool, str]:
-        """Choose the variables of the first start.
-
-        Returns whether the child can start, and a warning or ``""``.
-        """
-        assert config.rollout is not None
-        prefix = config.rollout.lock
-        try:
-            state = _fetch_state(prefix, config)
-        except ClientError as error:
-            is_blocked, is_early = True, False
-            problem = f"cannot read its state: {explained(error, f'/v1/kv/{prefix}/')}"
+    def reset(self, running: Variables) -> None:
+        """End any trial, because a reload has changed the rollout's own settings."""
+        if self._config.rollout is None:
+            self.newest, self._inputs = Candidate(Held({})), {}
+            self.accept(self.newest)
+        elif self.accepted is not None and self.accepted.data.keys is not None:
+            self.accept(self.accepted)
         else:
-            self.number = state.number
-            is_blocked = state.blocks(self.version)
-            is_early = state.paused or state.is_testing
-            problem = f"version {self.version} " + (
-                "has failed" if is_blocked else "is not released yet"
-            )
-        problem = f"rollout {prefix}: {problem}"
-        if cached is not None and (is_blocked or is_early):
-            previous = (cached | self._from_vault).items()
-            self.accepted = self.shown = {
-                k: v for k, v in previous if k not in self.live
-            }
-            self.number = None
-            return True, f"{problem}; starting with the cached keys"
-        if is_blocked and config.rollout.on_halted_start == "wait":
-            return False, problem
-        self.accept_newest()
-        return True, f"{problem}; starting with it anyway" if is_blocked else ""
+            self.accept(Candidate(Held(running)))
+
+    def fallback(
+        self, cached: Variables, secrets: Mapping[str, str]
+    ) -> Candidate[Held]:
+        """Return the cached keys, with the cached secrets or else the newest ones."""
+        known, accepted = self._results.items(), self.memory.accepted
+        results = {q: each for q, each in known if not isinstance(each, KeyValues)}
+        names = {request: name for name, request in self.requests.items()}
+        for source in self._config.secrets:
+            if (name := names.get(source.request)) and source.query[0] in secrets:
+                secret = Secret(data=msgspec.Raw(secrets[source.query[0]].encode()))
+                if name in accepted and accepted[name].digest == self.digest(secret):
+                    results[source.query] = secret
+        return self._candidate(cached, results, self.memory.version)
+
+    def recalled(self, pairs: Mapping[str, list[KVPair]]) -> Candidate[Held]:
+        """Return the newest data, but with ``pairs`` for the sources that they name."""
+        results = dict(self._results)
+        for query in results:
+            if (source := _key_source(query)) and source.name in pairs:
+                keys = KeyValues((pair.key, pair.raw) for pair in pairs[source.name])
+                keys.indexes = [pair.modify_index for pair in pairs[source.name]]
+                results[query] = keys
+        found = (keys for keys in results.values() if isinstance(keys, KeyValues))
+        version = max((max(keys.indexes, default=0) for keys in found), default=0)
+        from_consul = self._collect(self._config.sources, results)
+        return self._candidate(from_consul, results, version)
+
+    def digest(self, secret: Secret | None) -> str:
+        """Return the digest of a static secret."""
+        return secret_input(secret and secret.fields(str), self.memory).digest
+
+    def cache_content(self) -> tuple[Variables, Mapping[str, str]] | None:
+        """Return the accepted variables from Consul and the secrets, if any."""
+        if (accepted := self.accepted) is None or accepted.data.keys is None:
+            return None
+        self.memory.accepted, self.memory.version = accepted.inputs, accepted.version
+        services = [s for s in self._config.sources if isinstance(s, Service)]
+        live = self._collect(services, self._results).items()
+        newest = {name: value for name, value in live if name in self.live}
+        return accepted.data.keys | newest, accepted.data.secrets
+
+    def dumped_memory(self) -> bytes:
+        """Return what the cache must keep in addition to the data."""
+        return msgspec.json.encode(self.memory)
+
+    def _candidate(
+        self, from_consul: Variables, results: Results, version: int | None
+    ) -> Candidate[Held]:
+        config, inputs, secrets = self._config, Inputs(), dict[str, str]()
+        for query in dict.fromkeys(source.query for source in config.sources):
+            if (source := _key_source(query)) is None:
+                continue
+            if query in results:
+                inputs[source.name] = self._input(source, results[query])
+            elif source.name in self.memory.accepted:  # The variables are the cache's.
+                inputs[source.name] = self.memory.accepted[source.name]
+        names = {request: name for name, request in self.requests.items()}
+        for each in config.secrets:
+            if each.request in names and each.query in results:
+                secret: Secret | None = results[each.query]
+                fields = secret and secret.fields(str)
+                inputs[names[each.request]] = secret_input(fields, self.memory)
+                if secret is not None:
+                    secrets[each.query[0]] = bytes(secret.data).decode()
+        keys = {k: v for k, v in from_consul.items() if k not in self.live}
+        variables = keys | self._collect(config.secrets, results)
+        held = {k: v for k, v in variables.items() if k not in self.live}
+        return Candidate(Held(held, keys, secrets), inputs, version)
+
+    def _input(self, source: KeySource, keys: KeyValues) -> Input:
+        stamp = stamp_of_keys(zip((key for key, _ in keys), keys.indexes, strict=True))
+        known = self._inputs.get(source.name)
+        if known is not None and known.mark and known.mark.stamp == stamp:
+            return known
+        index = source.index_of(keys.indexes, keys.read_index)
+        return Input(Mark(stamp, index), self.memory.digest([*keys]))
+
+    def _collect(self, sources: Sequence[Source], results: Results) -> Variables:
+        return collect(
+            [source for source in sources if source.query in results],
+            results,
+            sanitize=self._config.sanitize,
+            upcase=self._config.upcase,
+            dropped=lambda _: None,
+        )
 
 
-def _fetch_state(prefix: str, config: Config) -> State:
-    import msgspec
-
-    from pyconsul_client.records import KVPair
-    from pyconsul_toolkit.rollout.records import decode_state, state_key
-
-    rows = fetch_entries(state_key(prefix), config.options)
-    return decode_state(msgspec.convert(rows[0], KVPair) if rows else None)
+def _key_source(query: SourceQuery) -> KeySource | None:
+    path, params = query[0], dict(query[1])
+    if not path.startswith("/v1/kv/"):
+        return None
+    key = path.removeprefix("/v1/kv/")
+    return KeySource(key, "recurse" in params, params.get("dc", ""))

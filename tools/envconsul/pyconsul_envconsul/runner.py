@@ -25,12 +25,13 @@ from .fetch import fetch_all
 
 if TYPE_CHECKING:
     from pyconsul_toolkit.prometheus import Metric
+    from pyconsul_toolkit.rollout.stamps import Candidate
     from pyconsul_toolkit.status_http import StatusServer
 
     from .config import CommandLine, Config
     from .coordinator import Coordinator
     from .environment import Variables
-    from .held_variables import HeldVariables
+    from .held_variables import Held, HeldVariables
     from .secret_store import SecretStore
     from .sources import QueryResult, Source, SourceQuery
     from .watch import Watch
@@ -75,7 +76,8 @@ class Runner:
         self._variables: Variables = {}
         self._from_consul: Variables | None = {}
         """The variables from Consul; ``None`` from a reload until its results."""
-        self._secrets: SecretStore | None = None
+        self.secrets: SecretStore | None = None
+        self._from_vault: Mapping[SourceQuery, QueryResult] = {}
         self._applied: Variables = {}
         """The variables that the child was started with or last notified of."""
         self._watch: Watch | None = None
@@ -115,8 +117,11 @@ class Runner:
 
     def _mark_applied(self) -> None:
         self._applied = self._allowed
-        if self._held is not None:
-            self._held.given_live = self._held.live
+
+    @property
+    def is_child_outdated(self) -> bool:
+        """Whether the child lacks variables that it may have."""
+        return self._allowed != self._applied
 
     def _next(self) -> tuple[list[str], Variables]:
         """Return the argv and the environment with which the child would start now."""
@@ -175,7 +180,7 @@ class Runner:
                     tasks = (self._watch, self._coordinator, self._status)
                     for task in filter(None, tasks):
                         task.stop()
-                    self._status = None
+                    self._status = self._coordinator = None
 
     def status(self) -> dict[str, object]:
         """Return the document that the ``/status`` endpoint serves.
@@ -195,10 +200,14 @@ class Runner:
             + [f"vault:{source.request}" for source in self.config.secrets],
             "variables": sorted(os.fsdecode(name) for name in self._variables),
         }
-        if self._secrets is not None:
+        if self.secrets is not None:
             import msgspec
 
-            status["vault"] = msgspec.to_builtins(self._secrets.manager.status())
+            status["vault"] = msgspec.to_builtins(self.secrets.manager.status())
+        if rollout := self._coordinator and self._coordinator.status():
+            import msgspec
+
+            status["rollout"] = msgspec.to_builtins(rollout)
         return status
 
     def metrics(self) -> Iterator[Metric]:
@@ -211,10 +220,14 @@ class Runner:
         yield Metric("child_up", "gauge", "Whether the child runs.", self._is_child_up)
         text = "Variables from Consul and Vault."
         yield Metric("variables", "gauge", text, len(self._variables))
-        if self._secrets is not None:
+        if self.secrets is not None:
             from pyconsul_toolkit.vault.status import vault_metrics
 
-            yield from vault_metrics(self._secrets.manager.status())
+            yield from vault_metrics(self.secrets.manager.status())
+        if rollout := self._coordinator and self._coordinator.status():
+            from pyconsul_toolkit.rollout.status import rollout_metrics
+
+            yield from rollout_metrics(rollout)
 
     def _install_early_handlers(self) -> None:
         """Install the signal handlers that are in effect until the child starts.
@@ -239,6 +252,8 @@ class Runner:
         try:
             self._fetch_required()
         finally:
+            if self._coordinator is not None:
+                self._coordinator.stop()
             self._stop_secrets()
 
     def _fetch_required(self) -> None:
@@ -256,77 +271,77 @@ class Runner:
                 if now - warned_at >= WARN_INTERVAL:
                     warned_at = now
                     config.logger.warn(f"waiting for: {names}")
+                self._begin_status()
+                time.sleep(POLL)
             elif self._admit():
                 return
-            self._begin_status()
-            time.sleep(POLL)
+            else:
+                self._begin_status()
 
     def _admit(self) -> bool:
-        """Return whether the rollout, if there is one, lets the child start."""
-        config = self.config
-        self._choose_holding()
+        """Return whether the child can start, after a short wait for any rollout."""
+        config, coordinator = self.config, self._coordinator
+        is_offline = bool(config.sources) and not self._results
+        if not (is_offline and coordinator):
+            self._choose_holding()
         if (held := self._held) is None:
             return True
-        is_offline = bool(config.sources) and not self._results
-        if config.rollout is None or is_offline:
-            held.accept_newest()
+        if coordinator is None and (config.rollout is None or is_offline):
+            held.accept(held.newest)
             return True
-        may_start, warning = held.admit(config, self._cached())
-        if not may_start and self._is_brief:
-            raise ToolError(exits.FAILED, warning)
-        if not may_start:
-            self._warn_once(f"{warning}; the child starts when the rollout continues")
-        elif warning:
-            config.logger.warn(warning)
-        self._write_cache()
-        return may_start
+        cached, cache = self._cached(), config.variable_cache
+        fallback = None
+        if cache is not None and cached is not None:
+            fallback = held.fallback(cached, cache.read_secrets())
+        if coordinator is None:
+            coordinator = self._make_coordinator(fallback)
+            assert coordinator is not None
+            coordinator.start()
+        elif not is_offline:
+            coordinator.announce(fallback)
+        return coordinator.wait_for_start(POLL)
 
     def _choose_holding(self) -> None:
         """Start or stop holding variables back, as the settings require."""
-        config = self.config
+        config, cache = self.config, self.config.variable_cache
         is_locked = config.restart_lock and config.restarts and not self._is_brief
         if self._line.prints or not (config.rollout or is_locked):
             self._held = None
         elif self._held is None:
             from .held_variables import HeldVariables
 
-            self._held = HeldVariables()
-        self._hold()
-
-    def _hold(self) -> None:
+            self._held = HeldVariables(config, cache.read_memory() if cache else b"")
         if self._held is not None:
-            secrets = (self._secrets and self._secrets.results()) or {}
-            self._held.update(
-                self.config, self._variables, {**self._results, **secrets}
-            )
+            results = {**self._results, **self._from_vault}
+            self._held.update(self.config, self._from_consul or {}, results)
 
     def _fetch(self) -> None:
         # Consul comes first, so that no credential is created for a run that fails.
         variables, is_fresh = self._fetch_consul()
         self._variables = self._from_consul = variables
         if (store := self._start_secrets()) is not None:
-            secrets = self._collect(self.config.secrets, store.wait(self._begin_status))
-            self._variables = variables | secrets
-        if is_fresh:
-            self._write_cache()
+            results = self._from_vault = store.wait(self._begin_status)
+            self._variables = variables | self._collect(self.config.secrets, results)
+        if is_fresh and not self.config.rollout:
+            self.write_cache()
 
     def _start_secrets(self) -> SecretStore | None:
         """Return the running Vault client, or ``None`` if Vault is not used."""
         config, line = self.config, self._line
         renews = config.vault.renew_token and not line.is_brief
-        if self._secrets is None and (config.secrets or renews):
+        if self.secrets is None and (config.secrets or renews):
             from .secret_store import SecretStore
 
-            self._secrets = SecretStore(
+            self.secrets = SecretStore(
                 config,
                 config.variable_cache.read_secrets() if config.variable_cache else {},
                 once=self._is_brief,
                 is_dry=line.diff,
             )
-        return self._secrets
+        return self.secrets
 
     def _stop_secrets(self) -> None:
-        store, self._secrets = self._secrets, None
+        store, self.secrets = self.secrets, None
         if store is not None:
             store.on_change = lambda: None
             store.stop()
@@ -388,15 +403,25 @@ class Runner:
             self._warned.add(text)
             self.config.logger.warn(text)
 
-    def _write_cache(self) -> None:
-        cache = self.config.variable_cache
+    def write_cache(self) -> None:
+        """Save the variables from Consul, or with a rollout those that have passed."""
+        cache, held = self.config.variable_cache, self._held
         if cache is None or self._line.diff:
             return
-        if self.config.rollout and not (self._held and self._held.is_current):
-            return  # The cache holds only variables that have passed.
-        secrets = self._secrets.cacheable() if self._secrets else {}
+        variables, memory = self._from_consul or {}, b""
+        secrets = self.secrets.cacheable() if self.secrets else {}
+        if self.config.rollout:
+            if held is None:
+                return
+            if content := held.cache_content():
+                variables, secrets = content[0], {**secrets, **content[1]}
+            elif (cached := self._cached()) is not None:
+                variables, secrets = cached, cache.read_secrets()
+            else:
+                return
+            memory = held.dumped_memory()
         try:
-            cache.write(self._from_consul or {}, secrets)
+            cache.write(variables, secrets, memory)
         except OSError as error:
             self.config.logger.warn(f"{cache.path}: {reason_of(error)}")
 
@@ -425,30 +450,32 @@ class Runner:
             supervisor.later("ready", time.monotonic(), self._notifier.ready)
             supervisor.later("alive", time.monotonic(), self._heartbeat)
         begin = time.monotonic() + WATCH_DELAY
-        if coordinator := self._make_coordinator():
+        if self._coordinator is None and (coordinator := self._make_coordinator()):
             supervisor.later("coordinate", begin, coordinator.start)
+        if self._coordinator is not None:
+            self._coordinator.attach(supervisor)
         if not config.once:
             supervisor.later("watch", begin, self._begin_watch)
             if config.http_addr and self._status is None:
                 supervisor.later("status", begin, self._begin_status)
         return supervisor.run()
 
-    def _make_coordinator(self) -> Coordinator | None:
+    def _make_coordinator(
+        self, fallback: Candidate[Held] | None = None
+    ) -> Coordinator | None:
         """Prepare the rollout and the registration, if either is configured."""
         config, self._coordinator = self.config, None
-        held, self._coordinated = (
-            None if config.once else self._held,
-            config.coordination,
-        )
-        if held is not None or config.register is not None:
+        self._coordinated = config.coordination
+        if self._held is not None or config.register is not None:
             from .coordinator import Coordinator
 
             self._coordinator = Coordinator(
                 config,
-                self._running,
-                held,
-                restart=self._restart_if_changed,
-                on_accept=self._write_cache,
+                self,
+                self._held,
+                fallback,
+                is_brief=self._is_brief,
+                registers=not self._line.is_brief,
             )
         return self._coordinator
 
@@ -555,11 +582,11 @@ class Runner:
         default. Nothing happens until both Consul and Vault have returned their
         results.
         """
-        if self._secrets is not None and self._secrets.fatal_error:
-            self.config.logger.error(self._secrets.fatal_error)
+        if self.secrets is not None and self.secrets.fatal_error:
+            self.config.logger.error(self.secrets.fatal_error)
             self._running.stop(exits.FAILED)
             return
-        secrets = self._secrets.results() if self._secrets else {}
+        secrets = self.secrets.results() if self.secrets else {}
         if self._from_consul is None or secrets is None:
             return
         if self.config.once and not self._forced:
@@ -574,18 +601,21 @@ class Runner:
             self.config.logger.warn(f"required and missing: {names}")
             self._variables = before
             return
-        was_current = self._held is None or self._held.is_current
-        self._hold()
+        self._from_vault = secrets
+        if self._held is not None and not self._forced:
+            self._choose_holding()
         if self._variables != before:
             self._counts["changes"] += 1
-            self._write_cache()
+            self.write_cache()
         if self._forced:
             self._forced = False
-            self._reloaded(was_current=was_current)
-            self._notifier.ready()
+            self._reloaded()
             if self.config.once and self._watch is not None:
                 self._watch.stop()
-        elif self._held is not None or self._variables != self._applied:
+        elif self._held is not None and self._coordinator is not None:
+            self._coordinator.announce(is_quiet=False)
+            self._settle()
+        elif self._variables != self._applied:
             self._settle()
 
     def _settle(self) -> None:
@@ -626,20 +656,15 @@ class Runner:
         elif config.on_change == "exit":
             supervisor.stop(exits.OK)
 
-    def _restart_if_changed(self) -> bool:
+    def restart_if_changed(self) -> bool:
         """Restart or signal the child unless it has its variables; return which."""
-        if self._allowed == self._applied:
+        if not self.is_child_outdated:
             return False
         self._apply()
         return True
 
-    def _reloaded(self, *, was_current: bool) -> None:
-        """Restart the child after a configuration reload, without waiting for a slot.
-
-        The child gets the reloaded variables, unless a rollout was holding a change
-        back. With ``on_reload = "changed"``, it keeps running if its command and
-        environment are unchanged.
-        """
+    def _reloaded(self) -> None:
+        """Choose the variables after a configuration reload, which takes no slot."""
         supervisor, config = self._running, self.config
         is_replaced = config.coordination != self._coordinated
         if is_replaced and self._coordinator is not None:
@@ -647,23 +672,33 @@ class Runner:
             supervisor.drained()
             supervisor.end_trial()
         self._choose_holding()
-        if (held := self._held) is not None:
-            if was_current or config.rollout is None:
-                held.accept_newest()
-                self._write_cache()
-            elif is_replaced:
-                held.shown = held.accepted or {}
-            self._settle()
+        if (held := self._held) is not None and is_replaced:
+            held.reset(self._applied)
         supervisor.core.rules = config.rules
         if is_replaced and (coordinator := self._make_coordinator()):
+            coordinator.attach(supervisor)
             coordinator.start()
         elif self._coordinator is not None:
-            self._coordinator.reloaded(config, adopt=was_current)
+            self._coordinator.reconnect(config)
+        if config.rollout and self._coordinator is not None:
+            self._coordinator.reload(self._finish_reload)
+        else:
+            self._finish_reload()
+
+    def _finish_reload(self) -> None:
+        """Restart the child with the reloaded settings.
+
+        With ``on_reload = "changed"``, it keeps running if its command and environment
+        are unchanged.
+        """
         if self.config.on_reload == "changed" and self._next() == self._given:
             self._mark_applied()
             self.config.logger.info("the child's command and environment are unchanged")
-            return
-        self._apply(force=True)
+        else:
+            self._apply(force=True)
+        if self._held is not None:
+            self._settle()
+        self._notifier.ready()
 
     def _reload_settings(self) -> bool:
         try:
@@ -671,8 +706,8 @@ class Runner:
         except ToolError as error:
             self.config.logger.error(f"keeping the previous settings: {error}")
             return False
-        if self._secrets is not None:
-            self._secrets.reload(self.config)
+        if self.secrets is not None:
+            self.secrets.reload(self.config)
         return True
 
     def _reload(self) -> None:

@@ -13,7 +13,7 @@ from pyconsul_toolkit import exits
 from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.vault.errors import GaveUpError, MissingSecretError, RejectedError
 from pyconsul_toolkit.vault.manager import SecretManager
-from pyconsul_toolkit.vault.records import Secret
+from pyconsul_toolkit.vault.records import Request, Secret
 from pyconsul_toolkit.vault.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -104,6 +104,12 @@ class SecretStore:
             for query, secret in (self.results() or {}).items()
             if secret is not None and not secret.is_leased
         }
+
+    async def reread(self, request: Request) -> Secret | None:
+        """Read a static secret now, from any event loop; raises VaultError."""
+        read = self.manager.reread(request)
+        future = asyncio.run_coroutine_threadsafe(read, self._loop)
+        return await asyncio.wrap_future(future)
 
     def stop(self) -> None:
         """Shut down the Vault client and stop its thread.

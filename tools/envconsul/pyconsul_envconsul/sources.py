@@ -12,6 +12,7 @@ from .naming import Format, FormatError, sanitized
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from typing import Any, TypeAlias
 
     from .json_flatten import Pairs
@@ -36,8 +37,8 @@ _DC = re.compile(r"[A-Za-z0-9._-]+")
 class KeyValues(list[tuple[str, bytes]]):
     """The result of a KV query: its keys and values, and their Raft indexes."""
 
-    newest = 0
-    """The highest modify index of the keys."""
+    indexes: Sequence[int] = ()
+    """The modify index of each key."""
     read_index = 0
     """The index of the response."""
 

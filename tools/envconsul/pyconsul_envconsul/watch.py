@@ -133,7 +133,7 @@ def result_of(query: Query, data: Any, index: int = 0) -> QueryResult:
     if query.path.startswith(KV):
         pairs: list[KVPair] = data or []
         keys = KeyValues((pair.key, pair.raw) for pair in pairs)
-        keys.newest = max((pair.modify_index for pair in pairs), default=0)
+        keys.indexes = [pair.modify_index for pair in pairs]
         keys.read_index = index
         return keys
     return data or []

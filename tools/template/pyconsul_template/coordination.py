@@ -7,32 +7,42 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
-from pyconsul_client.errors import ClientError, reason_of
-from pyconsul_client.lock_keys import CONSISTENT
+from pyconsul_client.errors import reason_of
+from pyconsul_client.queries import Query
+from pyconsul_client.records import KVPair
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import read_trusted
 from pyconsul_template.actions.child import Child
-from pyconsul_template.data.held import HeldViews, Snapshot
-from pyconsul_template.data.source import ViewsLike
+from pyconsul_template.data.held import TEXTS, HeldViews, Results, Snapshot
+from pyconsul_template.data.providers import Providers
+from pyconsul_template.data.template_texts import (
+    included_files,
+    read_texts,
+    source_with,
+)
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.engine.trial import Trial
-from pyconsul_template.errors import RunError
+from pyconsul_template.errors import RunError, TemplateError
 from pyconsul_template.settings.plans import Settings
 from pyconsul_toolkit.agent_link import AgentLink, wait_for
 from pyconsul_toolkit.registration import Registration
-from pyconsul_toolkit.rollout.core import Candidate
 from pyconsul_toolkit.rollout.driver import ApplyError, Rollout, exit_error, make_host
-from pyconsul_toolkit.rollout.records import decode_state, state_key
+from pyconsul_toolkit.rollout.status import RolloutStatus
+from pyconsul_toolkit.vault.errors import VaultError
 from pyconsul_toolkit.workload_settings import RolloutBlock
+
+if TYPE_CHECKING:
+    from pyconsul_template.data.vault_provider import VaultProvider
 
 log = logging.getLogger("pyconsul_template")
 
 POLL_S = 0.02
-HALT_POLL_S = 1.0
+WAIT_POLL_S = 0.5
 QUIET_S, QUIET_MAX_S = 0.25, 2.0
 """Changes that are less than ``QUIET_S`` apart form one version."""
 CACHE_BYTES_MAX = Limit(256 * 1024 * 1024, "template_cache_bytes")
@@ -48,7 +58,7 @@ class Coordination:
     def __init__(
         self,
         settings: Settings,
-        views: ViewsLike,
+        providers: Providers,
         are_children_reloading: Callable[[], bool],
         start_children: Callable[[], None],
     ) -> None:
@@ -63,8 +73,15 @@ class Coordination:
             settings.register, self._link
         )
         self.held = settings.rollout and HeldViews(
-            views, settings.rollout.lock, settings.options.datacenter
+            providers, settings.rollout.lock, settings.options.datacenter
         )
+        if self.held is not None:
+            self._load(self.held)
+        self._providers = providers
+        self._rollout: Rollout[Results] | None = None
+        self._error: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._is_invalid = False
+        """Whether the texts of the templates on trial cannot be compiled."""
         self._has_runner = asyncio.Event()
         self._is_admitted = False
         self._changed = asyncio.Event()
@@ -80,30 +97,55 @@ class Coordination:
             child.on_running = registration.running
             child.on_drain = lambda: registration.drain(child.drained)
 
+    def prepare(self, runner: Runner) -> None:
+        """Choose the texts that the render loop of the start or a reload compiles."""
+        block, held = self._settings.rollout, self.held
+        if not (block and block.templates and held):
+            return
+        plans = runner.settings.templates
+
+        def read() -> None:
+            held.edited(read_texts(plans, held.newest_texts))
+            own = filter(None, (plan.source.path for plan in plans))
+            runner.watch_sources({*own, *included_files(held.newest_texts)})
+
+        def edited() -> None:
+            read()
+            if held.shown is None:
+                self._recompile()
+
+        read()
+        runner.source_of = lambda plan: source_with(plan, held.texts)
+        runner.on_edit = edited
+
     async def attach(self, runner: Runner) -> None:
         """Use the render loop of the start or of a reload."""
-        if self._has_runner.is_set():
-            await self._link.reconnect(runner.settings.options)
-            if runner.settings.coordination != self._settings.coordination:
-                log.warning("changes to rollout and register need a restart")
-        self._runner = runner
+        is_reload, self._runner = self._has_runner.is_set(), runner
         self._has_runner.set()
         if self.held is not None:
-            self.held.on_result = runner.changed
+            self.held.on_result = self._result_changed
             runner.is_held = not self._is_admitted
             if self._trial is not None:
                 self._trial = Trial(runner)
                 runner.on_error = self._trial.note_error
+        if is_reload:
+            await self._link.reconnect(runner.settings.options)
+            if runner.settings.coordination != self._settings.coordination:
+                log.warning("changes to rollout and register need a restart")
+
+    def status(self) -> RolloutStatus | None:
+        """Return the status of the rollout, once the host takes part in one."""
+        return self._rollout and self._rollout.status()
 
     async def run(self) -> None:
-        """Work until cancelled. Raises RunError if a ``-once`` run must not write."""
+        """Work until cancelled. Raises RunError if the host has nothing to run."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 if self._registration is not None:
                     tasks.create_task(self._registration.run())
                 if (block := self._settings.rollout) and self.held:
-                    await self._roll_out(block, self.held, tasks)
-                await asyncio.Event().wait()
+                    tasks.create_task(self._roll_out(block, self.held, tasks))
+                raise RunError(await self._error)
         except* RunError as errors:
             raise errors.exceptions[0] from None
         finally:
@@ -114,77 +156,74 @@ class Coordination:
     ) -> None:
         settings = self._settings
         await self._has_runner.wait()
-        number = await self._admit(block, held)
-        self._is_admitted, held.is_holding = True, number is None
-        self._runner.release()
-        while not (held.is_holding or self._runner.engine.all_rendered()):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
-        held.is_holding = True
-        tasks.create_task(self._save(held))
-        if settings.once:
-            return
-        running = Candidate(held.accepted, None if number is None else held.version)
         commands = [plan.command for plan in (*settings.templates, *settings.children)]
         splay_s = max((command.splay_s for command in commands if command), default=0)
-        host = make_host(block, settings.register, splay_s, running, number)
+        host = make_host(
+            block,
+            settings.register,
+            await self._fetched(held),
+            held.memory,
+            splay_s=splay_s,
+            is_brief=settings.once,
+        )
+        host.start(held.fallback(), held.cached_inputs())
         rollout = Rollout(block, host, self, self._link, self._registration)
+        rollout.while_waiting = "no file is written until the rollout continues"
+        self._rollout = rollout
         held.on_change, held.on_credential = self._changed.set, rollout.refresh
         tasks.create_task(rollout.run())
+        tasks.create_task(self._save(held))
+        while not self._is_admitted:
+            await wait_for(self._changed, WAIT_POLL_S)
+            if (newest := await self._fetched(held)) is not host.wanted:
+                rollout.propose(newest, None if self._is_admitted else held.fallback())
+            if not (self._is_admitted or host.is_deciding or host.was_on_trial):
+                self._start_with_old_files()
+        await self._complete(held, rollout)
+        if not settings.once:
+            await self._propose(held, rollout)
+
+    async def _fetched(self, held: HeldViews) -> Snapshot:
+        """Return the newest results when the templates have found all their queries."""
+        while not (self._is_admitted or self._runner.engine.all_fetched()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        newest = held.snapshot()
+        if not self._is_admitted:
+            newest.is_incomplete = bool(self._runner.engine.missing())
+        return newest
+
+    def _start_with_old_files(self) -> None:
+        plans = self._runner.settings.templates
+        if all(plan.target and plan.target.path.is_file() for plan in plans):
+            self._start_children()
+
+    async def _complete(self, held: HeldViews, rollout: Rollout[Results]) -> None:
+        """Treat changes like a reload while templates wait for data to be created."""
+        while held.accepted and held.accepted.is_incomplete:
+            newest = held.snapshot()
+            if self._runner.engine.all_rendered():
+                held.accepted.is_incomplete = newest.is_incomplete = False
+                rollout.propose(newest, is_quiet=False)
+                self.remember()
+            elif newest is not held.accepted and not rollout.host.is_deciding:
+                newest.is_incomplete = True
+                rollout.reload(newest)
+                await wait_for(self._changed, WAIT_POLL_S)
+            else:
+                await asyncio.sleep(POLL_S)
+
+    async def _propose(self, held: HeldViews, rollout: Rollout[Results]) -> None:
         now = asyncio.get_running_loop().time
         while True:
-            rollout.propose(held.snapshot(), held.version)
+            rollout.propose(held.snapshot())
             await self._changed.wait()
             latest = now() + QUIET_MAX_S
             while self._changed.is_set() and now() < latest:
                 self._changed.clear()
+                rollout.propose(held.snapshot(), is_quiet=False)
                 await asyncio.sleep(QUIET_S)
 
-    # The first output
-
-    async def _admit(self, block: RolloutBlock, held: HeldViews) -> int | None:
-        """Wait until the first output can be written.
-
-        Returns the number of the rollout, or ``None`` if the cached keys are used.
-        """
-        warned = ""
-        while True:
-            if not self._runner.engine.all_fetched():
-                await asyncio.sleep(POLL_S)
-                continue
-            version, key = held.version, state_key(block.lock)
-            try:
-                pair = (await self._link.client.kv.get(key, CONSISTENT)).value
-                state = decode_state(pair)
-            except ClientError as error:
-                state, problem = None, f"cannot read its state: {error}"
-            else:
-                verdict = (
-                    "has failed" if state.blocks(version) else "is not released yet"
-                )
-                problem = f"version {version} {verdict}"
-            if version != held.version:
-                continue
-            problem = f"rollout {block.lock}: {problem}"
-            is_blocked = state is None or state.blocks(version)
-            is_early = state is not None and (state.paused or state.is_testing)
-            if (is_blocked or is_early) and self._load(held):
-                log.warning("%s; starting with the cached keys", problem)
-                return None
-            if not is_blocked or block.on_halted_start == "start":
-                if is_blocked:
-                    log.warning("%s; starting with it anyway", problem)
-                return state.number if state else 0
-            if self._settings.once:
-                raise RunError(problem)
-            if problem != warned:
-                warned = problem
-                log.warning("%s; no file is written until it continues", problem)
-                plans = self._settings.templates
-                if all(plan.target and plan.target.path.is_file() for plan in plans):
-                    self._start_children()
-            await asyncio.sleep(HALT_POLL_S)
-
-    def _load(self, held: HeldViews) -> bool:
+    def _load(self, held: HeldViews) -> None:
         path = self._settings.cache
         try:
             dumped = read_trusted(path, CACHE_BYTES_MAX) if path else None
@@ -192,25 +231,48 @@ class Coordination:
                 held.load(dumped)
         except ValueError as error:
             log.warning("%s: not used: %s", path, error)
-            return False
-        return dumped is not None
 
     async def _save(self, held: HeldViews) -> None:
         while path := self._settings.cache:
+            await wait_for(self._must_save, float("inf"))
             try:
-                await asyncio.to_thread(replace_file, Path(path), held.dump())
+                if (content := held.dump()) is not None:
+                    await asyncio.to_thread(replace_file, Path(path), content)
             except OSError as error:
                 log.warning("%s: %s", path, reason_of(error))
-            await wait_for(self._must_save, float("inf"))
+
+    def _result_changed(self, query: Query) -> None:
+        if query is TEXTS:
+            self._recompile()
+        else:
+            self._runner.changed(query)
+
+    def _recompile(self) -> None:
+        self._is_invalid = False
+        try:
+            self._runner.recompile()
+        except TemplateError as error:
+            log.error("%s; keeping the previous template", error)
+            self._is_invalid = True
 
     # The target of the rollout
 
-    async def apply(self, data: Snapshot, *, on_trial: bool) -> bool:
-        """Render ``data`` and run the commands; return whether any output changed."""
+    def begin(self, candidate: Snapshot) -> None:
+        """Let the templates write their first output."""
+        if not self._is_admitted:
+            self._is_admitted = True
+            self._runner.release()
+        self._changed.set()
+
+    async def apply(self, candidate: Snapshot, *, on_trial: bool) -> bool:
+        """Render a snapshot and run the commands; return whether any output changed."""
         assert self.held is not None
         is_rollback = self._trial is not None and not on_trial
-        queries = self.held.show(data)
-        trial = Trial(self._runner, queries)
+        queries = self.held.show(candidate)
+        is_partial = self._is_admitted and TEXTS not in queries
+        trial = Trial(self._runner, queries if is_partial else None)
+        if not self._is_admitted:
+            self.begin(candidate)
         if on_trial or is_rollback:
             self._trial = trial
             self._runner.on_error = trial.note_error
@@ -239,18 +301,44 @@ class Coordination:
         """Raise ApplyError if a render, a command or a child has failed its trial."""
         if self._trial is None:
             return
+        if self._is_invalid:
+            raise ApplyError("a template cannot be compiled")
         if problem := self._trial.problem:
             raise ApplyError(problem)
         for child in self._children:
             if (status := child.core.trial_exit) is not None:
                 raise exit_error(status)
 
-    def accept(self, data: Snapshot) -> None:
-        """Keep the results that have passed their trial."""
+    def accept(self, candidate: Snapshot) -> None:
+        """Keep the results that have passed their trial, or need none."""
         assert self.held is not None
-        self.held.accepted = data
-        self._end_trial()
+        self.held.accept(candidate)
+        if self._trial is not None:
+            self._end_trial()
+        self.remember()
+
+    def remember(self) -> None:
+        """Write the cache again."""
         self._must_save.set()
+
+    def give_up(self, reason: str) -> None:
+        """End the tool with an error."""
+        self._error.set_result(reason)
+
+    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Snapshot:
+        """Return the newest results, but with keys from KV history."""
+        assert self.held is not None
+        return self.held.recalled(keys)
+
+    async def secret_digest(self, source: str) -> str | None:
+        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
+        if self.held is None or (request := self.held.request_of(source)) is None:
+            return None
+        manager = cast("VaultProvider", self._providers.started["vault"]).manager
+        try:
+            return self.held.digest(await manager.reread(request))
+        except VaultError:
+            return None
 
     def _end_trial(self) -> None:
         self._trial = self._runner.on_error = None

@@ -131,6 +131,6 @@ def _text(source: TemplateSource) -> str:
     if source.path is None:
         return source.contents
     try:
-        return decoded(source.path.read_bytes(), "replace")
+        return decoded(source.read(source.path), "replace")
     except OSError:
         return ""

@@ -147,6 +147,7 @@ class Service:
             [name for name in waits if name],
             self._watches(self._runner),
             self._providers,
+            self._coordination and self._coordination.status(),
         )
 
     def _watches(self, runner: Runner) -> WatchStatus | None:
@@ -451,6 +452,8 @@ class Service:
         settings = self._settings
         async with self._shared(runner, client, views) as consul:
             self._providers.start_run(settings, consul)
+            if self._coordination is not None:
+                self._coordination.prepare(runner)
             runner.prepare(self._held or self._providers)
             if self._coordination is not None:
                 await self._coordination.attach(runner)

@@ -40,7 +40,7 @@ class Registration:
         self._block = block
         self._link = link
         self._id = instance_id(block)
-        self._check_id = f"service:{self._id}"
+        self.check_id = f"service:{self._id}"
         self._probe = check = block.check
         if block.port and not (check.http or check.tcp or check.command):
             address = join_host_port(block.address or "127.0.0.1", block.port)
@@ -140,19 +140,19 @@ class Registration:
             if self._published is None:
                 # A killed predecessor's instance can still be passing.
                 with suppress(ApiError):
-                    await agent.update_check(self._check_id, status, output)
+                    await agent.update_check(self.check_id, status, output)
             self._published = problem
             return
         if self._is_registered:
             try:
-                await agent.update_check(self._check_id, status, output)
+                await agent.update_check(self.check_id, status, output)
             except ApiError:  # The agent has lost or removed the instance.
                 self._is_registered = False
         # The agent syncs the instance with the token that registered it.
         token = self._link.client.options.issued_token()
         if not self._is_registered or token != self._token:
             check = {
-                "CheckID": self._check_id,
+                "CheckID": self.check_id,
                 "Name": "Child is ready",
                 "Status": status,
                 "TTL": f"{block.ttl:g}s",
@@ -169,7 +169,7 @@ class Registration:
                     "Check": check,
                 }
             )
-            await agent.update_check(self._check_id, status, output)
+            await agent.update_check(self.check_id, status, output)
             self._is_registered, self._token = True, token
             self._link.log("info", f"registered service {self._id}")
         self._published = problem

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -9,8 +10,10 @@ from pyconsul_client.errors import SettingsError
 
 from .schema import (
     Block,
+    boolean,
     duration,
     field,
+    maybe,
     maybe_nested,
     nested,
     number,
@@ -36,6 +39,26 @@ def _limit(value: object) -> str:
     if not is_number or (count != limit and int(count[:20]) > 100):
         raise ValueError('expected at least 1, or a percentage from "1%" to "100%"')
     return limit
+
+
+def _steps(value: object) -> list[str]:
+    """Parse a list of growing sizes; a string can hold several, with commas."""
+    sizes = [size.strip() for item in strings(value) for size in item.split(",")]
+    steps = [_limit(size) for size in sizes]
+    for is_percent in (False, True):
+        counts = [int(s.rstrip("%")) for s in steps if s.endswith("%") == is_percent]
+        if counts != sorted(set(counts)):
+            raise ValueError('expected growing sizes, such as [1, "10%", "50%"]')
+    return steps
+
+
+def _threshold(value: object) -> float:
+    try:
+        if math.isfinite(threshold := float(text(value))):
+            return threshold
+    except ValueError:
+        pass
+    raise ValueError("expected a number, such as 0.01")
 
 
 def _url(value: object) -> str:
@@ -70,6 +93,9 @@ class RolloutHealthBlock(ProbeBlock):
     """The ``healthy`` block of a rollout, which decides whether a change works."""
 
     check = field(text, "", "ID of a check of the local agent that must pass.")
+    check_interval = field(
+        duration, "30s", "Interval of the agent's checks, if the agent reports none."
+    )
     service = field(text, "", "Service of the local agent whose checks must pass.")
     stable = field(duration, "5s", "How long the host must be continuously healthy.")
     timeout = field(
@@ -77,9 +103,22 @@ class RolloutHealthBlock(ProbeBlock):
     )
 
 
+class FleetProbeBlock(Block):
+    """The ``probe`` block of a rollout, which judges the whole fleet during a trial."""
+
+    command = field(
+        words, "", "Command that exits with 0 to pass, 1 to fail, and otherwise holds."
+    )
+    interval = field(duration, "10s", "Time between two fleet-wide probes.")
+    max = maybe(_threshold, "Highest value that the Prometheus query may return.")
+    prometheus = field(_url, "", "URL of the Prometheus server.")
+    query = field(text, "", "Prometheus query, such as the service's error rate.")
+
+
 class RolloutBlock(Block):
     """The ``rollout`` block, which applies changes on a few hosts at a time."""
 
+    bake = field(duration, "0s", "How long the hosts of each step must stay healthy.")
     canary = field(
         duration, "0s", "How long the first host must stay healthy before others start."
     )
@@ -99,8 +138,32 @@ class RolloutBlock(Block):
     on_halted_start = field(
         one_of("wait", "start"),
         "wait",
-        "Whether a host that has only a failed version should wait or start with it.",
+        "Whether a host that has no released version should wait or start anyway.",
     )
+    probe = nested(FleetProbeBlock)
+    promote = field(
+        one_of("auto", "manual"),
+        "auto",
+        "Whether the first step ends by itself or waits for 'rollout promote'.",
+    )
+    steps = field(
+        _steps, [], 'Hosts that run a change before its release, such as "1,10%,50%".'
+    )
+    templates = field(
+        boolean, False, "Roll out edits of templates (only in pyconsul-template)."
+    )
+
+    def validate(self) -> None:
+        """Raise SettingsError if the keys do not fit together."""
+        probe = self.probe
+        if not self.lock:
+            raise SettingsError('rollout: lock is missing, such as "rollouts/web"')
+        if not self.healthy.timeout:
+            raise SettingsError("rollout.healthy.timeout: must be above 0")
+        if not probe.interval:
+            raise SettingsError("rollout.probe.interval: must be above 0")
+        if len({bool(probe.prometheus), bool(probe.query), probe.max is not None}) > 1:
+            raise SettingsError("rollout.probe: set prometheus, query and max together")
 
 
 class RegisterBlock(Block):
@@ -141,10 +204,7 @@ class WorkloadSettings(VaultKeys):
         """Differs after a reload if the ``rollout`` or ``register`` block does."""
         if (rollout := self.rollout) is not None:
             rollout.lock = rollout.lock.strip("/")
-            if not rollout.lock:
-                raise SettingsError('rollout: lock is missing, such as "rollouts/web"')
-            if not rollout.healthy.timeout:
-                raise SettingsError("rollout.healthy.timeout: must be above 0")
+            rollout.validate()
         if (register := self.register) is not None:
             if not register.name:
                 raise SettingsError("register: name is missing")

@@ -23,15 +23,11 @@ from pyconsul.cli.output import (
     use_colour,
 )
 from pyconsul_client.commandline import BOOL, KEY, Flag, Flags
-from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
+from pyconsul_client.records import KVPair
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.rollout.records import (
-    Overview,
-    State,
-    decode_state,
-    prefixes_of,
-    state_key,
-)
+from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
+from pyconsul_toolkit.rollout.overview import Overview
+from pyconsul_toolkit.rollout.records import prefixes_of
 
 HALTED = 2
 """The exit status of ``rollout status`` for a failed or aborted rollout."""
@@ -73,7 +69,7 @@ def _rollout_status(flags: Flags) -> int:
         print_json(_as_json(overview))
     else:
         _show(overview)
-    return HALTED if overview.state.halt else 0
+    return HALTED if overview.halt else 0
 
 
 @command(
@@ -109,29 +105,29 @@ def _rollout_abort(flags: Flags) -> int:
     return _control(flags, Overview.aborted, "Aborted")
 
 
-def _control(flags: Flags, change: Callable[[Overview], State], done: str) -> int:
+def _control(flags: Flags, change: Callable[[Overview], Shared], done: str) -> int:
     prefix = require_arguments(flags, 1, "Missing PREFIX argument")[0].strip("/")
-    client, key = AgentClient(flags), state_key(prefix)
+    client = AgentClient(flags)
     overview = _read(client, prefix)
     while True:
         try:
-            state = change(overview)
+            shared = change(overview)
         except ValueError as error:
             raise CommandError(f"The rollout {prefix} {error}") from None
-        query = {"cas": str(overview.index), "flags": str(SEMAPHORE_FLAGS)}
-        value, failing = msgspec.json.encode(state), "Error updating the rollout"
-        response = client.put(f"/v1/kv/{key}", query, value, failing=failing)
-        if response.body.strip() == b"true":
+        body = msgspec.json.encode(shared.operations(prefix))
+        try:
+            client.put("/v1/txn", {}, body, failing="Error updating the rollout")
+        except CommandError as error:
+            if "code: 409" not in error.message or "denied" in error.message.lower():
+                raise
+        else:
             line(f"{done} the rollout {prefix}")
-            if state.halt and change is Overview.resumed:
+            if shared.state.halt and change is Overview.resumed:
                 line(f"{overview.explanation} Resume again to retry it.")
             return 0
         # Hosts write often, and reading all of their records would lose every race.
-        pairs = _pairs(client, key, {})
-        pair = pairs[0] if pairs else None
-        overview = msgspec.structs.replace(
-            overview, state=decode_state(pair), index=pair.modify_index if pair else 0
-        )
+        pairs = _pairs(client, shared_keys(prefix), {"recurse": ""})
+        overview = msgspec.structs.replace(overview, shared=Shared.of(prefix, pairs))
 
 
 def _pairs(client: AgentClient, key: str, query: dict[str, str]) -> list[KVPair]:
@@ -189,8 +185,7 @@ def _watch(client: AgentClient, prefix: str, *, is_quiet: bool) -> Overview:
         if is_live:
             height = _show(overview, shutil.get_terminal_size())
         elif (
-            not (is_quiet or has_ended or overview.state.halt)
-            and overview.progress != shown
+            not (is_quiet or has_ended or overview.halt) and overview.progress != shown
         ):
             line(shown := overview.progress)
         sys.stdout.flush()

@@ -14,24 +14,20 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
-from pyconsul.ui.kv.reads import get, in_thread
+from pyconsul.ui.kv.reads import entries_under, in_thread
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_toolkit.rollout.records import (
-    Overview,
-    State,
-    decode_state,
-    prefixes_of,
-    state_key,
-)
+from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
+from pyconsul_toolkit.rollout.overview import Overview
+from pyconsul_toolkit.rollout.records import prefixes_of
 
 LISTED = 100
 """The number of rollouts that the list reads."""
 ATTEMPTS = 20
 _BY_SESSION_AND_KEY = filtered_by("session:read key:read")
-_ACTIONS: dict[str, Callable[[Overview], State]] = {
+_ACTIONS: dict[str, Callable[[Overview], Shared]] = {
     "pause": Overview.paused,
     "resume": Overview.resumed,
     "abort": Overview.aborted,
@@ -115,20 +111,28 @@ async def control(request: PageRequest, form: Form) -> Outcome:
     change = _ACTIONS.get(form.get("action"))
     if change is None:
         raise ConsulError("The action must be pause, resume or abort")
-    key = state_key(overview.prefix)
+    prefix = overview.prefix
     for attempts_left in reversed(range(ATTEMPTS)):
-        entry = await get(request, key, follow=False)
-        state = decode_state(entry and _pair(entry))
-        if change is not Overview.paused and str(state.number) != form.get("number"):
+        found = await entries_under(request, shared_keys(prefix))
+        entries = {entry.key: entry for entry in found}
+        shared = Shared.of(prefix, map(_pair, entries.values()))
+        number = str(shared.state.number)
+        if change is not Overview.paused and number != form.get("number"):
             raise ConsulError("Another rollout has started. Nothing was changed")
         try:
-            changed = change(msgspec.structs.replace(overview, state=state))
+            changed = change(msgspec.structs.replace(overview, shared=shared))
         except ValueError as error:
             raise ConsulError(f"The rollout {error}") from None
-        value = msgspec.json.encode(changed)
-        after = DirEntry(key=key, value=value, flags=SEMAPHORE_FLAGS)
+        edits = [
+            Edit(
+                key,
+                entries.get(key),
+                DirEntry(key=key, value=value, flags=SEMAPHORE_FLAGS),
+            )
+            for key, value, _ in changed.records(prefix)
+        ]
         try:
-            await apply_edits(request, [Edit(key, entry, after)])
+            await apply_edits(request, edits)
             break
         except StaleError:
             if not attempts_left:

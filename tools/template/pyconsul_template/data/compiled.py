@@ -79,7 +79,7 @@ class CompiledTemplate(ABC):
         if path is None:
             return self.source.contents
         try:
-            return decode(path.read_bytes())
+            return decode(self.source.read(path))
         except OSError as error:
             raise TemplateError(str(path), None, error.strerror or "?") from error
         except ValueError as error:

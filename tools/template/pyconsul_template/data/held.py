@@ -7,7 +7,7 @@ rollback renders the previous snapshot again, with the current membership.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -15,22 +15,35 @@ import msgspec
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
 from pyconsul_template.data.source import QueryResult, ViewsLike
+from pyconsul_template.data.template_texts import Texts
 from pyconsul_template.data.vault_lookups import VaultQuery
+from pyconsul_toolkit.rollout.stamps import (
+    TEMPLATES,
+    Candidate,
+    Input,
+    Inputs,
+    KeySource,
+    Mark,
+    Memory,
+    secret_input,
+    secret_source,
+    stamp_of_pairs,
+    stamp_of_templates,
+)
 from pyconsul_toolkit.rollout.versions import Versions
-from pyconsul_toolkit.vault.records import Secret
+from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
-_KV_TYPES: dict[Kind, Any] = {
+Results = dict[Query, Any]
+Snapshot = Candidate[Results]
+"""The held results at one time. A query's first result is added to all snapshots."""
+
+TEXTS = Query(TEMPLATES)
+"""Stands for the templates' own texts, if their edits are rolled out."""
+_MEMORY = "memory"
+_TYPES: dict[Kind, Any] = {
     Kind.KV_PAIR: KVPair | None,
     Kind.KV_PAIRS: list[KVPair] | None,
-    Kind.KV_KEYS: list[str] | None,
 }
-
-
-class Snapshot:
-    """The held results at one time. Snapshots compare by identity."""
-
-    def __init__(self, results: dict[Query, Any]) -> None:
-        self.results = results
 
 
 class _HeldResult:
@@ -60,7 +73,7 @@ class HeldViews:
     def __init__(self, views: ViewsLike, prefix: str, datacenter: str) -> None:
         """``prefix`` is the rollout's own, and ``datacenter`` is where it is stored."""
         self._views = views
-        self._own_keys = f"{prefix}/"
+        self._prefix = prefix
         self._datacenter = datacenter
         self.on_result: Callable[[Query], None] = lambda _: None
         """Called when the result that templates see has changed."""
@@ -68,42 +81,55 @@ class HeldViews:
         """Called when a held result has a newer value."""
         self.on_credential: Callable[[float], None] = lambda _: None
         """Called with the lease of a credential that waits for ``show``."""
-        self.is_holding = False
-        """Whether changes are held back; they are not before the first output."""
-        self.accepted = self.shown = self._proposed = Snapshot({})
+        self.memory = Memory()
+        self.accepted: Snapshot | None = None
+        self.shown: Snapshot | None = None
+        """Until the first ``show``, templates see the newest results."""
+        self._proposed: Snapshot = Candidate({})
+        self._is_proposed = False
         self._results: dict[Query, _HeldResult] = {}
         self._newest: dict[Query, Any] = {}
+        self._inputs: Inputs = {}
         self._credentials: dict[Query, Any] = {}
         """The new credentials that templates do not see yet."""
-        self._cached: dict[str, msgspec.Raw] = {}
+        self._secrets: dict[Request, str] = {}
+        """The name of each static secret's source."""
+        self._cached: dict[str, msgspec.Raw] | None = None
+        self._fallback: Snapshot | None = None
         self._versions = Versions()
 
     @property
-    def version(self) -> int:
-        """The version of the newest results."""
-        return self._versions.of(self._newest)
+    def texts(self) -> Texts:
+        """The texts from which the templates must be compiled."""
+        return (self._newest if self.shown is None else self.shown.data).get(TEXTS, {})
+
+    @property
+    def newest_texts(self) -> Texts:
+        """The texts that were last read."""
+        return self._newest.get(TEXTS, {})
 
     def get(self, query: Query) -> QueryResult:
         """Return the holder of the result that templates see; start a new query."""
         live = self._views.get(query)
-        if not (query.kind in _KV_TYPES or isinstance(query, VaultQuery)):
+        if not (query.kind in _TYPES or isinstance(query, VaultQuery)):
             return live
         result = self._results.setdefault(query, _HeldResult(live))
         result.live = live
-        if (raw := self._cached.pop(query.target(), None)) is not None:
-            self._restore(query, raw)
+        if self.accepted is not None and self.accepted is self._fallback:
+            self._restore(query, self.accepted)
         self._update(query, result)
         return result
 
     def keep(self, queries: set[Query]) -> None:
         """Stop every query that is not in ``queries``, unless a rollout needs it."""
         # A rollback needs the previous keys, and a fix can be in a key of the failure.
-        is_settled = self.accepted is self.shown is self._proposed
-        queries = queries if is_settled else queries | self._newest.keys()
+        is_settled = self._is_proposed and self.accepted is self.shown is self._proposed
+        if not (is_settled or self.shown is None):
+            queries = queries | self._newest.keys() - {TEXTS}
         for query in self._results.keys() - queries:
             del self._results[query]
-            for held in (self._newest, self._credentials, self.shown.results):
-                held.pop(query, None)
+            self._credentials.pop(query, None)
+            self._forget(query)
         self._versions.keep(self._newest)
         self._views.keep(queries)
 
@@ -113,48 +139,125 @@ class HeldViews:
         if result is None or self._update(query, result):
             self.on_result(query)
 
-    def snapshot(self) -> Snapshot:
-        """Return the newest results, as an earlier snapshot if they are equal."""
-        newest = self._newest.items()
-        for known in (self.accepted, self.shown, self._proposed):
-            if all(_same(known.results.get(query), data) for query, data in newest):
-                break
-        else:
-            known = Snapshot(dict(newest))
-        self._proposed = known
-        return known
+    def edited(self, texts: Texts) -> None:
+        """Record the newest texts of the templates."""
+        if texts != self._newest.get(TEXTS):
+            self._hold(TEXTS, texts, 0)
 
-    def show(self, snapshot: Snapshot) -> list[Query]:
-        """Give templates a snapshot and the new credentials; return what changed."""
-        self.shown = snapshot
-        credentials, self._credentials = self._credentials, {}
-        changed: list[Query] = []
-        for query, data in (snapshot.results | credentials).items():
+    def snapshot(self) -> Snapshot:
+        """Return the newest results, as the same object until they change."""
+        if not self._is_proposed:
+            version = self._versions.of(self._newest)
+            self._proposed = Candidate(dict(self._newest), dict(self._inputs), version)
+            self._is_proposed = True
+        return self._proposed
+
+    def show(self, snapshot: Snapshot, *, refresh: bool = True) -> list[Query]:
+        """Give templates a snapshot and any new credentials; return what changed."""
+        texts, self.shown = self.texts, snapshot
+        for query in self._newest.keys() - snapshot.data.keys():
+            self._add(snapshot, query, self._newest[query])
+        credentials: dict[Query, Any] = {}
+        if refresh:
+            credentials, self._credentials = self._credentials, {}
+        changed = [] if texts == self.texts else [TEXTS]
+        for query, data in (snapshot.data | credentials).items():
             result = self._results.get(query)
             if result is not None and not (result.ready and _same(result.data, data)):
                 result.data, result.ready = data, True
                 changed.append(query)
-                self.on_result(query)
+        for query in changed:
+            self.on_result(query)
         return changed
 
-    def dump(self) -> bytes:
-        """Return the accepted keys as JSON; secrets from Vault are left out."""
-        results = self.accepted.results.items()
-        keys = {q.target(): data for q, data in results if q.kind in _KV_TYPES}
-        return msgspec.json.encode(keys)
+    def accept(self, snapshot: Snapshot) -> None:
+        """Show a snapshot, and keep it for rollbacks and restarts."""
+        self.accepted = snapshot
+        if snapshot is not self.shown:
+            self.show(snapshot, refresh=False)
+
+    def request_of(self, source: str) -> Request | None:
+        """Return the request for a static secret."""
+        return next((r for r, name in self._secrets.items() if name == source), None)
+
+    def digest(self, secret: Secret | None) -> str:
+        """Return the digest of a static secret."""
+        return secret_input(secret and secret.fields(str), self.memory).digest
+
+    # Earlier data
+
+    def dump(self) -> bytes | None:
+        """Return the cache's content, if there is any; it has no secrets from Vault."""
+        content: Mapping[str, object] | None = self._cached
+        if (accepted := self.accepted) is not None and not accepted.is_incomplete:
+            self.memory.accepted, self.memory.version = (
+                accepted.inputs,
+                accepted.version,
+            )
+            results = accepted.data.items()
+            kept = {q.target(): d for q, d in results if not isinstance(q, VaultQuery)}
+            is_cached = accepted is self._fallback
+            content = {**content, **kept} if content and is_cached else kept
+        if content is None:
+            return None
+        return msgspec.json.encode({**content, _MEMORY: self.memory})
 
     def load(self, dumped: bytes) -> None:
-        """Accept the keys that ``dump`` returned; raises ValueError."""
-        self._cached = msgspec.json.decode(dumped, type=dict[str, msgspec.Raw])
-        for query in self._results:
-            if (raw := self._cached.pop(query.target(), None)) is not None:
-                self._restore(query, raw)
-        self.show(self.accepted)
+        """Use what ``dump`` returned, before the first query; raises ValueError."""
+        cached = msgspec.json.decode(dumped, type=dict[str, msgspec.Raw])
+        if (memory := cached.pop(_MEMORY, None)) is not None:
+            self.memory = msgspec.json.decode(memory, type=Memory)
+        self._cached = cached
 
-    def _restore(self, query: Query, raw: msgspec.Raw) -> None:
-        if query.kind in _KV_TYPES:
-            data = msgspec.json.decode(raw, type=_KV_TYPES[query.kind])
-            self.accepted.results[query] = data
+    def fallback(self) -> Snapshot | None:
+        """Return the newest results, but with the cached ones where there are any."""
+        if self._cached is None:
+            return None
+        newest = self.snapshot()
+        known = self._fallback = Candidate({}, {}, self.memory.version)
+        for query, data in newest.data.items():
+            if not self._restore(query, known):
+                self._add(known, query, data)
+        return known
+
+    def cached_inputs(self) -> Inputs | None:
+        """Return the inputs that the host had accepted when it wrote its cache."""
+        if self._cached is None:
+            return None
+        known: Snapshot = Candidate({})
+        for query in self._newest:
+            self._restore(query, known)
+        return self.memory.accepted | known.inputs
+
+    def recalled(self, pairs: Mapping[str, list[KVPair]]) -> Snapshot:
+        """Return the newest results, but with ``pairs`` for the sources they name."""
+        known: Snapshot = Candidate({}, {}, 0)
+        for query, data in self._newest.items():
+            if (found := pairs.get(self._name(query))) is not None:
+                data = (
+                    (found[0] if query.kind is Kind.KV_PAIR else found)
+                    if found
+                    else None
+                )
+            self._add(known, query, data)
+            if query.kind in _TYPES:
+                indexes = (pair.modify_index for pair in _pairs(data))
+                known.version = max(known.version or 0, *indexes, 0)
+        return known
+
+    def _restore(self, query: Query, snapshot: Snapshot) -> bool:
+        """Add a query's cached result to a snapshot; return whether there is one."""
+        kind = dict[str, bytes] if query is TEXTS else _TYPES.get(query.kind)
+        raw = self._cached.get(query.target()) if self._cached else None
+        if kind is None or raw is None or query in snapshot.data:
+            return False
+        try:
+            self._add(snapshot, query, msgspec.json.decode(raw, type=kind))
+        except msgspec.MsgspecError:
+            return False
+        return True
+
+    # The newest data
 
     def _update(self, query: Query, result: _HeldResult) -> bool:
         """Record a query's live result; return whether templates see a change."""
@@ -162,10 +265,8 @@ class HeldViews:
             return False
         data = result.live.data
         if isinstance(query, VaultQuery) and _expires(query, data, result.data):
-            self._newest.pop(query, None)
-            for snapshot in (self.accepted, self.shown, self._proposed):
-                snapshot.results.pop(query, None)
-            if self.is_holding and isinstance(result.data, Secret):
+            self._forget(query)
+            if self.shown is not None and isinstance(result.data, Secret):
                 if not _same(result.data, data):
                     self._credentials[query] = data
                     self.on_credential(getattr(data, "lease_duration", 0.0))
@@ -178,38 +279,109 @@ class HeldViews:
 
     def _hold(self, query: Query, data: Any, index: int) -> Any:
         """Record the newest value of a held query; return the one to show."""
-        if query.kind in _KV_TYPES:
-            data = self._record_version(query, data, index)
-        self._newest[query] = data
-        if not self.is_holding:
-            self.shown.results[query] = data
-        for snapshot in (self.accepted, self.shown, self._proposed):
-            snapshot.results.setdefault(query, data)
-        if self.is_holding:
+        if query.kind in _TYPES:
+            data, index = self._without_records(query, data, index)
+        name, is_first = self._name(query), query not in self._newest
+        newest = self._input(query, data, index)
+        is_changed = newest is not self._inputs.get(name)
+        self._newest[query], self._inputs[name] = data, newest
+        if is_first and self.shown is not None:
+            for snapshot in filter(None, (self.accepted, self.shown, self._proposed)):
+                if query not in snapshot.data:
+                    self._add(snapshot, query, data)
+            is_cached = self.shown.inputs[name] != newest
+            self._is_proposed &= not is_cached
+        elif is_changed or is_first:
+            self._is_proposed = False
+        if is_changed:
             self.on_change()
-        return self.shown.results[query]
+        return data if self.shown is None else self.shown.data[query]
 
-    def _record_version(self, query: Query, data: Any, index: int) -> Any:
+    def _add(self, snapshot: Snapshot, query: Query, data: Any) -> None:
+        snapshot.data[query] = data
+        snapshot.inputs.setdefault(self._name(query), self._input(query, data, 0))
+
+    def _forget(self, query: Query) -> None:
+        if query not in self._newest:
+            return
+        del self._newest[query]
+        name = self._name(query)
+        is_used = isinstance(query, VaultQuery) and any(
+            isinstance(other, VaultQuery) and other.request == query.request
+            for other in self._newest
+        )
+        self._is_proposed &= self.shown is not None
+        snapshots = filter(None, (self.accepted, self.shown, self._proposed))
+        for snapshot in snapshots if self.shown is not None else ():
+            snapshot.data.pop(query, None)
+            if not is_used:
+                snapshot.inputs.pop(name, None)
+        if not is_used:
+            del self._inputs[name]
+            if isinstance(query, VaultQuery):
+                del self._secrets[query.request]
+
+    def _source(self, query: Query) -> KeySource:
+        path, datacenter = (
+            query.path.removeprefix("/v1/kv/"),
+            dict(query.params).get("dc"),
+        )
+        other = "" if datacenter == self._datacenter else datacenter or ""
+        return KeySource(path, query.kind is Kind.KV_PAIRS, other)
+
+    def _name(self, query: Query) -> str:
+        if isinstance(query, VaultQuery):
+            if (request := query.request) not in self._secrets:
+                taken = self._secrets.values()
+                self._secrets[request] = secret_source(request.target, taken)
+            return self._secrets[request]
+        return TEMPLATES if query is TEXTS else self._source(query).name
+
+    def _input(self, query: Query, data: Any, index: int) -> Input:
+        """Return the input for a result; it is the known object if nothing changed."""
+        known = self._inputs.get(self._name(query))
+        if isinstance(query, VaultQuery):
+            if isinstance(data, Exception):
+                found = Input(Mark("rejected"), "rejected")
+            else:
+                found = secret_input(data and data.fields(str), self.memory)
+            return known if known == found and known else found
+        if query is TEXTS:
+            digest = self.memory.digest(sorted(data.items()))
+            if known is not None and known.digest == digest:
+                return known
+            # Hosts can keep the same templates under different paths.
+            stamp = stamp_of_templates(sorted(data.values()), self._prefix)
+            return Input(Mark(stamp), digest)
+        pairs = _pairs(data)
+        stamp = stamp_of_pairs(pairs)
+        if known is not None and known.mark and known.mark.stamp == stamp:
+            return known
+        index = self._source(query).index_of([p.modify_index for p in pairs], index)
+        content = [(p.key, p.value, p.flags, p.session) for p in pairs]
+        return Input(Mark(stamp, index), self.memory.digest(content))
+
+    def _without_records(self, query: Query, data: Any, index: int) -> tuple[Any, int]:
         """Record the version of a KV result; return it without the rollout's keys."""
-        entries: list[Any] = [data] if isinstance(data, KVPair) else data or []
-        folder = query.path.removeprefix("/v1/kv/")
-        if query.kind is not Kind.KV_PAIR and self._own_keys.startswith(folder):
-            # Otherwise each step of a rollout would be the next change.
-            own, index = self._own_keys, 0
-            entries = [e for e in entries if not getattr(e, "key", e).startswith(own)]
-            data = entries
-        indexes = (getattr(entry, "modify_index", index) for entry in entries)
-        newest = max(indexes, default=0)
+        source, pairs = self._source(query), _pairs(data)
+        if source.is_prefix and source.covers(f"{self._prefix}/"):
+            data = pairs = source.without_records(pairs, self._prefix)
+            index = 0
+        newest = max((pair.modify_index for pair in pairs), default=0)
         # The indexes of another datacenter are not comparable.
-        if dict(query.params).get("dc", "") == self._datacenter:
-            self._versions.update(query, len(entries), newest, max(index, newest))
-        return data
+        if not source.datacenter:
+            self._versions.update(query, len(pairs), newest, max(index, newest))
+        return data, index
+
+
+def _pairs(data: Any) -> list[KVPair]:
+    return [data] if isinstance(data, KVPair) else data or []
 
 
 def _expires(query: VaultQuery, *values: object) -> bool:
     """Return whether a Vault query yields a credential with a limited lifetime."""
-    is_leased = any(isinstance(value, Secret) and value.is_leased for value in values)
-    return is_leased or query.request.operation == "write"
+    secrets = (value if isinstance(value, Secret) else None for value in values)
+    return any(is_credential(query.request, secret) for secret in secrets)
 
 
 def _same(old: object, new: object) -> bool:

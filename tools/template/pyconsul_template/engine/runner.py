@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from pathlib import Path
 
 import anyio
@@ -42,7 +43,7 @@ from pyconsul_template.output.delivery import Delivery
 from pyconsul_template.output.variables import without_values
 from pyconsul_template.output.writer import TemplateState
 from pyconsul_template.settings.directories import list_templates
-from pyconsul_template.settings.plans import Settings
+from pyconsul_template.settings.plans import Settings, TemplatePlan, TemplateSource
 
 log = logging.getLogger("pyconsul_template")
 
@@ -118,6 +119,11 @@ class Runner:
         """Whether renders only fetch the templates' data, until ``release``."""
         self.on_error: Callable[[], None] | None = None
         """If set, it is called for a failed pass, which then does not end the run."""
+        self.source_of: Callable[[TemplatePlan], TemplateSource] = attrgetter("source")
+        """Returns what to compile for a template, which a rollout can hold back."""
+        self.on_edit: Callable[[], None] | None = None
+        """If set, it is called for an edited template, which is then not compiled."""
+        self._edited: set[Path] = set()
         self.is_passing = False
         """Whether a pass is rendering, writing or running commands."""
         self.renders = 0
@@ -227,7 +233,9 @@ class Runner:
         self._views = views
         self._source = Source(views)
         plans = self._settings.templates
-        self._templates = [open_template(plan.source, self._source) for plan in plans]
+        self._templates = [
+            open_template(self.source_of(plan), self._source) for plan in plans
+        ]
         now = anyio.current_time()
         self.engine = Engine([plan.wait for plan in plans], now)
         self._checks_at = now + OUTAGE_CHECK_S
@@ -237,6 +245,21 @@ class Runner:
         waits = [plan.wait for plan in self._settings.templates]
         self.engine, self.is_held = Engine(waits, anyio.current_time()), False
         self._wake.set()
+
+    def recompile(self) -> None:
+        """Compile and render all templates again; raises ``TemplateError``."""
+        assert self._source is not None
+        sources = map(self.source_of, self._settings.templates)
+        self._templates = [open_template(source, self._source) for source in sources]
+        for index in range(len(self._templates)):
+            self.engine.touch(index, anyio.current_time())
+        self._wake.set()
+
+    def watch_sources(self, paths: Iterable[Path]) -> None:
+        """Call ``on_edit`` for these files, instead of compiling their templates."""
+        if self._settings.watch_templates:
+            self._edited = set(paths)
+            self._files.add(self._edited)
 
     def users(self, queries: Iterable[Query]) -> set[int]:
         """Return the indexes of the templates that use any of ``queries``."""
@@ -425,8 +448,10 @@ class Runner:
             self._report_outage()
 
     def _file_changed(self, path: Path, now: float) -> None:
+        if self.on_edit is not None and path in self._edited:
+            self.on_edit()
         for index, template in enumerate(self._templates):
-            if path in self._watched_sources(template):
+            if path in self._watched_sources(template) and path not in self._edited:
                 self._reload_template(index, now)
             elif path in template.files():
                 self.engine.touch(index, now)
@@ -449,7 +474,7 @@ class Runner:
         assert self._source is not None
         plan = self._settings.templates[index]
         try:
-            self._templates[index] = open_template(plan.source, self._source)
+            self._templates[index] = open_template(self.source_of(plan), self._source)
         except TemplateError as error:
             self.states[index].source_error = str(error)
             if self._settings.on_reload_error == "die":

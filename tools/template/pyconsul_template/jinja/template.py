@@ -8,7 +8,7 @@ set. Errors have the form ``file:line: text``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, cast
@@ -60,9 +60,11 @@ from pyconsul_template.settings.plans import TemplateSource
 class _Loader(BaseLoader):
     """A template loader that records the files that it reads."""
 
-    def __init__(self, directories: Sequence[Path], use: Callable[[str], None]) -> None:
+    def __init__(self, source: TemplateSource, use: Callable[[str], None]) -> None:
         """Create the loader; ``use`` gets each template's text before compilation."""
-        self._directories = directories
+        own = [] if source.path is None else [source.path.parent]
+        self._directories = [*own, *source.include_path]
+        self._source = source
         self.read: set[Path] = set()
         self._use = use
 
@@ -71,11 +73,11 @@ class _Loader(BaseLoader):
     ) -> tuple[str, str, Callable[[], bool]]:
         pieces = split_template_path(template)
         candidates = (Path(directory, *pieces) for directory in self._directories)
-        path = next(filter(Path.is_file, candidates), None)
+        path = next(filter(self._source.has_file, candidates), None)
         if path is None:
             raise TemplateNotFound(template)
-        stamp = path.stat().st_mtime_ns
-        text = decoded(path.read_bytes())
+        stamp = _stamp(path)
+        text = decoded(self._source.read(path))
         self.read.add(path)
         self._use(text)
         return text, str(path), lambda: _stamp(path) == stamp
@@ -102,8 +104,7 @@ class Template(CompiledTemplate):
 
     def _make_environment(self, lookups: Table) -> TemplateEnvironment:
         source = self.source
-        directories = [source.path.parent] if source.path is not None else []
-        files = self._files = _Loader([*directories, *source.include_path], self._use)
+        files = self._files = _Loader(source, self._use)
         loader: BaseLoader = files
         if source.path is None:
             loader = ChoiceLoader([DictLoader({self._label: source.contents}), files])

@@ -87,6 +87,17 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """An expression with one item per output file; empty for a single file."""
     pattern: str = ""
     """With ``for_each``, the template for the destination paths."""
+    held_texts: tuple[tuple[str, bytes], ...] = ()
+    """The paths and texts of the template files that a rollout has chosen."""
+
+    def read(self, path: Path) -> bytes:
+        """Return the content of the template's file or of one that it includes."""
+        held = dict(self.held_texts).get(str(path))
+        return path.read_bytes() if held is None else held
+
+    def has_file(self, path: Path) -> bool:
+        """Return whether ``read`` can find ``path``."""
+        return str(path) in dict(self.held_texts) or path.is_file()
 
     @property
     def is_for_each(self) -> bool:

@@ -15,6 +15,7 @@ from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import acl_warning, describe, describe_error
 from pyconsul_template.engine.runner import Runner
 from pyconsul_toolkit.prometheus import Metric, attribute_metrics
+from pyconsul_toolkit.rollout.status import RolloutStatus, rollout_metrics
 from pyconsul_toolkit.vault.status import VaultStatus, vault_metrics
 
 if TYPE_CHECKING:
@@ -125,6 +126,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """The services and checks that must become healthy before the next reload."""
     watches: WatchStatus | None = None
     vault: VaultStatus | None = None
+    rollout: RolloutStatus | None = None
 
     @property
     def failing(self) -> int:
@@ -140,6 +142,7 @@ def status_of(
     reloads_wait_for: Sequence[str] = (),
     watches: WatchStatus | None = None,
     providers: Providers | None = None,
+    rollout: RolloutStatus | None = None,
 ) -> Status:
     """Build the status report that the ``/status`` endpoint serves.
 
@@ -201,6 +204,7 @@ def status_of(
         reloads_wait_for=list(reloads_wait_for),
         watches=watches,
         vault=_vault_status(providers),
+        rollout=rollout,
     )
 
 
@@ -230,6 +234,8 @@ def metrics(status: Status) -> list[Metric]:
     samples = list(attribute_metrics(_RUN_METRICS, [(status, ())]))
     if status.vault is not None:
         samples += vault_metrics(status.vault)
+    if status.rollout is not None:
+        samples += rollout_metrics(status.rollout)
     for child in status.children:
         text = "Restarts of the child process."
         labels = (("child", child.name),) if child.name else ()

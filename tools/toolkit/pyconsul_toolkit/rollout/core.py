@@ -1,9 +1,10 @@
 """The rollout protocol of one host. This module does no I/O.
 
 A *change* is new configuration. A host applies it while it holds a slot, and rolls it
-back and halts the rollout if it does not become healthy. A *refresh* is data that must
-not be held back, such as a new credential. It also waits for a slot, but only until a
-deadline. It ignores halts and is never rolled back.
+back and halts the rollout if it does not become healthy. A change that is not released
+needs a *trial*, which the host records before it applies anything. A *refresh* is data
+that must not be held back, such as a new credential. It also waits for a slot, but only
+until a deadline. It ignores halts and is never rolled back.
 
 A slot is free when its holder releases it, or when the holder's session has ended and
 the slot's reservation has passed. The holder counts its timeout from before the claim,
@@ -17,181 +18,192 @@ to the KV store. Times are seconds on a monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from random import Random
-from typing import Generic, Literal, TypeVar
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from .records import HostRecord, HostStatus, Slot, State
+from .decision import Decision, are_new, changes, decide, is_same_change
+from .ledger import Failure, Member, Shared, Trial, differ
+from .messages import (
+    Accept,
+    Action,
+    Apply,
+    Fetch,
+    Recall,
+    Remember,
+    Request,
+    Start,
+    Stop,
+    Verify,
+    Watch,
+    Write,
+)
+from .numbering import Numbering
+from .records import PROTOCOL, HostRecord, HostStatus, Slot, WaitsFor
+from .rules import GRANT_S, Rules
+from .stamps import (
+    ABSENT,
+    SECRET,
+    TEMPLATES,
+    Candidate,
+    Inputs,
+    Mark,
+    Memory,
+    key_source,
+)
+from .steps import Steps
+from .turn import Turn
 
 T = TypeVar("T")
 
-GRANT_S = 5.0
-"""Seconds within which a claim must be confirmed; a later confirmation is not used."""
 SPREAD_S = 0.01
-"""Seconds of random delay before a claim, for each host that might also claim.
+"""Seconds of random delay before a write, for each host that might make the same one.
 
 Without it, every waiting host would send a write whenever a slot becomes free.
 """
 RECOUNT_S = 1.0
 RECOUNT_MAX_S = 30.0
-"""The longest interval at which a waiting host looks for holders that have died."""
-CANARY_FAILURES = 3
-"""Consecutive failed probes that end a canary period."""
+"""The longest interval at which a waiting host looks for hosts that have died."""
+VERIFY_S = 1.0
+"""Seconds before a host whose data was out of date compares it again."""
+STOPS = 2
+"""Hosts that must be stopped while unhealthy before a released change fails."""
 
 
-class Rules(Struct, frozen=True, kw_only=True):
-    """The settings of a host; times are in seconds."""
+class _Start(Struct, Generic[T]):
+    """A start or a reload that is not decided yet."""
 
-    limit: int = 1
-    is_percent: bool = False
-    canary_s: float = 0.0
-    timeout_s: float = 60.0
-    """The time from the start of a change until the host must be healthy."""
-    stable_s: float = 5.0
-
-    def slots(self, hosts: int) -> int:
-        """Return how many of ``hosts`` can apply a change at a time."""
-        return max(hosts * self.limit // 100, 1) if self.is_percent else self.limit
-
-    @property
-    def reserved_s(self) -> float:
-        """The longest time from a claim to the verdict; 0 if there is no timeout."""
-        total = GRANT_S + self.timeout_s + self.stable_s
-        return total if math.isfinite(total) else 0.0
+    accepted: Inputs | None
+    """The inputs that the host last accepted, if it knows them."""
+    fallback: Candidate[T] | None = None
+    recalled: Candidate[T] | None = None
+    recall: Recall | None = None
+    has_read: bool = False
+    is_waiting: bool = False
 
 
-class Apply(Struct, Generic[T], frozen=True):
-    """Action: put ``data`` and any pending refresh into effect; call ``applied``.
-
-    It replaces any ``Apply`` that is still in progress.
-    """
-
-    data: T
-    on_trial: bool = False
-    """Whether a failure leads to a rollback, and must therefore not end the tool."""
-
-
-class Accept(Struct, Generic[T], frozen=True):
-    """Action: ``data`` has passed its trial."""
-
-    data: T
-
-
-class Fetch(Struct, frozen=True):
-    """Request: read the state, and then the live sessions if ``with_hosts`` is set."""
-
-    with_hosts: bool = False
-
-
-class Watch(Struct, frozen=True):
-    """Request: read the state when it has changed; give up at ``deadline``."""
-
-
-class Write(Struct, frozen=True):
-    """Request: replace the state if its key still has the modify index ``index``."""
-
-    state: State
-    index: int
-
-
-class Candidate(Struct, Generic[T], frozen=True):
-    """A host's data, with its version."""
-
-    data: T
-    version: int | None
-
-
-class Turn(Struct, Generic[T]):
-    """What a host is doing with its slot."""
-
-    kind: Literal["change", "rollback", "refresh"]
-    candidate: Candidate[T]
-    session: str
-    number: int
-    is_canary: bool = False
-    proves: bool = False
-    """Whether the host's data is known to include the rollout's change."""
-    deadline: float = math.inf
-    is_applied: bool = False
-    has_effect: bool = False
-    healthy_since: float | None = None
-    canary_until: float | None = None
-    failed_probes: int = 0
-
-
-class Failure(Struct, Generic[T], frozen=True):
+class _Rollback(Struct, Generic[T], frozen=True):
     """A change that this host has rolled back."""
 
     candidate: Candidate[T]
-    number: int
     reason: str
+    has_failed: bool = True
+
+
+class _Plan(Struct, Generic[T], frozen=True):
+    """A write that the host would make, and what it needs to know first."""
+
+    goal: Shared
+    claim: Turn[T] | None = None
+    verify: Inputs | None = None
+    needs_records: bool = False
 
 
 class Host(Generic[T]):
-    """Decides when one host applies its data, which is compared only for equality."""
+    """Decides when one host applies its data, which it never looks at."""
 
     def __init__(
         self,
         name: str,
         rules: Rules,
-        running: Candidate[T],
+        wanted: Candidate[T],
+        memory: Memory,
         random: Random,
-        number: int | None = None,
     ) -> None:
-        """``number`` is the rollout to which ``running`` belongs, if that is known."""
+        """Create a host; call ``start`` or ``adopt`` before anything else."""
         self.name = name
         self.rules = rules
         self.session = ""
         """The host's session, which the caller keeps alive and replaces."""
-        self.actions: list[Apply[T] | Accept[T]] = []
+        self.actions: list[Action[T]] = []
         """The caller removes the actions that it performs."""
-        self.accepted = self.wanted = running
+        self.wanted = wanted
+        """The newest data."""
+        self.accepted: Candidate[T] | None = None
         self.turn: Turn[T] | None = None
-        self.failure: Failure[T] | None = None
-        self.state = State(limit=1)
+        self.shared = Shared()
+        self._id = f"{random.getrandbits(48):012x}"
         self._random = random
-        self._index = 0
+        self._numbering = Numbering(memory.numbers)
+        self._numbering.track(wanted.inputs)
+        self._steps = Steps(rules)
+        self._start: _Start[T] | None = None
+        self._is_quiet: bool = True
+        self._refresh_by: float | None = None
+        self._rollback: _Rollback[T] | None = None
+        self._predecessors: Set[str] | None = None
+        """The members with this host's name at its first read."""
+        self._held_by: Failure | None = None
+        # What the host has read
         self._is_fresh = False
         self._must_read = False
         self._live: Set[str] | None = None
-        """The live sessions, if they were listed right after ``state`` was read."""
-        self._first_seen: dict[int, float] = {}
-        """When this host first saw each claim."""
-        self._last = (number, running)
-        """The last rollout in which this host took part, and its data then."""
-        self._started: int | None = None
-        """The last rollout that this host started."""
-        self._refresh_by: float | None = None
-        self._unreported: Failure[T] | None = None
-        self._passed: Turn[T] | None = None
-        """A successful turn that is not recorded yet."""
+        """The live sessions, if they were listed right after ``shared`` was read."""
+        self._records: Mapping[str, HostRecord] | None = None
+        self._counted = 0
+        self._first_seen: dict[int | str, float] = {}
+        """When this host first saw each claim, and each interruption."""
+        self._verified: tuple[int, Inputs] | None = None
+        self._is_outdated = False
+        # What the host has to write
+        self._failed: tuple[int, Failure] | None = None
+        self._finished: Turn[T] | None = None
+        self._stop: Stop | None = None
         self._sessions: set[str] = set()
         """The sessions with which this host might hold a slot."""
         self._claimed_index: int | None = None
         self._claim: Turn[T] | None = None
+        self._claim_session = ""
+        self._numbered: tuple[Inputs, dict[str, int]] | None = None
         self._sent_at = 0.0
+        self._conflicts = 0
         self._has_waited = False
         self._sleep_until = 0.0
         self._recount_at = math.inf
 
     # The host's data and health
 
-    def propose(self, data: T, version: int) -> None:
-        """Report the host's newest data."""
-        candidate = Candidate(data, version)
-        if candidate != self.wanted:
-            self.wanted = candidate
-            self._must_read, self._is_fresh = True, False
-            if self.is_idle:
-                self.accepted = candidate
+    def start(self, fallback: Candidate[T] | None, accepted: Inputs | None) -> None:
+        """Ask for a ``Start``, or for a trial with which the host starts.
 
-    def adopt(self, data: T, version: int) -> None:
-        """Report data that an idle host has applied without a slot."""
-        self.accepted = self.wanted = Candidate(data, version)
-        self._last = (self._last[0], self.accepted)
+        ``fallback`` is what the tool can run instead of its newest data, and
+        ``accepted`` are the inputs that it accepted before it was restarted.
+        """
+        self._start, self._is_fresh = _Start(accepted, fallback), False
+        self._sleep_until = 0.0
+
+    def reload(self) -> None:
+        """Ask for the ``Start`` of a reload, after the proposal of its data."""
+        if self.turn is not None:  # A reload does not end the turn.
+            self.actions.append(Start(self.turn.candidate))
+        elif self.accepted is not None:
+            self.start(self.accepted, self.accepted.inputs)
+
+    def adopt(self, candidate: Candidate[T]) -> None:
+        """Report the data that the tool is already running."""
+        self.accepted, self._must_read = candidate, bool(candidate.inputs)
+
+    def propose(
+        self,
+        candidate: Candidate[T],
+        fallback: Candidate[T] | None = None,
+        *,
+        is_quiet: bool = True,
+    ) -> None:
+        """Report the newest data. It is only published until its changes are quiet."""
+        if candidate is not self.wanted or is_quiet != self._is_quiet:
+            self.wanted, self._is_quiet = candidate, is_quiet
+            self._must_read, self._is_fresh, self._is_outdated = True, False, False
+        if self._start is not None and self.accepted is None:
+            self._start.fallback = fallback
+        self._numbering.track(candidate.inputs)
+
+    def reread(self) -> None:
+        """Report that the rollout's keys might have been restored or deleted."""
+        self._must_read, self._is_fresh = True, False
 
     def refresh(self, deadline: float) -> None:
         """Request a refresh, which is applied without a slot at ``deadline``."""
@@ -210,34 +222,22 @@ class Host(Generic[T]):
         turn.has_effect |= changed
         turn.is_applied = True
         if not turn.has_effect:
-            turn.proves = False
             self._finish(turn)
 
     def probed(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health since ``applied``; ``None`` if it is unknown."""
-        turn, rules = self.turn, self.rules
-        if turn is None or not turn.is_applied:
+        if (turn := self.turn) is None or not turn.is_applied:
             return
-        if is_healthy is None:
-            # An unreachable agent is no reason to restart a running child.
-            turn.healthy_since = None
-            turn.deadline = max(turn.deadline, now + rules.timeout_s)
-        elif not is_healthy:
-            turn.healthy_since = None
-            turn.failed_probes += 1
-            is_proving = turn.canary_until is not None and turn.deadline < now
-            if is_proving and turn.failed_probes >= CANARY_FAILURES:
-                self.failed(now, "it became unhealthy during the canary period")
-        else:
-            turn.failed_probes = 0
-            if turn.healthy_since is None:
-                turn.healthy_since = now
-            if now - turn.healthy_since < rules.stable_s:
-                return
-            if turn.is_canary and turn.canary_until is None:
-                turn.canary_until, turn.deadline = now + rules.canary_s, -math.inf
-            if now >= (turn.canary_until or 0.0):
-                self._finish(turn)
+        if turn.probed(now, is_healthy, self.rules):
+            self.failed(now, "it became unhealthy during the canary period")
+        elif turn.has_passed and not (turn.trial or turn.is_over):
+            self._finish(turn)
+
+    def fleet_probed(self, now: float, started_at: float, problem: str | None) -> None:
+        """Report the fleet-wide probe: ``""``, its failure, or ``None`` if unknown."""
+        if problem and self.is_leading:
+            self.failed(now, problem)
+        self._steps.probed(started_at, None if problem is None else not problem)
 
     def failed(self, now: float, reason: str) -> None:
         """Report a failure of the turn. ``reason`` is published, so it has no data."""
@@ -246,236 +246,741 @@ class Host(Generic[T]):
         if turn.kind != "change":
             self._finish(turn)
             return
-        self.failure = self._unreported = Failure(turn.candidate, turn.number, reason)
-        self._begin(now, Turn("rollback", self.accepted, turn.session, turn.number))
+        if not turn.is_over:
+            self._failed = turn.trial, self._failure(turn, reason)
+        self._roll_back(now, turn, reason)
 
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
-        if now >= self._timeout_at:
+        if self.turn is not None and now >= self.turn.timeout_at:
             self.failed(now, f"it was not healthy after {self.rules.timeout_s:g}s")
         if self._refresh_by is None or now < self._refresh_by:
             return
-        if (turn := self.turn) is None:
-            self._refresh_by = None
-            self.actions.append(Apply(self.accepted.data))
-        else:
-            self._begin(now, turn)
+        self._refresh_by = None
+        if self.turn is not None:
+            self._begin(now, self.turn)
+        elif self.accepted is not None:
+            self.actions.append(Apply(self.accepted))
 
     def deadline(self, now: float) -> float:
         """Return when ``tick`` and ``request`` are due, after a call at ``now``."""
         refresh_by = math.inf if self._refresh_by is None else self._refresh_by
-        waits = [at for at in (self._sleep_until, self._recount_at) if at > now]
-        return min(self._timeout_at, refresh_by, *waits)
+        timeout_at = math.inf if self.turn is None else self.turn.timeout_at
+        timers = (self._sleep_until, self._recount_at, self._steps.due_at)
+        return min(timeout_at, refresh_by, *(at for at in timers if at > now))
 
     @property
-    def is_idle(self) -> bool:
-        """Whether the host has accepted its newest data."""
-        return self.turn is None and not self._has_change
+    def is_leading(self) -> bool:
+        """Whether the host is healthy, and the first member of a trial with steps."""
+        turn, trial = self.turn, self.shared.ledger.trial
+        if turn is None or trial is None or turn.trial != trial.id or trial.is_over:
+            return False
+        is_first = next(iter(trial.members), "") == self._id
+        return is_first and turn.has_passed and trial.steps > 0
+
+    @property
+    def is_deciding(self) -> bool:
+        """Whether a start or a reload might still proceed without a wait."""
+        return self._start is not None and not self._start.is_waiting
+
+    @property
+    def was_on_trial(self) -> bool:
+        """Whether an earlier process of this host might have left unproven output."""
+        failures = self.shared.ledger.failures
+        return bool(self._predecessors) or any(f.host == self.name for f in failures)
 
     def record(self) -> HostRecord:
         """Return what the host publishes about itself."""
-        turn, failure, wanted = self.turn, self.failure, self.wanted
-        version = self.accepted.version
-        status: HostStatus
-        if turn is not None and turn.kind != "rollback":
-            status = "canary" if turn.is_canary else "applying"
-            return HostRecord(self.name, status, version, turn.candidate.version)
-        is_held = self._has_change and self._is_blocked(self.state)
-        if failure and (turn or (is_held and failure.candidate == wanted)):
-            failed = failure.candidate.version
-            return HostRecord(
-                self.name, "failed", version, failed, failure.reason, turn is not None
+        turn, rollback, accepted = self.turn, self._rollback, self.accepted
+        status: HostStatus = "current"
+        waits_for: WaitsFor = ""
+        target, is_rolling_back = self.wanted, False
+        if turn is not None and turn.kind != "rollback" and not turn.is_over:
+            status, target = "canary" if turn.is_canary else "applying", turn.candidate
+        elif turn is not None and rollback is not None and rollback.has_failed:
+            status, target, is_rolling_back = "failed", rollback.candidate, True
+        elif turn is not None:
+            status = "applying"
+        elif self._has_change:
+            waits_for = self._waits_for()
+            is_own = rollback is not None and _is_same(
+                target, rollback.candidate.inputs
             )
-        if self._has_change or self._refresh_by is not None:
-            status = "held" if is_held else "waiting"
-            return HostRecord(self.name, status, version, wanted.version)
-        return HostRecord(self.name, "current", version)
+            status = "waiting"
+            if waits_for == "failure":
+                status = "failed" if is_own else "held"
+        elif self._refresh_by is not None:
+            status, waits_for = "waiting", "slot"
+        sources = accepted.marks if accepted else {}
+        return HostRecord(
+            self.name,
+            status,
+            accepted.version if accepted else None,
+            None if status == "current" else target.version,
+            rollback.reason if rollback and status == "failed" else "",
+            is_rolling_back,
+            PROTOCOL,
+            sources,
+            changes(self.wanted.marks, sources),
+            waits_for,
+            is_starting=accepted is None,
+        )
 
     # The KV store
 
-    def request(self, now: float) -> Fetch | Watch | Write | None:
+    def request(self, now: float) -> Request | None:
         """Return the next request; ``None`` means to wait for an event or a timer.
 
-        The caller must report the outcome of a ``Fetch`` or ``Write`` before it asks
-        again. It can abandon a ``Watch``.
+        The caller must report the outcome of each request before it asks again. It can
+        abandon a ``Watch``.
         """
-        if not self.session or now < self._sleep_until or not self._is_involved:
+        if self._stop is not None or now < self._sleep_until:
+            return None
+        if not (self._is_involved and (self.session or self._start)):
             return None
         if not self._is_fresh:
             return Fetch()
-        self._sent_at, self._claim = now, None
-        if (reported := self._reported(self.state)) != self.state:
-            return Write(reported, self._index)
-        self._unreported = self._passed = None
-        if self.turn is not None:
-            return Watch()
-        goal, claim = self._advanced(now)
-        if goal == self.state:
-            return self._wait(now)
-        if not self._has_waited:
-            self._has_waited = True
-            self._sleep(now, self._rivals * SPREAD_S)
-            return None
-        if goal.number != self.state.number and self._live is None:
-            return Fetch(with_hosts=True)
-        if claim is not None:
-            self._claim, self._claimed_index = claim, self._index
-            self._sessions.add(claim.session)
-        return Write(goal, self._index)
+        self._sent_at, self._claim, self._numbered = now, None, None
+        if (reported := self._reported()) != self.shared:
+            return Write(reported)
+        self._failed = self._finished = None
+        if request := self._number() or self._admit(now):
+            return request
+        if not self.session:
+            return Watch() if self._start else None
+        return self._pursue(now, self._plan(now))
 
     def observed(
-        self, now: float, state: State, index: int, live: Set[str] | None = None
+        self,
+        now: float,
+        shared: Shared,
+        live: Set[str] | None = None,
+        records: Mapping[str, HostRecord] | None = None,
     ) -> None:
-        """Report the result of a read; ``index`` is the key's modify index, or 0."""
-        if state.number < self.state.number:  # The key was deleted or restored.
-            self._last, self._started = (None, self._last[1]), None
-        self.state, self._index, self._live = state, index, live
+        """Report the result of a read, with the live sessions and their records."""
+        is_new = shared.index != self.shared.index
+        self.shared, self._live, self._records = shared, live, records
         self._is_fresh = True
-        seen = self._first_seen.get
-        self._first_seen = {s.claim: seen(s.claim, now) for s in state.slots.values()}
+        if self._verified is not None and self._verified[0] != shared.ledger_index:
+            self._verified = None  # A restore can bring the index back.
+        state, trial = shared.state, shared.ledger.trial
+        members = trial.members.items() if trial else ()
+        seen: list[int | str] = [slot.claim for slot in state.slots.values()]
+        seen += [key for key, member in members if member.is_interrupted]
+        self._first_seen = {key: self._first_seen.get(key, now) for key in seen}
+        if self._predecessors is None:
+            self._predecessors = {key for key, m in members if m.host == self.name}
         if live is not None:
-            self._recount_at = math.inf
-        if index != self._claimed_index:  # Otherwise a claim can still be under way.
+            self._recount_at, self._counted = math.inf, max(len(live), 1)
+        if shared.index != self._claimed_index:  # Otherwise a claim can be under way.
             self._claimed_index = None
             self._sessions &= state.holders.keys()
-        turn = self.turn
-        is_tried = turn and turn.kind == "change" and turn.number == state.number
-        if is_tried and state.halt == "aborted":
-            self.failed(now, "the rollout was aborted")
+        self._follow(now)
+        if is_new and self._is_baking and not (self.is_leading or self._refresh_by):
+            # Otherwise each member would read the keys after each other's writes.
+            self._sleep_until = now + self._random.random() * len(members) * SPREAD_S
 
     def written(self, now: float, request: Write, *, is_stored: bool) -> None:
         """Report the result of a ``Write``; an unknown result counts as not stored."""
         claim, self._claim = self._claim, None
         self._is_fresh = self._has_waited = False
         if not is_stored:
-            self._sleep(now, len(self.state.holders) * SPREAD_S)
+            self._conflicts = min(self._conflicts + 1, 10)
+            rivals = len(self.shared.state.holders) + 2**self._conflicts
+            self._sleep(now, rivals * SPREAD_S)
             return
-        if request.state.number != self.state.number:
-            self._started = request.state.number
-        self.state = request.state
+        self.shared, self._conflicts = request.shared, 0
+        if self._numbered is not None:
+            self._assign(*self._numbered)
+        self._follow(now)
         if claim is None or now - self._sent_at > GRANT_S:
             return
-        if claim.kind == "change" and claim.candidate == self.wanted:
-            self._last = (claim.number, claim.candidate)
-            self._begin(now, claim)
-        elif claim.kind == "refresh" and self._refresh_by is not None:
-            claim.candidate = self.accepted
-            self._begin(now, claim)
+        if claim.kind == "refresh" and self._refresh_by is None:
+            return
+        if claim.has_passed and claim is not self.turn:
+            return
+        claim.session = self._claim_session
+        self._begin(now, claim)
+        if claim.kind == "change":
+            self._rollback = None
+        if self._start is not None and self.accepted is not None:
+            self.reload()
+        self._start = None
 
-    def parting_state(self, state: State) -> State:
-        """Return ``state`` as this host leaves it when the tool stops."""
-        return self._reported(state).without(self._sessions)
+    def verified(self, now: float, request: Verify, *, is_same: bool) -> None:
+        """Report whether the sources still have the state that the host has read."""
+        self._is_outdated = not is_same
+        if is_same:
+            self._verified = self.shared.ledger_index, request.inputs
+        else:
+            self._has_waited = False
+            self._sleep(now, VERIFY_S)
+            self._sleep_until += VERIFY_S / 2
 
-    # Decisions
+    def recalled(self, candidate: Candidate[T] | None) -> None:
+        """Report the data that a ``Recall`` has found, if any."""
+        if self._start is not None:
+            self._start.recalled = candidate
+
+    def unreachable(self, problem: str, *, is_denied_write: bool = False) -> None:
+        """Report that a request has failed, which must not block a start for long."""
+        if (start := self._start) is None:
+            return
+        if is_denied_write and self._decide().may_run:
+            self._begin_with(self.wanted, "")
+        elif fallback := self._usable(start.fallback):
+            self._begin_with(fallback, f"{problem}; {self._using_fallback}")
+        elif self.rules.starts_unproven:
+            self._begin_with(self.wanted, f"{problem}; starting with it anyway")
+        elif self.rules.is_brief:
+            self._end(problem)
+
+    def parting(self, shared: Shared) -> Shared:
+        """Return ``shared`` as this host leaves it when the tool stops."""
+        self.shared, turn = shared, self.turn
+        shared = self._reported()
+        trial = shared.ledger.trial
+        if trial is not None and (member := trial.members.get(self._id)):
+            if member.is_retry:
+                shared = shared.trial_failed(self.name, _STOPPED_TWICE)
+            is_over = trial.is_over or member.is_retry
+            stopped = None if is_over else replace(member, is_interrupted=True)
+            shared = shared.with_member(self._id, stopped)
+        elif turn and turn.kind == "change" and turn.failed_probes:
+            # A supervisor that restarts unhealthy hosts would hide every failure.
+            shared = shared.with_ledger(stops=shared.ledger.stops + 1)
+            if shared.ledger.stops >= STOPS:
+                reason = f"{STOPS} hosts were stopped while they were unhealthy"
+                shared = shared.failed(self._failure(turn, reason))
+        return shared.with_state(shared.state.without(self._sessions))
+
+    # What the host has and wants
 
     @property
     def _has_change(self) -> bool:
-        return self.wanted.data != self.accepted.data
+        return self.accepted is None or not _is_same(self.wanted, self.accepted.inputs)
 
     @property
     def _is_involved(self) -> bool:
-        has_work = self._has_change or self._refresh_by is not None
-        has_report = self._unreported is not None or bool(self._sessions)
-        return has_work or has_report or self._must_read
+        has_work = self.wanted is not self.accepted or self._refresh_by is not None
+        has_report = self._failed is not None or bool(self._sessions)
+        is_busy = self.turn is not None or self._start is not None
+        # A secret without a version must be read as soon as another host numbers it.
+        is_counting = bool(self._numbering.sources)
+        return has_work or has_report or is_busy or is_counting or self._must_read
+
+    @property
+    def _is_baking(self) -> bool:
+        """Whether the host is a healthy member of a trial, and has freed its slot."""
+        turn = self.turn
+        return (
+            turn is not None and turn.has_passed and not (turn.session or turn.is_over)
+        )
 
     @property
     def _rivals(self) -> int:
-        return max(self.state.hosts - self.state.done, 1)
+        state = self.shared.state
+        return max((state.hosts or self._counted) - state.done, 1)
+
+    def _decide(
+        self, shared: Shared | None = None, candidate: Candidate[T] | None = None
+    ) -> Decision:
+        candidate, start = candidate or self.wanted, self._start
+        inputs = start.accepted if start else self.accepted and self.accepted.inputs
+        marks = candidate.marks
+        accepted = None
+        if inputs is not None:
+            # What counts is the content, which an undone change restores.
+            accepted = {n: m for n, m in marks.items() if _has(candidate, inputs, n)}
+            marks |= dict.fromkeys(
+                _different(candidate, inputs) - {*marks}, _UNNUMBERED
+            )
+        return decide(
+            shared or self.shared,
+            marks,
+            accepted,
+            candidate.version or 0,
+            is_start=start is not None,
+        )
+
+    def _waits_for(self) -> WaitsFor:
+        waits_for = self._decide().waits_for
+        if self._is_outdated and not waits_for:
+            return "inputs"
+        return waits_for or ("slot" if self._is_quiet else "quiet")
+
+    def _failure(self, turn: Turn[T], reason: str) -> Failure:
+        marks = turn.candidate.marks.items()
+        return Failure(
+            version=turn.candidate.version or 0,
+            changed=turn.changed,
+            context={name: mark for name, mark in marks if name not in turn.changed},
+            host=self.name,
+            reason=reason,
+        )
+
+    # Secrets without a version
+
+    def _number(self) -> Verify | Write | None:
+        """Agree with the other hosts on the stamps of this host's newest secrets."""
+        inputs, shared, start = self.wanted.inputs, self.shared, self._start
+        is_first_read = start is not None and not start.has_read
+        if not (numbers := self._numbering.outdated(inputs, shared.ledger)):
+            return None
+        secrets = {name: inputs[name] for name in numbers}
+        if not (is_first_read or self._is_verified(secrets)):
+            # An unreachable Vault must not block a turn's reports.
+            return None if self.turn and self._is_outdated else Verify(secrets)
+        known = shared.ledger.numbers | numbers
+        if known == shared.ledger.numbers or self.rules.is_brief:
+            self._assign(inputs, numbers)
+            return None
+        self._numbered = inputs, numbers
+        return Write(shared.with_ledger(numbers=known))
+
+    def _assign(self, inputs: Inputs, numbers: dict[str, int]) -> None:
+        self._numbering.assign(inputs, numbers)
+        self._numbering.track(self.wanted.inputs)
+        self.actions.append(Remember())
+        self._must_read = True
+
+    def _is_verified(self, inputs: Inputs) -> bool:
+        """Return whether ``inputs`` were confirmed after the ledger was read."""
+        index, verified = self._verified or (-1, {})
+        return index == self.shared.ledger_index and inputs.items() <= verified.items()
+
+    # A start or a reload
 
     @property
-    def _timeout_at(self) -> float:
-        turn = self.turn
-        if turn is None or turn.healthy_since is not None:
-            return math.inf
-        is_proving = turn.canary_until is not None and turn.is_applied
-        return math.inf if is_proving else turn.deadline
+    def _using_fallback(self) -> str:
+        is_reload = self.accepted is not None
+        return "keeping the previous keys" if is_reload else _CACHED
 
-    def _is_later(self, state: State) -> bool:
-        """Return whether the newest data is a later change than the rollout's."""
-        wanted, (number, last) = self.wanted, self._last
-        if (wanted.version or 0) > state.version or not state.number:
-            return True
-        # Vault secrets change without a new version. A host that has already taken
-        # part in this rollout can still tell that its data has changed since.
-        if number != state.number or wanted.data == last.data:
-            return False
-        # So can the host that halted the rollout with data that was out of date.
-        return wanted.version == last.version or state.failed_host == self.name
+    def _admit(self, now: float) -> Request | None:
+        """Decide a start or a reload, unless the host must wait or needs a trial."""
+        if (start := self._start) is None:
+            return None
+        start.has_read = True
+        decision, rules, shared = self._decide(), self.rules, self.shared
+        fallback = self._usable(start.fallback)
+        is_frozen = shared.state.paused and decision.action != "keep"
+        if decision.may_run and not (is_frozen and fallback):
+            if (
+                first := _usable_marks(self.wanted, decision.unproven)
+            ) and not rules.is_brief:
+                return Write(shared.released(first))
+            self._begin_with(self.wanted, "")
+            return None
+        verdict = "has failed" if decision.failure else "is not released yet"
+        problem = f"version {self.wanted.version} {verdict}"
+        if rules.is_brief and decision.action == "try":
+            if self._live is None:
+                return Fetch(with_sessions=True)
+            if not self._live:
+                warning = f"{problem}, and no host is running; starting with it"
+                self._begin_with(self.wanted, warning)
+                return None
+        if fallback is not None:
+            self._begin_with(fallback, f"{problem}; {self._using_fallback}")
+        elif (recall := self._recall(decision)) and recall != start.recall:
+            start.recall, start.recalled = recall, None
+            return recall
+        elif recalled := self._usable(start.recalled):
+            self._begin_with(recalled, f"{problem}; {_RECALLED}")
+        elif rules.starts_unproven:
+            self._begin_with(self.wanted, f"{problem}; starting with it anyway")
+        elif rules.is_brief:
+            self._end(problem)
+        start.is_waiting = True
+        return None
 
-    def _is_blocked(self, state: State) -> bool:
-        return not self._is_later(state) and state.blocks(self.wanted.version or 0)
+    def _usable(self, candidate: Candidate[T] | None) -> Candidate[T] | None:
+        """Return earlier keys if the host may run them with its newest secrets."""
+        if candidate is None:
+            return None
+        self._numbering.label(candidate.inputs)
+        decision = self._decide(candidate=replace(candidate, version=_NO_VERSION))
+        return candidate if decision.may_run else None
 
-    def _reported(self, state: State) -> State:
-        """Return ``state`` with this host's verdict, and without its unused slots."""
-        if (failure := self._unreported) is not None:
-            version = failure.candidate.version or 0
-            if failure.number == state.number and not state.halt:
-                state = replace(
-                    state.with_failed(version),
-                    halt="failed",
-                    failed_host=self.name,
-                    reason=failure.reason,
-                )
-            elif version < state.version:
-                state = state.with_failed(version)
-        passed = self._passed
-        if passed and passed.number == state.number and passed.session in state.slots:
-            proven = state.proven or passed.proves
-            state = replace(state, done=state.done + 1, proven=proven)
-        return state.without(self._sessions - {self.turn.session if self.turn else ""})
+    def _recall(self, decision: Decision) -> Recall | None:
+        """Return the request for the released states, if all of them are of keys."""
+        ledger = self.shared.ledger
+        marks: dict[str, Mark] = {}
+        for name in filter(ledger.knows, decision.unproven):
+            if not (key_source(name) and (mark := ledger.newest(name))):
+                return None
+            marks[name] = mark
+        return Recall(marks) if marks else None
 
-    def _advanced(self, now: float) -> tuple[State, Turn[T] | None]:
-        """Return the state that this host would write, and the turn that it claims."""
-        state, version = self.state, self.wanted.version or 0
-        is_blocked = self._is_blocked(state)
-        # A change that restores this host's data must also end a halt.
-        if (self._has_change or state.halt) and self._is_later(state):
-            state = state.started(version)
-        if self._live is not None:
-            expired = self._overdue(now) - self._live
-            state = replace(state.without(expired), hosts=len(self._live))
-        limit = self.rules.slots(state.hosts)
-        if len(state.holders) >= limit:
-            return state, None
-        is_canary = self.rules.canary_s > 0 and not state.proven
-        is_stopped = is_blocked or state.paused or (is_canary and state.is_testing)
-        if self._has_change and not is_stopped:
-            is_own = state.number in (self._started, self.state.number + 1)
-            proves = is_own or version >= state.version
-            turn = Turn(
-                "change", self.wanted, self.session, state.number, is_canary, proves
-            )
-        elif self._refresh_by is None or (
-            state.paused and self._refresh_by == math.inf
-        ):
-            return state, None
+    def _begin_with(self, candidate: Candidate[T], warning: str) -> None:
+        self.accepted, self._start, self._must_read = candidate, None, True
+        self.actions += Accept(candidate), Start(candidate, warning)
+
+    def _end(self, reason: str) -> None:
+        self._start, self._stop = None, Stop(reason)
+        self.actions.append(self._stop)
+
+    # The host's turn
+
+    def _follow(self, now: float) -> None:
+        """Act on what other hosts and operators have decided about the turn."""
+        turn, shared = self.turn, self.shared
+        if turn is None or turn.kind != "change" or turn.is_over:
+            return
+        ledger, trial = shared.ledger, shared.ledger.trial
+        if turn.trial == ledger.passed:
+            turn.trial = 0
+        is_member = trial is not None and trial.is_active and self._id in trial.members
+        if turn.trial and is_member:
+            return
+        candidate, unproven = turn.candidate, ledger.unreleased(turn.changed)
+        failure = shared.failure_of(unproven, candidate.marks, candidate.version or 0)
+        if failure is None and not turn.trial:
+            if turn.has_passed:
+                self._finish(turn)
+            return
+        if failure is None:
+            reason = "its trial has ended"
+        elif failure.is_aborted:
+            reason = "the rollout was aborted"
         else:
-            turn = Turn("refresh", self.accepted, self.session, 0)
-        slot = Slot(self._index, turn.number, self.rules.reserved_s)
-        return replace(state.with_slot(self.session, slot), limit=limit), turn
+            reason = f"it failed on {failure.host}"
+        if turn.has_passed and not (failure and (turn.session or not self.accepted)):
+            # All members would otherwise restart at the same time.
+            turn.is_over = True
+        else:
+            self._roll_back(now, turn, reason)
+        self._rollback = _Rollback(candidate, reason, failure is not None)
+
+    def _roll_back(self, now: float, turn: Turn[T], reason: str) -> None:
+        self._rollback, self._sleep_until = _Rollback(turn.candidate, reason), 0.0
+        if self.accepted is None:
+            self.turn = None
+            version = f"version {turn.candidate.version}"
+            self._end(f"stopping {version}: {reason}; the host has no earlier version")
+        else:
+            self._begin(now, Turn("rollback", self.accepted, turn.session))
+
+    def _begin(self, now: float, turn: Turn[T]) -> None:
+        """Apply the turn's data, or apply it again together with a refresh."""
+        turn.begin(now, self.rules)
+        self.turn, self._refresh_by = turn, None
+        self.actions.append(Apply(turn.candidate, turn.kind == "change"))
+
+    def _finish(self, turn: Turn[T]) -> None:
+        self.turn, self._must_read, self._sleep_until = None, True, 0.0
+        if turn.kind == "change":
+            self._finished, self.accepted = turn, turn.candidate
+            self.actions.append(Accept(turn.candidate))
+
+    def _reported(self) -> Shared:
+        """Return the record with this host's results, and without its unused slots."""
+        shared, turn, finished = self.shared, self.turn, self._finished
+        if self._failed is not None:
+            number, failure = self._failed
+            trial, changed = shared.ledger.trial, failure.changed
+            is_ended = trial is None or trial.id != number or trial.is_over
+            if not (is_ended and shared.failure_of(changed, changed, failure.version)):
+                shared = shared.failed(failure)
+        trial = shared.ledger.trial
+        if trial is not None and (member := trial.members.get(self._id)):
+            shared = self._as_member(shared, trial, member)
+        elif finished is not None and finished.session in shared.state.slots:
+            done = shared.state.done + 1
+            shared = shared.with_state(replace(shared.state, done=done))
+        is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
+        # A lone canary keeps its slot, which holds older hosts back.
+        if turn and is_healthy and turn.trial and trial and trial.limit > 1:
+            turn.session = ""
+        unused = {self.session, *self._sessions} - {turn.session if turn else ""}
+        return shared.with_state(shared.state.without(unused))
+
+    def _as_member(self, shared: Shared, trial: Trial, member: Member) -> Shared:
+        turn, finished = self.turn, self._finished
+        if turn is None or (turn.kind != "rollback" and turn.trial != trial.id):
+            if trial.is_over or (finished is None and not member.is_retry):
+                return shared.with_member(self._id, None)
+            if finished is None:  # The claim of a retry was confirmed too late.
+                shared = shared.trial_failed(self.name, _STOPPED_TWICE)
+                return shared.with_member(self._id, None)
+            # A host on which the change has no effect proves nothing.
+            count = trial.unaffected + 1
+            shared = shared.with_trial(unaffected=count).with_member(self._id, None)
+            is_harmless = count >= trial.hosts and len(trial.members) == 1
+            return shared.passed() if is_harmless else shared
+        if turn.kind == "rollback" or trial.is_over:
+            return shared
+        if turn.has_passed and not trial.steps:
+            return shared.passed()
+        if self.session not in ("", member.session):
+            member = replace(member, session=self.session, is_interrupted=False)
+        member = replace(member, has_passed=turn.has_passed)
+        is_known = member == trial.members[self._id]
+        return shared if is_known else shared.with_member(self._id, member)
+
+    # The next write
+
+    def _pursue(self, now: float, plan: _Plan[T]) -> Request | None:
+        """Return the next request on the way to the plan's write."""
+        goal, claim = plan.goal, plan.claim
+        if goal == self.shared:
+            if plan.needs_records and self._records is None:
+                return Fetch(with_records=True)
+            return self._wait(now)
+        if not (self._has_waited or self.is_leading):
+            if not (self.shared.state.hosts or self._counted):
+                return Fetch(with_sessions=True)
+            self._has_waited = True
+            self._sleep(now, self._rivals * SPREAD_S)
+            return None
+        if plan.needs_records and self._records is None:
+            return Fetch(with_records=True)
+        if plan.verify is not None and not self._is_verified(plan.verify):
+            return Verify(plan.verify)
+        if claim is not None:
+            self._claim, self._claimed_index = claim, self.shared.index
+            self._claim_session = self.session
+            self._sessions.add(self.session)
+        return Write(goal)
+
+    def _plan(self, now: float) -> _Plan[T]:
+        shared, turn = self._tidied(now), self.turn
+        if shared != self.shared:
+            return _Plan(shared)
+        is_refreshing = turn and self._is_baking and self._refresh_by is not None
+        if turn and is_refreshing and (plan := self._claimed(shared, turn)):
+            return plan
+        if self.is_leading:
+            return self._led(now)
+        self._steps.stop()
+        if turn is not None and not turn.is_over:
+            return _Plan(shared)
+        is_ready = self._is_quiet and all(i.mark for i in self.wanted.inputs.values())
+        if is_ready and (plan := self._changed()) is not None:
+            return plan
+        if turn is not None and self.accepted is None:
+            self._roll_back(now, turn, "its trial has ended")
+        elif turn is not None and self.accepted is not None:
+            freed = shared.with_state(shared.state.without([turn.session]))
+            back = Turn("rollback", self.accepted)
+            return self._claimed(freed, back) or _Plan(shared)
+        elif self.accepted is not None and self._refresh_by is not None:
+            is_paused = shared.state.paused and self._refresh_by == math.inf
+            refresh = Turn("refresh", self.accepted)
+            return (not is_paused and self._claimed(shared, refresh)) or _Plan(shared)
+        return _Plan(shared)
+
+    def _tidied(self, now: float) -> Shared:
+        """Return the record without dead hosts, and with what needs no trial."""
+        shared, live = self.shared, self._live
+        if live is not None:
+            shared = shared.with_state(shared.state.without(self._overdue(now) - live))
+        trial = shared.ledger.trial
+        for key, member in trial.members.items() if trial else ():
+            if not member.is_interrupted:
+                if live is not None and member.session not in live and key != self._id:
+                    shared = shared.with_member(
+                        key, replace(member, is_interrupted=True)
+                    )
+                continue
+            is_own = key in (self._predecessors or ())
+            if member.is_retry and is_own:
+                shared = shared.trial_failed(member.host, _STOPPED_TWICE)
+            elif now >= self._first_seen[key] + self.rules.return_s:
+                shared = shared.trial_failed(member.host, _NOT_RETURNED)
+            elif not (is_own and trial and trial.is_over):
+                continue
+            shared = shared.with_member(key, None)
+        if (accepted := self.accepted) is None:
+            return shared
+        ledger, marks, newest = shared.ledger, accepted.marks, self.wanted.marks
+        unreleased = ledger.unreleased(marks)
+        # The ledger is new, or a template has begun to read another key.
+        unknown = {n: mark for n, mark in unreleased.items() if not ledger.knows(n)}
+        if (unknown := _usable_marks(accepted, unknown)) and are_new(shared, unknown):
+            shared = shared.released(unknown)
+        # A write that restores released content needs no trial.
+        restored = {
+            name: mark
+            for name, mark in ledger.unreleased(changes(newest, marks)).items()
+            if name in marks and name not in unreleased
+            if _has(self.wanted, accepted.inputs, name)
+        }
+        return shared.released(restored, is_change=False) if restored else shared
+
+    def _led(self, now: float) -> _Plan[T]:
+        """Plan the next step of the trial, or its end if a later change replaces it."""
+        shared, turn = self.shared, self.turn
+        trial = shared.ledger.trial
+        assert turn is not None
+        assert trial is not None
+        unproven = self._decide().unproven
+        if not is_same_change(trial, unproven):
+            self._steps.stop()
+            is_final = self._is_quiet and _UNNUMBERED not in unproven.values()
+            ended = shared.with_trial(is_over=True, awaits="")
+            return _Plan(ended if is_final else shared)
+        is_healthy = turn.healthy_since is not None
+        goal = self._steps.advanced(now, shared, self._records, is_healthy=is_healthy)
+        self._records = None
+        if self._steps.needs_records:
+            return _Plan(shared, needs_records=True)
+        return _Plan(goal)
+
+    def _changed(self) -> _Plan[T] | None:
+        """Plan the change to the newest data, or the end of a halt that it undoes."""
+        shared, wanted, turn = self.shared, self.wanted, self.turn
+        trial = shared.ledger.trial
+        if (
+            turn is not None
+        ):  # The next change can replace the trial without a rollback.
+            shared = shared.with_state(shared.state.without([turn.session]))
+            if trial is not None and self._id in trial.members:
+                shared = shared.with_member(self._id, None)
+        if plan := self._retried():
+            return plan
+        decision = self._decide(shared)
+        self._held_by = decision.failure or self._held_by
+        if decision.action == "wait" or (turn and decision.action == "keep"):
+            return None
+        if decision.action == "try":
+            return self._tried(shared, decision.unproven)
+        if (
+            turn is None
+            and shared.state.halt
+            and (undone := self._undone()) is not None
+        ):
+            return _Plan(shared.recovered(wanted.version or 0), verify=undone)
+        if decision.action == "keep" or self.accepted is None:
+            if self.accepted is not None and wanted is not self.accepted:
+                self.accepted, self._rollback = wanted, None
+                self.actions.append(Accept(wanted))
+            return None
+        names = _different(wanted, self.accepted.inputs)
+        changed = {name: mark for name, mark in wanted.marks.items() if name in names}
+        claim = Turn("change", wanted, changed=changed, has_effect=bool(turn))
+        return self._claimed(shared, claim)
+
+    def _undone(self) -> Inputs | None:
+        """Return the inputs which show that the halt's change is gone, if they do."""
+        wanted, failures = self.wanted, self.shared.ledger.failures
+        if not failures or not (failure := failures[-1]).changed:
+            is_later = (wanted.version or 0) > self.shared.state.version
+            return {} if is_later or not failures else None
+        # Another host's templates can differ because the edit has not reached it.
+        had_it = self._held_by == failure or failure.host == self.name
+        marks = {n: m for n, m in wanted.marks.items() if had_it or n != TEMPLATES}
+        is_dropped = had_it and failure.changed.keys().isdisjoint(marks)
+        if not (is_dropped or differ(failure.changed, marks)):
+            return None
+        return {name: wanted.inputs[name] for name in failure.changed if name in marks}
+
+    def _tried(self, shared: Shared, unproven: dict[str, Mark]) -> _Plan[T] | None:
+        """Plan to start a trial, or to join the one that is running."""
+        wanted, rules, records = self.wanted, self.rules, self._records
+        running = [r for r in (records or {}).values() if not r.is_starting]
+        # A running host is the better canary, because it can roll back.
+        is_ready = any(r.waits_for in ("slot", "quiet", "step") for r in running)
+        if is_ready and self.accepted is None and self.turn is None:
+            return None
+        trial, verify = shared.ledger.trial, None
+        needs_records = self.accepted is None
+        is_abandoned = trial is not None and trial.step > 0 and not trial.members
+        if trial is None or is_abandoned or not is_same_change(trial, unproven):
+            # A host that was killed and restarted has two sessions for a while.
+            hosts, marks = max(len({r.host for r in running}), 1), wanted.marks
+            trial = Trial(
+                id=self._random.getrandbits(31) + 1,
+                version=wanted.version or 0,
+                changed=unproven,
+                context={name: m for name, m in marks.items() if name not in unproven},
+                hosts=hosts,
+                steps=len(rules.steps),
+                limit=rules.step(0).hosts(hosts),
+            )
+            shared = shared.begun(trial)
+            shared = shared.with_state(replace(shared.state, hosts=hosts))
+            needs_records = True
+        if not trial.members:
+            verify = {
+                name: each
+                for name, each in wanted.inputs.items()
+                if name in unproven or not name.startswith(SECRET)
+            }
+        plan = self._joined(shared, trial, Member(self.name, self.session))
+        return plan and replace(plan, verify=verify, needs_records=needs_records)
+
+    def _retried(self) -> _Plan[T] | None:
+        """Plan to continue the trial that an earlier process of this host has left."""
+        shared, trial = self.shared, self.shared.ledger.trial
+        if trial is None or trial.is_over or shared.state.paused:
+            return None
+        for key in sorted(trial.members.keys() & (self._predecessors or ())):
+            member = trial.members[key]
+            if member.is_interrupted and is_same_change(trial, self._decide().unproven):
+                shared = shared.with_member(key, None)
+                shared = shared.with_state(shared.state.without([member.session]))
+                retry = Member(self.name, self.session, is_retry=True)
+                return self._joined(shared, trial, retry)
+        return None
+
+    def _joined(self, shared: Shared, trial: Trial, member: Member) -> _Plan[T] | None:
+        # The files of a restarted host can already have the change.
+        has_effect = member.is_retry or self.accepted is None or self.turn is not None
+        claim = Turn(
+            "change",
+            self.wanted,
+            changed=trial.changed,
+            trial=trial.id,
+            is_canary=trial.steps > 0,
+            has_effect=has_effect,
+        )
+        return self._claimed(shared.with_member(self._id, member), claim)
+
+    def _claimed(self, shared: Shared, claim: Turn[T]) -> _Plan[T] | None:
+        """Plan to take a slot for ``claim``; return ``None`` if none is free."""
+        state, live = shared.state, self._live
+        if live is not None and not state.hosts:
+            state = replace(state, hosts=len(live))
+        hosts = state.hosts or self._counted
+        if len(state.holders) >= (limit := self.rules.slots(hosts)):
+            return None
+        number = state.number if claim.trial else 0
+        slot = Slot(self.shared.index, number, self.rules.reserved_s)
+        state = replace(state.with_slot(self.session, slot), limit=limit, hosts=hosts)
+        return _Plan(shared.with_state(state), claim)
 
     def _overdue(self, now: float) -> set[str]:
         """Return the holders whose reservation has passed."""
-        slots, seen = self.state.slots, self._first_seen
+        state, seen = self.shared.state, self._first_seen
         return {
             session
-            for session in self.state.holders
-            if (slot := slots.get(session)) is None
+            for session in state.holders
+            if (slot := state.slots.get(session)) is None
             or now >= seen[slot.claim] + slot.reserved_s
         }
 
     def _wait(self, now: float) -> Fetch | Watch | None:
         self._has_waited = self._must_read = False
-        if not (self._has_change or self.state.halt):
-            self._last = (self.state.number, self.wanted)
-        if not self._is_involved or not self.state.holders:
+        trial = self.shared.ledger.trial
+        others = trial is not None and any(key != self._id for key in trial.members)
+        # A starting host that has left the trial to a running one looks again.
+        is_deferring = self.accepted is None and self._records is not None
+        has_others = others or is_deferring
+        if not self._is_involved or not (has_others or self.shared.state.holders):
             self._recount_at = math.inf
             return Watch() if self._is_involved else None
-        if self._recount_at <= now and self._overdue(now):
+        if self._recount_at <= now and (
+            has_others or self._overdue(now) - self._sessions
+        ):
             self._has_waited = True
-            return Fetch(with_hosts=True)
+            return Fetch(with_sessions=True)
         if not now < self._recount_at < math.inf:
-            longest = min(self._rivals * RECOUNT_S, RECOUNT_MAX_S)
+            is_retrying = trial and not trial.members.keys().isdisjoint(
+                self._predecessors or ()
+            )
+            rivals = 1 if is_retrying else self._rivals
+            longest = min(rivals * RECOUNT_S, RECOUNT_MAX_S)
             self._recount_at = now + self._random.uniform(RECOUNT_S / 2, longest)
         return Watch()
 
@@ -483,20 +988,31 @@ class Host(Generic[T]):
         self._sleep_until = now + (1.0 - self._random.random()) * max(longest, SPREAD_S)
         self._is_fresh = False
 
-    def _begin(self, now: float, turn: Turn[T]) -> None:
-        """Apply the turn's data, or apply it again together with a refresh."""
-        is_unproven = turn.healthy_since is None and turn.canary_until is None
-        if turn is not self.turn or not is_unproven:
-            turn.deadline = now + self.rules.timeout_s
-        self.turn, self._refresh_by = turn, None
-        turn.is_applied, turn.healthy_since = False, None
-        self.actions.append(Apply(turn.candidate.data, turn.kind == "change"))
 
-    def _finish(self, turn: Turn[T]) -> None:
-        self.turn, self._must_read = None, True
-        if turn.kind == "change":
-            self._passed, self.failure = turn, None
-            self.accepted = turn.candidate
-            self.actions.append(Accept(turn.candidate.data))
-        if not self._has_change:
-            self.accepted = self.wanted
+_UNNUMBERED = Mark("#")
+_NO_VERSION = 2**63
+"""The version of data that is older than a halt, which older hosts cannot express."""
+_CACHED = "starting with the cached keys"
+_RECALLED = "starting with the released keys from KV history"
+_STOPPED_TWICE = "the host stopped twice during its trial"
+_NOT_RETURNED = "the host stopped during its trial, and did not return"
+
+
+def _usable_marks(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:
+    """Return ``marks`` without absent sources for which the tool might be waiting."""
+    if not candidate.is_incomplete:
+        return marks
+    return {name: mark for name, mark in marks.items() if mark.stamp != ABSENT}
+
+
+def _has(candidate: Candidate[T], inputs: Inputs, name: str) -> bool:
+    """Return whether a source has the same content in ``candidate`` and ``inputs``."""
+    return name in inputs and inputs[name].digest == candidate.inputs[name].digest
+
+
+def _different(candidate: Candidate[T], inputs: Inputs) -> set[str]:
+    return {name for name in candidate.inputs if not _has(candidate, inputs, name)}
+
+
+def _is_same(candidate: Candidate[T], inputs: Inputs) -> bool:
+    return candidate.inputs is inputs or not _different(candidate, inputs)

@@ -4,26 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from random import Random
 from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
+from pyconsul_client.advice import is_denied
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
-from pyconsul_client.lock_keys import CONSISTENT, SEMAPHORE_FLAGS
+from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
+from pyconsul_client.records import KVPair
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
-from ..probes import is_passing, probe
 from ..registration import Registration, instance_id
 from ..workload_settings import RegisterBlock, RolloutBlock
-from .core import Accept, Apply, Candidate, Fetch, Host, Rules, Watch, Write
-from .records import SESSION_NAME, HostRecord, decode_state, state_key
+from .core import Host
+from .fleet_probe import NoResultError, fleet_problem
+from .health import Health
+from .messages import (
+    Accept,
+    Action,
+    Apply,
+    Fetch,
+    Recall,
+    Remember,
+    Request,
+    Start,
+    Stop,
+    Verify,
+    Watch,
+    Write,
+)
+from .records import SESSION_NAME, HostRecord, decode_host
+from .rules import Rules, Step
+from .stamps import SECRET, Candidate, Memory
+from .status import RolloutStatus
+from .store import Store
 
 T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 
 SESSION_TTL_S = 15.0
 PROBE_S = 0.25
@@ -37,11 +58,15 @@ class ApplyError(Exception):
     """A change has failed. The message is published, so it quotes no data."""
 
 
-class Target(Protocol[T_contra]):
+class Target(Protocol[T]):
     """The files or the child to which a tool applies its data."""
 
-    async def apply(self, data: T_contra, *, on_trial: bool) -> bool:
-        """Put ``data`` into effect; return whether that changed anything.
+    def begin(self, candidate: Candidate[T]) -> None:
+        """Let a start or a reload proceed with ``candidate``."""
+        ...
+
+    async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> bool:
+        """Put ``candidate`` into effect; return whether that changed anything.
 
         Raises ApplyError.
         """
@@ -51,8 +76,24 @@ class Target(Protocol[T_contra]):
         """Raise ApplyError if the data has failed since ``apply``."""
         ...
 
-    def accept(self, data: T_contra) -> None:
-        """End the trial of ``data``, which stays in effect."""
+    def accept(self, candidate: Candidate[T]) -> None:
+        """Keep ``candidate`` in effect and in the cache, and end any trial."""
+        ...
+
+    def remember(self) -> None:
+        """Write the cache again, because the host's ``Memory`` has changed."""
+        ...
+
+    def give_up(self, reason: str) -> None:
+        """Stop the child, and end the tool with an error."""
+        ...
+
+    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Candidate[T]:
+        """Return the newest data, but with ``keys`` for the sources that they name."""
+        ...
+
+    async def secret_digest(self, source: str) -> str | None:
+        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
         ...
 
 
@@ -62,23 +103,46 @@ def exit_error(status: int) -> ApplyError:
     return ApplyError(f"the child exited with {how}")
 
 
+def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -> Rules:
+    """Return the protocol's settings; ``delay_s`` is the longest drain and splay."""
+    steps = [Step(*_size(size), block.bake) for size in block.steps]
+    has_probe = bool(block.probe.command or block.probe.query)
+    needs_promotion = block.promote == "manual"
+    if block.canary or (not steps and (block.bake or has_probe or needs_promotion)):
+        later = steps[1:] if block.steps[:1] == ["1"] else steps
+        steps = [Step(1, bake_s=block.canary or block.bake), *later]
+    limit, is_percent = _size(block.limit)
+    return Rules(
+        limit=limit,
+        is_percent=is_percent,
+        steps=tuple(steps),
+        needs_promotion=needs_promotion,
+        has_probe=has_probe,
+        timeout_s=block.healthy.timeout + delay_s,
+        stable_s=block.healthy.stable,
+        starts_unproven=block.on_halted_start == "start",
+        is_brief=is_brief,
+    )
+
+
+def _size(text: str) -> tuple[int, bool]:
+    return int(text.removesuffix("%")), text.endswith("%")
+
+
 def make_host(
     block: RolloutBlock,
     register: RegisterBlock | None,
+    wanted: Candidate[T],
+    memory: Memory,
+    *,
     splay_s: float,
-    running: Candidate[T],
-    number: int | None,
+    is_brief: bool,
 ) -> Host[T]:
     """Create the protocol state of a host from its settings."""
-    rules = Rules(
-        limit=int(block.limit.removesuffix("%")),
-        is_percent=block.limit.endswith("%"),
-        canary_s=block.canary,
-        timeout_s=block.healthy.timeout + splay_s + (register.drain if register else 0),
-        stable_s=block.healthy.stable,
-    )
+    delay_s = splay_s + (register.drain if register else 0)
+    rules = make_rules(block, delay_s, is_brief=is_brief)
     name = socket.gethostname() + (f"/{instance_id(register)}" if register else "")
-    return Host(block.host or name, rules, running, Random(), number)
+    return Host(block.host or name, rules, wanted, memory, Random())
 
 
 class Rollout(Generic[T]):
@@ -93,10 +157,13 @@ class Rollout(Generic[T]):
         registration: Registration | None,
     ) -> None:
         self.host = host
+        self.while_waiting = "the child starts when the rollout continues"
+        """What the log says about a tool that has nothing to start with."""
         self._block = block
         self._prefix = block.lock
         self._target = target
         self._link = link
+        self._store = Store(link, block.lock)
         self._registration = registration
         self._now = asyncio.get_running_loop().time
         self._wake = asyncio.Event()
@@ -107,15 +174,30 @@ class Rollout(Generic[T]):
         self._tasks = asyncio.TaskGroup()
         self._applying: asyncio.Task[None] | None = None
         self._request: asyncio.Task[None] | None = None
+        self._probing: asyncio.Task[None] | None = None
         self._is_watching = False
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, Random().random)
-        self._problem = ""
-        """The result of the last failed probe, for the log."""
+        self._health: Health | None = None
+        self._logged = self._warned = ""
+        self._counted: object = None
+        self._pending_since = self._now()
+        self._changes = self._rollbacks = 0
 
-    def propose(self, data: T, version: int) -> None:
-        """Report the host's newest configuration."""
-        self.host.propose(data, version)
+    def propose(
+        self,
+        candidate: Candidate[T],
+        fallback: Candidate[T] | None = None,
+        *,
+        is_quiet: bool = True,
+    ) -> None:
+        """Report the host's newest configuration, as for ``Host.propose``."""
+        self.host.propose(candidate, fallback, is_quiet=is_quiet)
         self._wake.set()
+
+    def reload(self, candidate: Candidate[T]) -> None:
+        """Report reloaded configuration; the target's ``begin`` is called in return."""
+        self.propose(candidate)
+        self.host.reload()
 
     def refresh(self, lease_s: float = 0.0) -> None:
         """Report new data that must not be held back, and its lease if it has one."""
@@ -128,11 +210,38 @@ class Rollout(Generic[T]):
         self.host.cancel_refresh()
         self._wake.set()
 
+    def status(self) -> RolloutStatus:
+        """Return the host's status. Another thread can call this method."""
+        record, shared = self._record, self.host.shared
+        is_current = record.status == "current"
+        is_halted = record.status in ("held", "failed")
+        trial = None if is_current else shared.ledger.trial
+        return RolloutStatus(
+            prefix=self._prefix,
+            host=record.host,
+            status=record.status,
+            waits_for=record.waits_for,
+            reason=record.reason or (shared.state.reason if is_halted else ""),
+            version=record.version,
+            next_version=record.next_version,
+            changed=sorted(record.next_sources),
+            halted=is_halted,
+            waiting_to_start=record.is_starting and bool(record.waits_for),
+            awaiting_promotion=trial is not None and trial.awaits == "promotion",
+            awaiting_probe=trial is not None and trial.awaits == "probe",
+            pending_seconds=0
+            if is_current
+            else round(self._now() - self._pending_since),
+            changes=self._changes,
+            rollbacks=self._rollbacks,
+        )
+
     async def run(self) -> None:
         """Take part in rollouts until cancelled; then free the slot and the session."""
         try:
             async with self._tasks:
-                self._tasks.create_task(self._keep_session())
+                if not self.host.rules.is_brief:
+                    self._tasks.create_task(self._keep_session())
                 while True:
                     # With a later time, ``deadline`` could skip a timer that has
                     # expired during the step.
@@ -146,8 +255,6 @@ class Rollout(Generic[T]):
     def _step(self, now: float) -> None:
         host = self.host
         host.tick(now)
-        while host.actions:
-            self._perform(host.actions.pop(0))
         if self._request is None or self._is_watching:
             request = host.request(now)
             if not (self._is_watching and isinstance(request, Watch)):
@@ -155,94 +262,146 @@ class Rollout(Generic[T]):
                     self._request.cancel()
                 self._is_watching = isinstance(request, Watch)
                 self._request = request and self._tasks.create_task(self._send(request))
+        while host.actions:
+            self._perform(host.actions.pop(0))
+        if host.rules.has_probe and host.is_leading != bool(self._probing):
+            if self._probing is not None:
+                self._probing.cancel()
+            is_due = self._probing is None
+            self._probing = (
+                self._tasks.create_task(self._probe_fleet()) if is_due else None
+            )
         if (record := host.record()) != self._record:
-            self._log(record)
+            if self._record.status == "current":
+                self._pending_since = now
             self._record = record
             self._record_changed.set()
+        self._log(record)
 
     def _log(self, record: HostRecord) -> None:
+        host = self.host
+        if host.rules.is_brief or host.is_deciding:
+            return
         level, version = "info", f"version {record.next_version}"
-        if record.status == "failed" and not record.is_rolling_back:
+        trial = host.shared.ledger.trial
+        if record.is_starting and record.waits_for:
+            verdict = (
+                "is not released yet" if record.status == "waiting" else "has failed"
+            )
+            level = "warn"
+            text = (
+                f"{version} {verdict}; {self.while_waiting}: the host {record.waiting}"
+            )
+        elif record.status == "failed" and not record.is_rolling_back:
             level, text = "warn", f"rolled back {version}"
         elif record.status == "failed":
             level, text = "error", f"rolling back {version}: {record.reason}"
-            text += f" ({self._problem})" if self._problem else ""
+            if (
+                self._health
+                and self._health.problem
+                and not self._logged.startswith(text)
+            ):
+                text += f" ({self._health.problem})"
+            elif self._logged.startswith(text):
+                return
         elif record.status == "held":
             level, text = "warn", f"not applying {version}, because it has failed"
         elif record.status == "current":
             text = f"version {record.version} is in effect"
         elif record.status == "waiting":
-            text = f"waiting for a slot to apply {version}"
+            text = f"{version} {record.waiting}"
+        elif record.status == "canary" and trial and trial.awaits == "promotion":
+            level, text = "warn", f"{version} waits for 'pyconsul rollout promote'"
         else:
-            text = f"applying {version}" + " as the canary" * (
-                record.status == "canary"
-            )
-        self._link.log(level, f"rollout {self._prefix}: {text}")
+            text = f"applying {version}" + " as a canary" * (record.status == "canary")
+        if text != self._logged:
+            self._logged = text
+            self._link.log(level, f"rollout {self._prefix}: {text}")
 
     # The tool
 
-    def _perform(self, action: Apply[T] | Accept[T]) -> None:
-        if isinstance(action, Accept):
-            self._target.accept(action.data)
-            return
+    def _perform(self, action: Action[T]) -> None:
+        match action:
+            case Start(candidate, warning):
+                if warning and warning != self._warned:
+                    self._warned = warning
+                    self._link.log("warn", f"rollout {self._prefix}: {warning}")
+                self._target.begin(candidate)
+            case Accept(candidate):
+                self._target.accept(candidate)
+            case Remember():
+                self._target.remember()
+            case Stop(reason):
+                self._replace_applying(None)
+                self._target.give_up(f"rollout {self._prefix}: {reason}")
+            case Apply():
+                self._replace_applying(self._tasks.create_task(self._apply(action)))
+
+    def _replace_applying(self, task: asyncio.Task[None] | None) -> None:
         if self._applying is not None:
             self._applying.cancel()
-        self._applying = self._tasks.create_task(self._apply(action))
+        self._applying = task
 
     async def _apply(self, action: Apply[T]) -> None:
-        host, turn = self.host, self.host.turn
-        self._problem = ""
+        host, turn, target = self.host, self.host.turn, self._target
+        if turn is not None and turn is not self._counted:
+            self._counted = turn
+            self._changes += turn.kind == "change"
+            self._rollbacks += turn.kind == "rollback"
         try:
-            changed = await self._target.apply(action.data, on_trial=action.on_trial)
+            changed = await target.apply(action.candidate, on_trial=action.on_trial)
             if turn is not None and host.turn is turn:
                 host.applied(changed=changed)
+            block, registration = self._block.healthy, self._registration
+            health = self._health = Health(block, self._link, registration, self._now)
             while turn is not None and host.turn is turn:
-                is_healthy = await self._is_healthy()
-                await self._target.verify()
+                is_healthy = await health.measure()
+                await target.verify()
                 if host.turn is turn and turn.is_applied:
                     host.probed(self._now(), is_healthy)
                 self._wake.set()
-                is_proving = turn.canary_until is not None
-                await asyncio.sleep(CANARY_PROBE_S if is_proving else PROBE_S)
+                await asyncio.sleep(CANARY_PROBE_S if turn.has_passed else PROBE_S)
         except ApplyError as error:
-            self._problem = ""
+            self._health = None
             if host.turn is turn:
                 host.failed(self._now(), str(error))
         self._wake.set()
 
-    async def _is_healthy(self) -> bool | None:
-        """Probe the host; return ``None`` if only the unreachable agent could tell."""
-        healthy, registration = self._block.healthy, self._registration
-        self._problem = (registration and registration.problem) or await probe(healthy)
-        if self._problem:
-            return False
-        if healthy.service or healthy.check:
-            agent = self._link.client.agent
+    async def _probe_fleet(self) -> None:
+        block, logged = self._block.probe, ""
+        while True:
+            started_at, problem = self._now(), None
             try:
-                services = {} if healthy.check else await agent.services()
-                checks = await agent.checks()
-            except ClientError as error:
-                self._link.failed("read the agent's checks", error, "service:read")
-                return None
-            names = {"service": healthy.service, "check": healthy.check}
-            if not is_passing(services, checks, **names):
-                self._problem = f"{healthy.check or healthy.service} is not passing"
-                return False
-        return True if registration is None or registration.is_in_rotation else None
+                problem, logged = await fleet_problem(block), ""
+            except NoResultError as error:
+                if logged != (logged := str(error)):
+                    text = f"the fleet-wide probe holds the rollout: {error}"
+                    self._link.log("warn", f"rollout {self._prefix}: {text}")
+            self.host.fleet_probed(self._now(), started_at, problem)
+            self._wake.set()
+            await asyncio.sleep(block.interval)
 
-    # The state
+    # The shared keys
 
-    async def _send(self, request: Fetch | Watch | Write) -> None:
+    async def _send(self, request: Request) -> None:
         try:
             if isinstance(request, Write):
                 await self._write(request)
+            elif isinstance(request, Verify):
+                await self._verify(request)
+            elif isinstance(request, Recall):
+                await self._recall(request)
             else:
                 await self._read(request)
             self._backoff.reset()
         except ClientError as error:
             permission = f'key:write on "{self._prefix}/"'
             self._link.failed(f"coordinate at {self._prefix}", error, permission)
-            self._watch_index = 0
+            is_denied_write = isinstance(request, Write) and is_denied(error)
+            problem = f"cannot read its state: {error}"
+            self.host.unreachable(problem, is_denied_write=is_denied_write)
+            self._watch_index, self._is_watching = 0, False
+            self._wake.set()
             await asyncio.sleep(self._backoff.next_delay())
         self._request, self._is_watching = None, False
         self._wake.set()
@@ -250,28 +409,36 @@ class Rollout(Generic[T]):
     async def _write(self, request: Write) -> None:
         is_stored = False
         try:
-            is_stored = await self._link.client.kv.put(
-                state_key(self._prefix),
-                msgspec.json.encode(request.state),
-                flags=SEMAPHORE_FLAGS,
-                cas=request.index,
-            )
+            is_stored = await self._store.write(request.shared)
         finally:
             self.host.written(self._now(), request, is_stored=is_stored)
 
     async def _read(self, request: Fetch | Watch) -> None:
-        kv, folder = self._link.client.kv, f"{self._prefix}/"
         index = self._watch_index if isinstance(request, Watch) else 0
-        how = Read(consistent=True, index=index)
-        result = await kv.get(state_key(self._prefix), how)
-        pair, live = result.value, None
-        if isinstance(request, Fetch) and request.with_hosts:
-            keys = (await kv.keys(folder, "/", CONSISTENT)).value
-            names = (key.removeprefix(folder) for key in keys)
-            live = {name for name in names if len(name) == len(self.host.session)}
-        self._watch_index = max(result.index, 1)
-        modify_index = pair.modify_index if pair else 0
-        self.host.observed(self._now(), decode_state(pair), modify_index, live)
+        shared, index = await self._store.read(index)
+        live = records = None
+        if isinstance(request, Fetch) and request.with_records:
+            live, records = await self._store.records()
+        elif isinstance(request, Fetch) and request.with_sessions:
+            live = await self._store.sessions()
+        self._watch_index = index
+        self.host.observed(self._now(), shared, live, records)
+
+    async def _verify(self, request: Verify) -> None:
+        is_same = False
+        try:
+            digests = [
+                await self._target.secret_digest(name) == each.digest
+                for name, each in request.inputs.items()
+                if name.startswith(SECRET)
+            ]
+            is_same = all(digests) and await self._store.has_stamps(request.inputs)
+        finally:
+            self.host.verified(self._now(), request, is_same=is_same)
+
+    async def _recall(self, request: Recall) -> None:
+        keys = await self._store.recall(request.marks)
+        self.host.recalled(None if keys is None else self._target.recalled(keys))
 
     # The session
 
@@ -293,6 +460,10 @@ class Rollout(Generic[T]):
                 elif self._now() >= renew_at:
                     if await client.session.renew(self._session) is None:
                         self._session = self.host.session = ""
+                        self.host.reread()
+                    elif not await self._is_stored(published):
+                        published = None
+                        self.host.reread()
                     renew_at = self._now() + SESSION_TTL_S / 2
                 elif record != published:
                     await self._publish(record)
@@ -307,6 +478,12 @@ class Rollout(Generic[T]):
                 self._link.failed(f"join the rollout {self._prefix}", error, permission)
                 await asyncio.sleep(backoff.next_delay())
 
+    async def _is_stored(self, record: HostRecord | None) -> bool:
+        """Return whether no restore or deletion has replaced the host's record."""
+        key, how = f"{self._prefix}/{self._session}", Read(stale=True)
+        pair = (await self._link.client.kv.get(key, how)).value
+        return pair is not None and decode_host(self._prefix, pair) == record
+
     async def _publish(self, record: HostRecord) -> None:
         await self._link.client.kv.put(
             f"{self._prefix}/{self._session}",
@@ -319,15 +496,10 @@ class Rollout(Generic[T]):
         self._wake.set()
 
     async def _leave(self) -> None:
-        client, key = self._link.client, state_key(self._prefix)
         while self.host.session:
-            pair = (await client.kv.get(key, CONSISTENT)).value
-            state = decode_state(pair)
-            parting = self.host.parting_state(state)
-            if pair is None or parting == state:
-                break
-            value, index = msgspec.json.encode(parting), pair.modify_index
-            if await client.kv.put(key, value, flags=SEMAPHORE_FLAGS, cas=index):
+            shared, _ = await self._store.read()
+            parting = self.host.parting(shared)
+            if parting == shared or await self._store.write(parting):
                 break
         if self._session:
-            await client.session.destroy(self._session)
+            await self._link.client.session.destroy(self._session)

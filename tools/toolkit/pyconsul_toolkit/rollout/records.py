@@ -1,4 +1,4 @@
-"""The KV records of a rollout, and the transitions that hosts and operators make.
+"""The KV records of a rollout that all releases of the tools share.
 
 The records extend the layout of Consul's semaphores. ``PREFIX/.lock`` holds the
 ``State``, which changes only by check-and-set. Each host locks ``PREFIX/SESSION``,
@@ -6,6 +6,9 @@ which holds its ``HostRecord`` and is deleted when the session ends.
 
 A version is the Raft index of the last change to the keys that a host reads. No record
 holds a value or a hash of one, because a hash lets its reader test guesses of a secret.
+
+Older hosts drop the fields of ``State`` that they do not know, and older commands
+ignore a host with an unknown status. New facts therefore belong in ``ledger.py``.
 """
 
 from __future__ import annotations
@@ -20,12 +23,29 @@ from msgspec.structs import replace
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import LOCK_KEY, SEMAPHORE_FLAGS, KVPair
 
+from .stamps import Mark, key_source
+
 SESSION_NAME = "rollout "
 """The start of the name of a host's session; the rollout's KV prefix follows."""
 FAILED_VERSIONS = 8
 """How many failed versions are remembered, for hosts whose data is out of date."""
 
 HostStatus = Literal["current", "waiting", "held", "applying", "canary", "failed"]
+WaitsFor = Literal[
+    "", "quiet", "slot", "trial", "step", "pause", "failure", "inputs", "promotion"
+]
+_REASONS: dict[WaitsFor, str] = {
+    "quiet": "further changes",
+    "slot": "a slot",
+    "trial": "the trial on another host",
+    "step": "the next step",
+    "pause": "the end of the pause",
+    "failure": "a fix, or for resume",
+    "inputs": "up-to-date keys and secrets",
+    "promotion": "promotion",
+}
+PROTOCOL = 2
+"""The ``protocol`` of hosts that use the ledger."""
 
 
 class Slot(Struct, frozen=True, rename="pascal"):
@@ -34,7 +54,7 @@ class Slot(Struct, frozen=True, rename="pascal"):
     claim: int = 0
     """The index of the state that the host replaced; it identifies this claim."""
     number: int = 0
-    """The number of the rollout, or 0 for a refresh."""
+    """The number of the rollout if the host is on trial, and otherwise 0."""
     reserved_s: float = 0.0
     """Seconds after the claim for which the slot stays taken if its session ends."""
 
@@ -93,16 +113,6 @@ class State(Struct, frozen=True, rename="pascal"):
         versions = (*self.failed_versions, version)[-FAILED_VERSIONS:]
         return replace(self, failed_versions=versions)
 
-    def aborted(self) -> State:
-        """Return the state after an operator has aborted the rollout."""
-        return replace(self.with_failed(self.version), halt="aborted")
-
-    def resumed(self) -> State:
-        """Return the state without its pause or, if it has none, with a retry."""
-        if self.paused:
-            return replace(self, paused=False)
-        return replace(self.started(self.version), failed_versions=())
-
     def with_slot(self, session: str, slot: Slot) -> State:
         """Return the state in which ``session`` holds a slot."""
         holders, slots = self.holders | {session: True}, self.slots | {session: slot}
@@ -119,7 +129,7 @@ class State(Struct, frozen=True, rename="pascal"):
 
 
 class HostRecord(Struct, frozen=True, rename="pascal"):
-    """What one host reports about itself. The protocol does not depend on it."""
+    """What one host reports about itself."""
 
     host: str
     status: HostStatus = "current"
@@ -129,6 +139,36 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     """The version that the host is waiting for or is applying."""
     reason: str = ""
     is_rolling_back: bool = False
+    protocol: int = 1
+    sources: dict[str, Mark] = {}
+    """What the host has accepted of each source; empty until it has started."""
+    next_sources: dict[str, Mark] = {}
+    """The sources of which the host has read a state that it has not accepted."""
+    waits_for: WaitsFor = ""
+    is_starting: bool = False
+    """Whether the host has nothing to run yet, or only its trial."""
+
+    @property
+    def is_older(self) -> bool:
+        """Whether the host is of a release that runs changes before they are proven."""
+        return self.protocol < PROTOCOL
+
+    @property
+    def waiting(self) -> str:
+        """A phrase such as ``waits for a slot``, or ``""``."""
+        verb = "waits to start, for" if self.is_starting else "waits for"
+        return f"{verb} {_REASONS[self.waits_for]}" if self.waits_for else ""
+
+    def sources_of(self, keys: Iterable[str]) -> set[str]:
+        """Return the host's sources that include any of ``keys``, in its datacenter."""
+        written = set(keys)
+        return {
+            name
+            for name in self.sources.keys() | self.next_sources.keys()
+            if (source := key_source(name)) and not source.datacenter
+            if source.path in written
+            or (source.is_prefix and any(map(source.covers, written)))
+        }
 
 
 def state_key(prefix: str) -> str:
@@ -152,107 +192,14 @@ def decode_state(pair: KVPair | None) -> State:
     return state
 
 
-class Overview(Struct, frozen=True, rename="pascal"):
-    """A rollout's state and hosts, as the command and the web UI show them."""
-
-    prefix: str
-    state: State
-    hosts: list[HostRecord]
-    index: int = 0
-    """The modify index of the state's key, or 0 if it does not exist."""
-    is_busy: bool = False
-    """Whether a live host holds a slot."""
-
-    @classmethod
-    def of(cls, prefix: str, pairs: Iterable[KVPair]) -> Overview:
-        """Build the overview from the keys under ``prefix``.
-
-        Raises LockConflictError if they belong to something other than a rollout.
-        """
-        state, hosts, index = State(limit=1), list[HostRecord](), 0
-        sessions: set[str] = set()
-        for pair in pairs:
-            if pair.key == state_key(prefix):
-                state, index = decode_state(pair), pair.modify_index
-            elif pair.session and pair.key == f"{prefix}/{pair.session}":
-                sessions.add(pair.session)
-                try:
-                    hosts.append(msgspec.json.decode(pair.raw, type=HostRecord))
-                except msgspec.MsgspecError:
-                    continue  # Another program contends for the semaphore.
-        hosts.sort(key=lambda record: (_ORDER.index(record.status), record.host))
-        return cls(prefix, state, hosts, index, not sessions.isdisjoint(state.holders))
-
-    @property
-    def exists(self) -> bool:
-        """Whether any host has used the prefix for a rollout."""
-        return bool(self.index or self.hosts)
-
-    @property
-    def version(self) -> int:
-        """The newest version that the hosts have seen."""
-        versions = (host.next_version or host.version or 0 for host in self.hosts)
-        return max(self.state.version, max(versions, default=0))
-
-    @property
-    def current(self) -> int:
-        """The number of hosts that have no change to apply."""
-        return sum(record.status == "current" for record in self.hosts)
-
-    @property
-    def phase(self) -> str:
-        """``failed``, ``aborted``, ``paused``, ``running`` or ``complete``."""
-        state = self.state
-        if state.halt or state.paused:
-            return state.halt or "paused"
-        is_complete = self.current == len(self.hosts) and not self.is_busy
-        return "complete" if is_complete else "running"
-
-    @property
-    def progress(self) -> str:
-        """One line with the phase and the number of updated hosts."""
-        hosts = f"{self.current} of {len(self.hosts)} hosts updated"
-        return f"{self.prefix}: version {self.version}, {self.phase}, {hosts}"
-
-    @property
-    def explanation(self) -> str:
-        """A sentence that says why the rollout has stopped, or ``""``."""
-        state = self.state
-        if state.halt == "failed":
-            where = f"Version {state.version} failed on {state.failed_host}"
-            return f"{where}: {state.reason}."
-        return f"Version {state.version} was aborted." if state.halt else ""
-
-    @property
-    def can_retry(self) -> bool:
-        """Whether a failed version is keeping hosts from a change."""
-        is_held = any(host.status in ("held", "failed") for host in self.hosts)
-        return is_held or bool(self.state.halt)
-
-    @property
-    def can_abort(self) -> bool:
-        """Whether hosts are still to apply the version."""
-        is_unfinished = self.current < len(self.hosts)
-        return is_unfinished and self.state.number > 0 and not self.state.halt
-
-    def paused(self) -> State:
-        """Return the state after an operator's pause."""
-        return replace(self.state, paused=True)
-
-    def resumed(self) -> State:
-        """Return the state after an operator's resume; raises ValueError."""
-        if not (self.state.paused or self.can_retry):
-            raise ValueError("is neither paused nor halted")
-        return self.state.resumed()
-
-    def aborted(self) -> State:
-        """Return the state after an operator's abort; raises ValueError."""
-        if not self.can_abort:
-            raise ValueError("has no change in progress")
-        return self.state.aborted()
-
-
-_ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
+def decode_host(prefix: str, pair: KVPair) -> HostRecord | None:
+    """Return the record in ``pair``, or ``None`` unless it is a live host's."""
+    if not pair.session or pair.key != f"{prefix}/{pair.session}":
+        return None
+    try:
+        return msgspec.json.decode(pair.raw, type=HostRecord)
+    except msgspec.MsgspecError:
+        return None  # Another program contends for the semaphore.
 
 
 def prefixes_of(session_names: Iterable[str]) -> list[str]:

@@ -100,6 +100,20 @@ class SecretManager:
             self._subscriptions[request] = subscription, task
         return self._subscriptions[request][0]
 
+    async def reread(self, request: Request) -> Secret | None:
+        """Read a static secret now, and update its subscription; raises VaultError."""
+        try:
+            secret, _ = await self._api.fetch(request)
+        except MissingSecretError:
+            secret = None
+        if request in self._subscriptions:
+            subscription = self._subscriptions[request][0]
+            known = subscription.secret
+            if not (secret and known and secret.same_value(known)):
+                subscription.schedule.replace_at = 0.0
+                subscription.retry_now()
+        return secret
+
     def keep(self, requests: Collection[Request]) -> None:
         """Stop every subscription whose request is not in ``requests``."""
         for request in self._subscriptions.keys() - requests:

@@ -117,6 +117,32 @@ class Secret(Struct, frozen=True):
         return mine == (other.lease_id, other.data, other.auth, other.wrap_info)
 
 
+def is_credential(request: Request, secret: Secret | None) -> bool:
+    """Return whether a secret expires or is rotated, so that old values stop working.
+
+    A rollout never holds such a secret back, and never rolls it back.
+    """
+    if request.operation == "write":
+        return True
+    if secret is not None and (secret.is_leased or secret.wrap_info is not None):
+        return True
+    fields = {} if secret is None else secret.fields()
+    if request.operation == "list" or {"data", "metadata"} <= fields.keys():
+        return False
+    return (
+        not {"static-cred", "static-creds"}.isdisjoint(request.path.split("/")[:-1])
+        or request.path.startswith("identity/oidc/token/")
+        or any(names <= fields.keys() for names in _ROTATING_FIELDS)
+    )
+
+
+_ROTATING_FIELDS = (
+    {"rotation_period", "ttl"},
+    {"rotation_schedule", "ttl"},
+    {"last_vault_rotation"},
+    {"current_password", "username"},  # The Active Directory engine.
+)
+
 NO_CONTENT = Secret()
 """The response to a write that returns status 204."""
 

@@ -1,0 +1,73 @@
+"""Read the texts of all templates at once, so that a rollout can hold them back."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from pyconsul_template.settings.plans import TemplatePlan, TemplateSource
+
+Texts = Mapping[str, bytes]
+"""Each template's text by its destination, and each included file's by its path."""
+
+_INCLUDED = re.compile(
+    rb"""{%[-+]?\s*(?:include|import|from|extends)\s+["']([^"'\0]+)["']"""
+)
+_OWN = "to "
+
+
+def read_texts(plans: Iterable[TemplatePlan], before: Texts) -> Texts:
+    """Read the templates, and the files that they include by a literal name.
+
+    A file that cannot be read keeps its text from ``before``, because editors replace
+    files in several steps.
+    """
+    texts: dict[str, bytes] = {}
+    for plan in plans:
+        source, key = plan.source, _OWN + plan.destination
+        text = source.contents.encode("utf-8", "surrogateescape")
+        own = [] if source.path is None else [source.path.parent]
+        if (
+            source.path is not None
+            and (text := _read(source.path, before.get(key))) is None
+        ):
+            continue
+        texts[key] = text
+        names = _INCLUDED.findall(text)
+        while names:
+            name = names.pop().decode("utf-8", "replace").lstrip("/")
+            for path in (Path(folder, name) for folder in (*own, *source.include_path)):
+                if ".." in Path(name).parts or str(path) in texts:
+                    break
+                if (included := _read(path, before.get(str(path)))) is not None:
+                    texts[str(path)] = included
+                    names += _INCLUDED.findall(included)
+                    break
+    return texts
+
+
+def included_files(texts: Texts) -> set[Path]:
+    """Return the paths of the included files."""
+    return {Path(key) for key in texts if not key.startswith(_OWN)}
+
+
+def source_with(plan: TemplatePlan, texts: Texts) -> TemplateSource:
+    """Return the plan's source, which reads ``texts`` instead of the files."""
+    source, text = plan.source, texts.get(_OWN + plan.destination)
+    if text is None:
+        return source
+    held = tuple(texts.items())
+    if source.path is None:
+        contents = text.decode("utf-8", "surrogateescape")
+        return replace(source, contents=contents, held_texts=held)
+    return replace(source, held_texts=(*held, (str(source.path), text)))
+
+
+def _read(path: Path, before: bytes | None) -> bytes | None:
+    try:
+        return path.read_bytes() if path.is_file() else before
+    except OSError:
+        return before

@@ -1,0 +1,96 @@
+"""Decide what a host may run. Both tools use this at a start, a reload and a change."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+from .ledger import Failure, Shared, Trial, differ
+from .records import WaitsFor
+from .stamps import Mark, Marks
+
+
+class Decision(Struct, frozen=True):
+    """What a host does about its newest stamps."""
+
+    action: Literal["keep", "apply", "try", "wait"]
+    unproven: dict[str, Mark] = {}
+    """The stamps that are neither released nor accepted by the host."""
+    waits_for: WaitsFor = ""
+    failure: Failure | None = None
+
+    @property
+    def may_run(self) -> bool:
+        """Whether the host can run its stamps without a trial."""
+        return self.action in ("keep", "apply")
+
+
+def decide(
+    shared: Shared,
+    marks: Marks,
+    accepted: Marks | None,
+    version: int,
+    *,
+    is_start: bool = False,
+) -> Decision:
+    """Decide about a host's newest ``marks``, given those that it last ``accepted``.
+
+    At a start or a reload, ``apply`` can have unproven stamps. They are of sources that
+    no host has read before, and the host must release them first.
+    """
+    state, ledger = shared.state, shared.ledger
+    changed = changes(marks, accepted or {})
+    if accepted is not None and not changed:
+        return Decision("keep")
+    unproven = ledger.unreleased(changed)
+    if failure := shared.failure_of(unproven, marks, version):
+        return Decision("wait", unproven, "failure", failure)
+    if is_start and are_new(shared, unproven):
+        return Decision("apply", unproven)
+    if state.paused:
+        return Decision("wait", unproven, "pause")
+    if not unproven:
+        return Decision("apply")
+    if waits_for := _trial_in_the_way(shared, unproven):
+        return Decision("wait", unproven, waits_for)
+    return Decision("try", unproven)
+
+
+def changes(marks: Marks, before: Marks) -> dict[str, Mark]:
+    """Return those of ``marks`` whose stamps are not in ``before``."""
+    return {
+        name: mark
+        for name, mark in marks.items()
+        if name not in before or before[name].stamp != mark.stamp
+    }
+
+
+def are_new(shared: Shared, marks: Marks) -> bool:
+    """Return whether no host has read any of the sources before."""
+    ledger, state = shared.ledger, shared.state
+    # Older hosts record no sources, so their halt or trial can be about any of them.
+    is_uncertain = ledger.is_truncated or (
+        not ledger.released and (bool(state.halt) or state.is_testing)
+    )
+    return not marks or not (is_uncertain or any(map(ledger.knows, marks)))
+
+
+def is_same_change(trial: Trial, unproven: Marks) -> bool:
+    """Return whether a host with ``unproven`` stamps would prove exactly ``trial``."""
+    changed = trial.changed
+    return changed.keys() == unproven.keys() and not differ(changed, unproven)
+
+
+def _trial_in_the_way(shared: Shared, unproven: Marks) -> WaitsFor:
+    trial = shared.ledger.trial
+    if trial is None or not trial.members:
+        return "trial" if shared.state.is_testing else ""  # On an older host.
+    is_interrupted = any(member.is_interrupted for member in trial.members.values())
+    if trial.is_over or is_interrupted or not is_same_change(trial, unproven):
+        return "trial"
+    if len(trial.members) < trial.limit:
+        return ""
+    if trial.awaits == "promotion":
+        return "promotion"
+    return "step" if trial.step + 1 < trial.steps else "trial"

@@ -1,0 +1,124 @@
+"""Judge a host by results that were measured after its change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from pyconsul_client.caller import Caller
+from pyconsul_client.errors import ClientError
+from pyconsul_client.records import AgentService, HealthCheck
+
+from ..agent_link import AgentLink
+from ..probes import PASSING, is_passing, probe
+from ..registration import Registration
+from ..values import duration
+from ..workload_settings import RolloutHealthBlock
+
+CHECK_TIMEOUT_S = 10.0
+"""Consul's default timeout of HTTP, TCP and gRPC checks."""
+
+
+class AgentCheck(HealthCheck, frozen=True, kw_only=True):
+    """A check with its schedule, which older Consul versions do not report."""
+
+    interval: str = ""
+    timeout: str = ""
+
+
+_CHECKS = msgspec.json.Decoder(dict[str, AgentCheck])
+
+
+class AgentChecks:
+    """Judges the agent's checks since one change. This class does no I/O.
+
+    The agent does not report when a check last ran. A result is from after the change
+    once the check has had time to run again, or has recovered since.
+    """
+
+    def __init__(
+        self, block: RolloutHealthBlock, applied_at: float, own_check: str = ""
+    ) -> None:
+        """``own_check`` is the ID of the check that the tool itself keeps current."""
+        self._block = block
+        self._applied_at = applied_at
+        self._recovered = {own_check}
+        self._failing: set[str] = set()
+
+    def verdict(
+        self,
+        now: float,
+        services: Mapping[str, AgentService],
+        checks: Mapping[str, AgentCheck],
+    ) -> bool | None:
+        """Return whether the checks pass, or ``None`` while a result might be old."""
+        block, is_stale = self._block, False
+        instances = {k for k, s in services.items() if block.service in (k, s.service)}
+        for key, check in checks.items():
+            if key != block.check and (
+                block.check or check.service_id not in instances
+            ):
+                continue
+            if check.status != PASSING:
+                self._failing.add(key)
+            elif key in self._failing:
+                self._recovered.add(key)
+            if key not in self._recovered:
+                is_stale |= now - self._applied_at < self._period(check)
+        if is_stale:
+            return None
+        return is_passing(services, checks, service=block.service, check=block.check)
+
+    def _period(self, check: AgentCheck) -> float:
+        interval = _seconds(check.interval) or self._block.check_interval
+        return interval + (_seconds(check.timeout) or CHECK_TIMEOUT_S)
+
+
+class Health:
+    """Probes the host after one change."""
+
+    def __init__(
+        self,
+        block: RolloutHealthBlock,
+        link: AgentLink,
+        registration: Registration | None,
+        now: Callable[[], float],
+    ) -> None:
+        self._block = block
+        self._link = link
+        self._registration = registration
+        self._now = now
+        own_check = registration.check_id if registration else ""
+        self._checks = AgentChecks(block, now(), own_check)
+        self.problem = ""
+        """The result of the last failed probe, for the log."""
+
+    async def measure(self) -> bool | None:
+        """Return whether the host is healthy, or ``None`` if the agent cannot tell."""
+        block, registration = self._block, self._registration
+        self.problem = (registration and registration.problem) or await probe(block)
+        if self.problem:
+            return False
+        if block.service or block.check:
+            client, asked_at = self._link.client, self._now()
+            caller = Caller(client.transport, client.options)
+            try:
+                services = {} if block.check else await client.agent.services()
+                checks = (await caller.read("/v1/agent/checks", _CHECKS)).value
+            except ClientError as error:
+                self._link.failed("read the agent's checks", error, "service:read")
+                return None
+            verdict = self._checks.verdict(asked_at, services, checks)
+            if verdict is False:
+                self.problem = f"{block.check or block.service} is not passing"
+            if not verdict:
+                return verdict
+        return True if registration is None or registration.is_in_rotation else None
+
+
+def _seconds(text: str) -> float:
+    try:
+        return duration(text) if text else 0.0
+    except ValueError:
+        return 0.0

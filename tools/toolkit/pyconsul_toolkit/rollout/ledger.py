@@ -1,0 +1,385 @@
+"""The ledger, which says which stamps are released, on trial or failed.
+
+``PREFIX/.ledger`` holds the ``Ledger``. The pause, the halt and the slots stay in
+``PREFIX/.lock``, which older hosts also write. Every write is a transaction that
+replaces ``.lock`` by check-and-set, so the two keys change as one record, ``Shared``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from pyconsul_client.api.txn import kv_op
+from pyconsul_client.errors import LockConflictError
+from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
+from pyconsul_support.limits import Limit
+
+from .records import FAILED_VERSIONS, State, decode_state, state_key
+from .stamps import Mark, Marks
+
+LEDGER_BYTES_MAX = Limit(192 * 1024, "rollout_ledger_bytes")
+"""Bytes in the ledger of a rollout; the oldest entries are dropped, and their sources
+need a new trial.
+
+The ledger must fit into a transaction, in base64. The limit is enough for about 2,500
+sources.
+"""
+VARIANTS = 4
+"""Released stamps of a source at one index. Hosts can differ in ACLs and templates."""
+
+
+class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
+    """A host that runs a trial."""
+
+    host: str
+    session: str
+    has_passed: bool = False
+    """Whether the host has become healthy."""
+    is_interrupted: bool = False
+    """Whether the host has stopped or lost its session."""
+    is_retry: bool = False
+
+
+class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
+    """The change that hosts are proving. It exists until its last member has left."""
+
+    id: int
+    version: int
+    changed: dict[str, Mark]
+    context: dict[str, Mark] = {}
+    """The first host's other sources."""
+    members: dict[str, Member] = {}
+    """By a random ID of the process. The first member advances the steps."""
+    hosts: int = 0
+    """The number of running hosts at the start."""
+    step: int = 0
+    steps: int = 0
+    """The number of steps; with 0, the first healthy member releases the change."""
+    limit: int = 1
+    """The number of members that this step allows."""
+    awaits: Literal["", "promotion", "probe"] = ""
+    is_promoted: bool = False
+    is_over: bool = False
+    """Whether it has failed or was superseded, so that the members roll back."""
+    unaffected: int = 0
+    """The number of hosts on which the change had no effect."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether hosts are proving the change."""
+        return bool(self.members) and not self.is_over
+
+
+class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
+    """Stamps that have failed as a set. An older host reports only the ``version``."""
+
+    version: int
+    changed: dict[str, Mark] = {}
+    context: dict[str, Mark] = {}
+    """The host's other sources, because the fix can be in any of them."""
+    host: str = ""
+    reason: str = ""
+    is_aborted: bool = False
+
+    def covers(self, unproven: Marks, marks: Marks) -> bool:
+        """Return whether a host with ``marks`` would only repeat this failure."""
+        return not (
+            self.changed.keys().isdisjoint(unproven)
+            or differ(self.changed, marks)
+            or differ(self.context, marks)
+        )
+
+
+class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
+    """The state of each recent stamp; any other stamp is unknown."""
+
+    released: dict[str, tuple[Mark, ...]] = {}
+    """The released states of each source; the last is the newest."""
+    previous: dict[str, Mark] = {}
+    """The state that was released before, and is again if the newest one fails."""
+    trial: Trial | None = None
+    passed: int = 0
+    """The ID of the last trial that has passed."""
+    failures: tuple[Failure, ...] = ()
+    numbers: dict[str, int] = {}
+    """The number of the newest value of each secret without a version."""
+    stops: int = 0
+    """How many hosts were stopped while the released change made them unhealthy."""
+    is_truncated: bool = False
+    """Whether sources were dropped, so that an unknown source might not be new."""
+    seen: tuple[int, str, tuple[int, ...]] = (0, "", ())
+    """The number, halt and failed versions in ``.lock`` at the ledger's last write."""
+
+    def unreleased(self, marks: Marks) -> dict[str, Mark]:
+        """Return those of ``marks`` that are not released."""
+        released = self.released
+        return {
+            name: mark
+            for name, mark in marks.items()
+            if not any(mark.stamp == each.stamp for each in released.get(name, ()))
+        }
+
+    def newest(self, source: str) -> Mark | None:
+        """Return the newest released state of a source."""
+        marks = self.released.get(source)
+        return marks[-1] if marks else None
+
+    def knows(self, source: str) -> bool:
+        """Return whether any state of a source was released, tried or has failed."""
+        sets = (*self.failures, *([self.trial] if self.trial else ()))
+        return source in self.released or any(source in s.changed for s in sets)
+
+
+class Shared(Struct, frozen=True):
+    """A rollout's two shared keys. Each transition returns a new value to write."""
+
+    state: State = State(limit=1)
+    ledger: Ledger = Ledger()
+    index: int = 0
+    """The modify index of ``.lock``, or 0 if it does not exist."""
+    ledger_index: int = 0
+    stored: Ledger = Ledger()
+    """The ledger as it was read."""
+
+    @classmethod
+    def of(cls, prefix: str, pairs: Iterable[KVPair]) -> Shared:
+        """Decode the keys among ``pairs``; raise LockConflictError for other data."""
+        keys = {pair.key: pair for pair in pairs}
+        lock, pair = keys.get(state_key(prefix)), keys.get(ledger_key(prefix))
+        try:
+            ledger = _LEDGER.decode(pair.raw) if pair else Ledger()
+        except msgspec.MsgspecError:
+            key = ledger_key(prefix)
+            raise LockConflictError(f"{key} does not hold a rollout's ledger") from None
+        indexes = (each.modify_index if each else 0 for each in (lock, pair))
+        return cls(decode_state(lock), ledger, *indexes, stored=ledger).imported()
+
+    def records(self, prefix: str) -> list[tuple[str, bytes, int]]:
+        """Return the key, value and check-and-set index of each write to make.
+
+        The writes must form one transaction, and have ``SEMAPHORE_FLAGS``.
+        """
+        writes = [(state_key(prefix), msgspec.json.encode(self.state), self.index)]
+        if (ledger := replace(self.ledger, seen=self._summary)) != self.stored:
+            writes.append((ledger_key(prefix), _bounded(ledger), self.ledger_index))
+        return writes
+
+    def operations(self, prefix: str) -> list[Any]:
+        """Return ``records`` as the body of ``PUT /v1/txn``."""
+        return [
+            kv_op("cas", key, value, Index=index, Flags=SEMAPHORE_FLAGS)
+            for key, value, index in self.records(prefix)
+        ]
+
+    def failure_of(self, unproven: Marks, marks: Marks, version: int) -> Failure | None:
+        """Return the failure that keeps a host from changing to ``marks``."""
+        failures = self.ledger.failures
+        for failure in reversed(failures):
+            if failure.changed:
+                is_covered = failure.covers(unproven, marks)
+            elif self.state.halt and failure is failures[-1]:
+                is_covered = version <= failure.version
+            else:
+                is_covered = version == failure.version
+            if is_covered:
+                return failure
+        return None
+
+    # Transitions
+
+    def with_state(self, state: State) -> Shared:
+        """Return the record with another ``.lock``."""
+        return self if state is self.state else replace(self, state=state)
+
+    def with_ledger(self, **changes: Any) -> Shared:
+        """Return the record with changed fields of the ledger."""
+        return replace(self, ledger=replace(self.ledger, **changes))
+
+    def with_trial(self, **changes: Any) -> Shared:
+        """Return the record with changed fields of the trial."""
+        assert self.ledger.trial is not None
+        trial = replace(self.ledger.trial, **changes)
+        is_gone = trial.is_over and not trial.members
+        return self.with_ledger(trial=None if is_gone else trial)
+
+    def with_member(self, key: str, member: Member | None) -> Shared:
+        """Return the record in which a host has joined or left the trial."""
+        assert self.ledger.trial is not None
+        members = dict(self.ledger.trial.members)
+        if member is None:
+            del members[key]
+        else:
+            members[key] = member
+        return self.with_trial(members=members)
+
+    def begun(self, trial: Trial) -> Shared:
+        """Return the record at the start of a trial, which ends any halt."""
+        begun = self.with_ledger(trial=trial, stops=0)
+        return begun.with_state(self.state.started(trial.version))
+
+    def released(self, marks: Marks, *, is_change: bool = True) -> Shared:
+        """Return the record in which ``marks`` are released.
+
+        Earlier states no longer are, so a deletion that restores one needs a trial.
+        """
+        ledger = self.ledger
+        released, previous = dict(ledger.released), dict(ledger.previous)
+        for name, mark in marks.items():
+            before = released.pop(name, ())
+            kept = [m for m in before if m.index >= mark.index and m != mark]
+            released[name] = (*kept, mark)[-VARIANTS:]
+            if before and is_change:
+                previous[name] = before[-1]
+        return self.with_ledger(released=released, previous=previous)
+
+    def passed(self) -> Shared:
+        """Return the record in which the trial has passed."""
+        trial = self.ledger.trial
+        assert trial is not None
+        shared = self.released(trial.changed).with_ledger(trial=None, passed=trial.id)
+        done = self.state.done + len(trial.members)
+        return shared.with_state(replace(self.state, proven=True, done=done))
+
+    def failed(self, failure: Failure) -> Shared:
+        """Return the record in which ``failure`` has halted the rollout."""
+        ledger, state = self.ledger, self.state
+        released, previous = dict(ledger.released), dict(ledger.previous)
+        for name, mark in failure.changed.items():
+            before = released.get(name, ())
+            kept = tuple(each for each in before if each.stamp != mark.stamp)
+            if before and not kept and name in previous:
+                kept = (previous.pop(name),)
+            released[name] = kept
+        others = (each for each in ledger.failures if each != failure)
+        shared = self.with_ledger(
+            released=released,
+            previous=previous,
+            failures=(*others, failure)[-FAILED_VERSIONS:],
+        )
+        state = state.with_failed(failure.version)
+        if (trial := ledger.trial) is not None and not trial.is_over:
+            if failure.changed:
+                is_shared = not failure.changed.keys().isdisjoint(trial.changed)
+                is_hit = is_shared and not differ(failure.changed, trial.changed)
+            else:
+                is_hit = trial.version <= failure.version
+            if is_hit:
+                shared = shared.with_trial(is_over=True, awaits="")
+            elif trial.is_active:
+                return shared.with_state(state)  # A later change is on trial.
+        return shared.with_state(
+            replace(
+                state,
+                version=max(state.version, failure.version),
+                halt="aborted" if failure.is_aborted else "failed",
+                failed_host=failure.host,
+                reason=failure.reason,
+            )
+        )
+
+    def trial_failed(self, host: str, reason: str, *, aborted: bool = False) -> Shared:
+        """Return the record in which the trial has failed, unless it is over."""
+        trial = self.ledger.trial
+        if trial is None or trial.is_over:
+            return self
+        failure = Failure(
+            version=trial.version,
+            changed=trial.changed,
+            context=trial.context,
+            host=host,
+            reason=reason,
+            is_aborted=aborted,
+        )
+        return self.failed(failure)
+
+    def recovered(self, version: int) -> Shared:
+        """Return the record without its halt, because the failed change was undone."""
+        return self.with_state(replace(self.state.started(version), proven=True))
+
+    def paused(self) -> Shared:
+        """Return the record after an operator's pause."""
+        return self.with_state(replace(self.state, paused=True))
+
+    def resumed(self) -> Shared:
+        """Return the record without its pause or, if it has none, its failures."""
+        state = self.state
+        if state.paused:
+            return self.with_state(replace(state, paused=False))
+        state = replace(state.started(state.version), failed_versions=())
+        return self.with_state(state).with_ledger(failures=(), stops=0)
+
+    def imported(self) -> Shared:
+        """Return the record with what older hosts and commands wrote to ``.lock``."""
+        state, (_, halt, versions) = self.state, self.ledger.seen
+        if self.ledger.seen == self._summary:
+            return self
+        retried = set(versions).difference(state.failed_versions)
+        kept = (each for each in self.ledger.failures if each.version not in retried)
+        shared = self.with_ledger(failures=tuple(kept))
+        failed = [v for v in state.failed_versions if v not in versions]
+        if state.halt and not halt:
+            failed = [*(v for v in failed if v != state.version), state.version]
+        for version in failed:
+            is_aborted = state.halt == "aborted"
+            host, reason = state.failed_host, state.reason
+            shared = shared.failed(
+                Failure(
+                    version=version, host=host, reason=reason, is_aborted=is_aborted
+                )
+            )
+        return shared.with_state(state)
+
+    @property
+    def _summary(self) -> tuple[int, str, tuple[int, ...]]:
+        return self.state.number, self.state.halt, self.state.failed_versions
+
+
+_LEDGER = msgspec.json.Decoder(Ledger)
+
+
+def ledger_key(prefix: str) -> str:
+    """Return the key of the ledger of the rollout at ``prefix``."""
+    return f"{prefix}/.ledger"
+
+
+def shared_keys(prefix: str) -> str:
+    """Return the KV prefix that selects ``.lock`` and ``.ledger`` in one read."""
+    return f"{prefix}/.l"
+
+
+def differ(some: Marks, others: Marks) -> bool:
+    """Return whether a source that is in both has different stamps."""
+    return any(
+        name in others and others[name].stamp != mark.stamp
+        for name, mark in some.items()
+    )
+
+
+def _bounded(ledger: Ledger) -> bytes:
+    """Encode the ledger; what is dropped to make it fit only causes more trials."""
+    while LEDGER_BYTES_MAX.is_below(len(encoded := msgspec.json.encode(ledger))):
+        failures, trial = ledger.failures, ledger.trial
+        if any(failure.context for failure in failures) or (trial and trial.context):
+            failures = tuple(replace(failure, context={}) for failure in failures)
+            trial = trial and replace(trial, context={})
+            ledger = replace(ledger, failures=failures, trial=trial)
+        elif ledger.previous:
+            ledger = replace(ledger, previous={})
+        elif len(failures) > 1:
+            ledger = replace(ledger, failures=failures[1:])
+        elif ledger.released:
+            ledger = replace(
+                ledger, released=_newer(ledger.released), is_truncated=True
+            )
+        else:
+            break
+    return encoded
+
+
+def _newer(released: Mapping[str, tuple[Mark, ...]]) -> dict[str, tuple[Mark, ...]]:
+    return dict(list(released.items())[len(released) // 8 + 1 :])

@@ -1,0 +1,81 @@
+"""What a host's protocol asks of its caller: actions of the tool, and requests."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from .ledger import Shared
+from .stamps import Candidate, Inputs, Marks
+
+T = TypeVar("T")
+
+
+class Start(Struct, Generic[T], frozen=True):
+    """Action: a start or a reload proceeds with ``candidate``."""
+
+    candidate: Candidate[T]
+    warning: str = ""
+
+
+class Apply(Struct, Generic[T], frozen=True):
+    """Action: put ``candidate`` and any pending refresh into effect; call ``applied``.
+
+    It replaces any ``Apply`` that is still in progress, and starts a waiting tool.
+    """
+
+    candidate: Candidate[T]
+    on_trial: bool = False
+    """Whether a failure leads to a rollback, and must therefore not end the tool."""
+
+
+class Accept(Struct, Generic[T], frozen=True):
+    """Action: keep ``candidate``, which has passed or has the accepted content."""
+
+    candidate: Candidate[T]
+
+
+class Remember(Struct, frozen=True):
+    """Action: save the host's ``Memory``, which has changed."""
+
+
+class Stop(Struct, frozen=True):
+    """Action: end the tool with an error, because it has nothing that it may run."""
+
+    reason: str
+
+
+Action = Start[T] | Apply[T] | Accept[T] | Remember | Stop
+
+
+class Fetch(Struct, frozen=True):
+    """Request: read the shared keys, and then the hosts' sessions or whole records."""
+
+    with_sessions: bool = False
+    with_records: bool = False
+
+
+class Watch(Struct, frozen=True):
+    """Request: read the shared keys when they have changed; give up at ``deadline``."""
+
+
+class Write(Struct, frozen=True):
+    """Request: store ``shared`` if the keys still have its indexes."""
+
+    shared: Shared
+
+
+class Verify(Struct, frozen=True):
+    """Request: report whether a consistent read finds the same sources."""
+
+    inputs: Inputs
+
+
+class Recall(Struct, frozen=True):
+    """Request: read these states of KV sources from KV history."""
+
+    marks: Marks
+
+
+Request = Fetch | Watch | Write | Verify | Recall

@@ -1,0 +1,203 @@
+"""A rollout as operators see it, and the transitions that they make."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct
+
+from pyconsul_client.records import KVPair
+
+from .ledger import Failure, Shared, Trial
+from .records import HostRecord, State, decode_host
+from .stamps import TEMPLATES, Mark
+
+_ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
+
+
+class Overview(Struct, frozen=True):
+    """A rollout's state and hosts, as the command and the web UI show them."""
+
+    prefix: str
+    shared: Shared
+    hosts: list[HostRecord]
+    """The record of each live session, with the least advanced first."""
+    is_busy: bool = False
+    """Whether a live host holds a slot."""
+
+    @classmethod
+    def of(cls, prefix: str, pairs: Iterable[KVPair]) -> Overview:
+        """Build the overview from the keys under ``prefix``.
+
+        Raises LockConflictError if they belong to something other than a rollout.
+        """
+        pairs = list(pairs)
+        shared = Shared.of(prefix, pairs)
+        hosts = [host for pair in pairs if (host := decode_host(prefix, pair))]
+        hosts.sort(key=lambda record: (_ORDER.index(record.status), record.host))
+        is_busy = any(pair.session in shared.state.holders for pair in pairs)
+        return cls(prefix, shared, hosts, is_busy)
+
+    @property
+    def state(self) -> State:
+        """The content of ``.lock``."""
+        return self.shared.state
+
+    @property
+    def trial(self) -> Trial | None:
+        """The trial that hosts are running, if any."""
+        trial = self.shared.ledger.trial
+        return trial if trial is not None and trial.is_active else None
+
+    @property
+    def failure(self) -> Failure | None:
+        """The failure that has halted the rollout, or that still holds hosts back."""
+        shared = self.shared
+        if shared.state.halt:
+            return next(reversed(shared.ledger.failures), None)
+        held = (host for host in self.hosts if host.waits_for == "failure")
+        for host in () if self.trial else held:
+            marks, version = host.sources | host.next_sources, host.next_version or 0
+            if failure := shared.failure_of(host.next_sources, marks, version):
+                return failure
+        return None
+
+    @property
+    def halt(self) -> str:
+        """``failed``, ``aborted`` or ``""``."""
+        if self.state.halt or (failure := self.failure) is None:
+            return self.state.halt
+        return "aborted" if failure.is_aborted else "failed"
+
+    @property
+    def exists(self) -> bool:
+        """Whether any host has used the prefix for a rollout."""
+        return bool(self.shared.index or self.hosts)
+
+    @property
+    def version(self) -> int:
+        """The newest version that the hosts have seen."""
+        versions = (host.next_version or host.version or 0 for host in self.hosts)
+        return max(self.state.version, max(versions, default=0))
+
+    @property
+    def current(self) -> int:
+        """The number of hosts that have no change to apply."""
+        return sum(map(self.is_current, self.hosts))
+
+    def is_current(self, host: HostRecord) -> bool:
+        """Return whether a host has no change to apply, and has missed none."""
+        newest = self.shared.ledger.newest
+        return host.status == "current" and not any(
+            (released := newest(name)) and _is_behind(mark, released)
+            for name, mark in host.sources.items()
+            if name != TEMPLATES
+        )
+
+    def lagging(self, stamps: Mapping[str, str]) -> list[HostRecord]:
+        """Return the hosts that read a source in ``stamps``, but run another stamp."""
+        return [
+            host
+            for host in self.hosts
+            if any(
+                name in host.next_sources
+                or (name in host.sources and host.sources[name].stamp != stamp)
+                for name, stamp in stamps.items()
+            )
+        ]
+
+    @property
+    def phase(self) -> str:
+        """``failed``, ``aborted``, ``paused``, ``running`` or ``complete``."""
+        if self.halt or self.state.paused:
+            return self.halt or "paused"
+        is_idle = not (self.is_busy or self.trial)
+        return "complete" if is_idle and self.current == len(self.hosts) else "running"
+
+    @property
+    def progress(self) -> str:
+        """One line with the phase and the number of updated hosts."""
+        hosts = f"{self.current} of {len(self.hosts)} hosts updated"
+        return f"{self.prefix}: version {self.version}, {self.phase}, {hosts}"
+
+    @property
+    def explanation(self) -> str:
+        """A sentence that says why the rollout has stopped, or ``""``."""
+        state = self.state
+        if state.halt:
+            version, host, reason = state.version, state.failed_host, state.reason
+        elif failure := self.failure:
+            version, host, reason = failure.version, failure.host, failure.reason
+        else:
+            return ""
+        if self.halt == "failed":
+            return f"Version {version} failed on {host}: {reason}."
+        return f"Version {version} was aborted."
+
+    @property
+    def can_retry(self) -> bool:
+        """Whether a failed version is keeping hosts from a change."""
+        is_held = any(host.status in ("held", "failed") for host in self.hosts)
+        return is_held or bool(self.state.halt)
+
+    @property
+    def can_abort(self) -> bool:
+        """Whether hosts are still to apply the version."""
+        is_unfinished = any(host.status != "current" for host in self.hosts)
+        has_change = self.state.number > 0 or bool(self._pending())
+        return bool(self.trial) or (is_unfinished and has_change and not self.halt)
+
+    @property
+    def can_promote(self) -> bool:
+        """Whether a canary waits for an operator."""
+        return self.trial is not None and self.trial.awaits == "promotion"
+
+    def paused(self) -> Shared:
+        """Return the record after an operator's pause."""
+        return self.shared.paused()
+
+    def resumed(self) -> Shared:
+        """Return the record after an operator's resume; raises ValueError."""
+        if not (self.state.paused or self.can_retry):
+            raise ValueError("is neither paused nor halted")
+        return self.shared.resumed()
+
+    def promoted(self) -> Shared:
+        """Return the record after an operator's promotion; raises ValueError."""
+        if not self.can_promote:
+            raise ValueError("has no canary that waits for promotion")
+        return self.shared.with_trial(is_promoted=True, awaits="")
+
+    def aborted(self) -> Shared:
+        """Return the record after an operator's abort; raises ValueError."""
+        if not self.can_abort:
+            raise ValueError("has no change in progress")
+        shared = self.shared.trial_failed("", "", aborted=True)
+        pending = self._pending()
+        if self.trial is not None and pending in ({}, self.trial.changed):
+            return shared
+        changing = (host.sources for host in self.hosts if host.next_sources)
+        context = next(changing, dict[str, Mark]())
+        failure = Failure(
+            version=self.version,
+            changed=pending,
+            context={name: m for name, m in context.items() if name not in pending},
+            is_aborted=True,
+        )
+        return shared.failed(failure)
+
+    def _pending(self) -> dict[str, Mark]:
+        """Return the newest state of each source that a running host is changing to."""
+        pending: dict[str, Mark] = {}
+        ledger = self.shared.ledger
+        for host in self.hosts:
+            changed = host.next_sources
+            marks = ledger.unreleased(changed) if host.is_starting else changed
+            for name, mark in marks.items():
+                if name not in pending or _is_behind(pending[name], mark):
+                    pending[name] = mark
+        return pending
+
+
+def _is_behind(mark: Mark, other: Mark) -> bool:
+    return mark.stamp != other.stamp and mark.index < other.index

@@ -1,0 +1,177 @@
+"""Identify the state of each source of a host's configuration.
+
+A *source* is a key, a prefix, a Vault secret or the host's templates. Its name is
+``key:PATH``, ``prefix:PATH``, ``secret:PATH`` or ``templates``, and a KV source in
+another datacenter starts with ``key@DC:`` or ``prefix@DC:``.
+
+A *stamp* identifies one state of a source, and is published. It never depends on a
+key's or a secret's value, because a hash would let its reader test guesses. A *digest*
+does, so it is keyed and stays on the host.
+"""
+
+from __future__ import annotations
+
+import os
+from base64 import urlsafe_b64encode
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b, scrypt
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from pyconsul_client.records import KVPair
+
+T = TypeVar("T")
+
+TEMPLATES = "templates"
+SECRET = "secret:"
+ABSENT = "absent"
+"""The stamp of a source that has no keys, or of a secret that does not exist."""
+
+
+class Mark(Struct, frozen=True, array_like=True):
+    """A stamp, and a Raft index or a secret's version at which the source had it."""
+
+    stamp: str
+    index: int = 0
+
+
+class Input(Struct, frozen=True, array_like=True):
+    """A source as one host has read it."""
+
+    mark: Mark | None
+    """``None`` for a secret without a version, until the hosts have numbered it."""
+    digest: str
+
+
+Marks = Mapping[str, Mark]
+Inputs = dict[str, Input]
+
+
+class Candidate(Struct, Generic[T], eq=False):
+    """A host's data, and the inputs from which the tool has built it."""
+
+    data: T
+    inputs: Inputs = {}
+    version: int | None = None
+    """The Raft index of the last change to its keys, for people and older hosts."""
+    is_incomplete: bool = False
+    """Whether the tool has no output yet, because it waits for data to be created."""
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        """The marks of the sources that have one."""
+        return {name: each.mark for name, each in self.inputs.items() if each.mark}
+
+
+class Memory(Struct):
+    """What a host keeps in its private cache, next to the accepted data."""
+
+    key: bytes = msgspec.field(default_factory=lambda: os.urandom(16))
+    """The key of the digests."""
+    accepted: Inputs = {}
+    version: int | None = None
+    numbers: Inputs = {}
+    """The last value of each secret without a version, with its number."""
+
+    def digest(self, content: object) -> str:
+        """Return the keyed digest of a source's content."""
+        encoded = msgspec.msgpack.encode(content)
+        return blake2b(encoded, digest_size=16, key=self.key).hexdigest()
+
+
+class KeySource(NamedTuple):
+    """A key or a prefix; ``datacenter`` is ``""`` for the rollout's own."""
+
+    path: str
+    is_prefix: bool
+    datacenter: str = ""
+
+    @property
+    def name(self) -> str:
+        """The name of the source in the records."""
+        kind = "prefix" if self.is_prefix else "key"
+        return f"{kind}{'@' * bool(self.datacenter)}{self.datacenter}:{self.path}"
+
+    def covers(self, key: str) -> bool:
+        """Return whether a write to ``key`` changes the source."""
+        return key.startswith(self.path) if self.is_prefix else key == self.path
+
+    def index_of(self, modified: Sequence[int], read_index: int) -> int:
+        """Return the index for a mark from the keys' and the response's indexes."""
+        # A prefix's index includes deletions. A key's can be that of any other key.
+        is_exact = bool(modified) and not self.is_prefix
+        return max(0, *modified, 0 if is_exact else read_index)
+
+    def without_records(self, pairs: Iterable[KVPair], prefix: str) -> list[KVPair]:
+        """Return ``pairs`` without the keys of the rollout at ``prefix``.
+
+        Otherwise each step of a rollout would be the next change.
+        """
+        own = f"{prefix}/"
+        if self.is_prefix and own.startswith(self.path):
+            return [pair for pair in pairs if not pair.key.startswith(own)]
+        return list(pairs)
+
+
+def key_source(name: str) -> KeySource | None:
+    """Parse the name of a source; return ``None`` unless it is a key or a prefix."""
+    head, _, path = name.partition(":")
+    kind, _, datacenter = head.partition("@")
+    is_keys = kind in ("key", "prefix")
+    return KeySource(path, kind == "prefix", datacenter) if is_keys else None
+
+
+def stamp_of_keys(keys: Iterable[tuple[str, int]]) -> str:
+    """Return the stamp of a KV source from its keys' names and modify indexes."""
+    ordered = sorted(keys)
+    return _short(msgspec.msgpack.encode(ordered)) if ordered else ABSENT
+
+
+def stamp_of_pairs(pairs: Iterable[KVPair]) -> str:
+    """Return the stamp of a KV source that consists of ``pairs``."""
+    return stamp_of_keys((pair.key, pair.modify_index) for pair in pairs)
+
+
+def stamp_of_templates(texts: object, prefix: str) -> str:
+    """Return the stamp of a host's templates.
+
+    Hosts share nothing but the text, so the stamp must depend on it. A slow, salted
+    hash protects a secret that someone has written into a template nevertheless.
+    """
+    encoded = msgspec.msgpack.encode(texts)
+    return _short(scrypt(encoded, salt=prefix.encode(), n=2**13, r=8, p=1))
+
+
+def secret_source(target: str, taken: Iterable[str] = ()) -> str:
+    """Return a name that is not ``taken`` for the Vault secret at ``target``."""
+    name = first = SECRET + target.partition("?")[0]  # A query can hold a secret.
+    others, count = set(taken), 1
+    while name in others:
+        name = f"{first}#{(count := count + 1)}"
+    return name
+
+
+def secret_input(fields: Mapping[str, Any] | None, memory: Memory) -> Input:
+    """Return the input for a secret's fields, whose numbers must be strings."""
+    if fields is None:
+        return Input(Mark(ABSENT), ABSENT)
+    try:
+        data, metadata = fields["data"], msgspec.convert(fields["metadata"], _Metadata)
+    except (KeyError, msgspec.ValidationError):
+        return Input(None, memory.digest(fields))
+    # Versions start at 1 again after the secret's metadata was deleted.
+    stamp = _short(f"{metadata.version} {metadata.created_time}".encode())
+    return Input(Mark(stamp, int(metadata.version)), memory.digest(data))
+
+
+class _Metadata(Struct):
+    """What Vault's KV version 2 engine reports about a value."""
+
+    version: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,18}\Z")]
+    created_time: str = ""
+
+
+def _short(data: bytes) -> str:
+    return urlsafe_b64encode(blake2b(data, digest_size=9).digest()).decode()

@@ -1,0 +1,83 @@
+"""Advance a trial through its steps. Its first member does that, on its own clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from .ledger import Shared
+from .records import HostRecord
+from .rules import Rules
+
+CENSUS_S = 1.0
+"""Seconds between two reads of the hosts' records while a step cannot end."""
+
+
+class Steps:
+    """Decides when the current step has baked."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._rules = rules
+        self._baking: object = None
+        self._baked_at = math.inf
+        self._probed_at = -math.inf
+        self._is_probe_passing: bool | None = True
+        self.due_at = math.inf
+        """When ``advanced`` must be called next."""
+        self.needs_records = False
+        """Whether ``advanced`` can end the step only with the hosts' records."""
+
+    def stop(self) -> None:
+        """Report that the host leads no trial, or that the bake time starts again."""
+        self._baking, self.due_at, self.needs_records = None, math.inf, False
+
+    def probed(self, started_at: float, is_passing: bool | None) -> None:
+        """Report the fleet-wide probe's result; ``None`` if it was not evaluated."""
+        self._probed_at, self._is_probe_passing = started_at, is_passing
+
+    def advanced(
+        self,
+        now: float,
+        shared: Shared,
+        records: Mapping[str, HostRecord] | None,
+        *,
+        is_healthy: bool,
+    ) -> Shared:
+        """Return ``shared`` with the next step, the release, or what it awaits."""
+        trial, rules = shared.ledger.trial, self._rules
+        assert trial is not None
+        members = trial.members.values()
+        if shared.state.paused or any(
+            member.is_interrupted or not member.has_passed for member in members
+        ):
+            self.stop()
+            return shared
+        if (baking := (trial.id, trial.step, [*trial.members])) != self._baking:
+            self._baking = baking
+            self._baked_at = self.due_at = now + rules.step(trial.step).bake_s
+        self.needs_records = False
+        if now < self._baked_at:
+            return shared
+        if rules.needs_promotion and trial.step == 0 and not trial.is_promoted:
+            return shared.with_trial(awaits="promotion")
+        if rules.has_probe and not self._is_probe_passing:
+            return shared.with_trial(awaits="probe")
+        is_measured = not rules.has_probe or self._probed_at >= self._baked_at
+        if not (is_measured and is_healthy) or now < self.due_at:
+            return shared
+        if records is None:
+            self.needs_records = True
+            return shared
+        is_live = all(member.session in records for member in members)
+        # A step is not full if the other hosts read other keys.
+        is_filling = len(members) < trial.limit and any(
+            record.status == "waiting" and record.waits_for != "trial"
+            for record in records.values()
+        )
+        if is_filling or not is_live:
+            self.due_at = now + CENSUS_S
+            return shared
+        if (step := trial.step + 1) >= trial.steps:
+            return shared.passed()
+        limit = max(rules.step(step).hosts(trial.hosts), trial.limit)
+        return shared.with_trial(step=step, limit=limit, awaits="")

@@ -1,0 +1,73 @@
+"""One host's application of a change, a rollback or a refresh, and its health since."""
+
+from __future__ import annotations
+
+import math
+from typing import Generic, Literal, TypeVar
+
+from msgspec import Struct
+
+from .rules import Rules
+from .stamps import Candidate, Mark
+
+T = TypeVar("T")
+
+BAKE_FAILURES = 3
+"""Consecutive failed probes that end a trial after the host has become healthy."""
+
+
+class Turn(Struct, Generic[T], eq=False):
+    """What a host is applying."""
+
+    kind: Literal["change", "rollback", "refresh"]
+    candidate: Candidate[T]
+    session: str = ""
+    """The session that holds the turn's slot, or ``""`` if it has none."""
+    changed: dict[str, Mark] = {}
+    """The stamps that fail if the change does."""
+    trial: int = 0
+    """The ID of the trial, or 0 if the stamps are released."""
+    is_canary: bool = False
+    deadline: float = math.inf
+    is_applied: bool = False
+    has_effect: bool = False
+    healthy_since: float | None = None
+    failed_probes: int = 0
+    has_passed: bool = False
+    """Whether the host has been healthy for its ``stable`` period."""
+    is_over: bool = False
+    """Whether the trial has ended without a release, and the host awaits a slot."""
+
+    @property
+    def timeout_at(self) -> float:
+        """When the turn fails unless the host becomes healthy."""
+        is_waiting = self.healthy_since is None and not (
+            self.has_passed and self.is_applied
+        )
+        return self.deadline if is_waiting else math.inf
+
+    def begin(self, now: float, rules: Rules) -> None:
+        """Start the turn, or start it again together with a refresh."""
+        was_healthy = self.has_passed or self.healthy_since is not None
+        if was_healthy or self.deadline == math.inf:
+            self.deadline = now + rules.timeout_s
+        self.is_applied, self.healthy_since = False, None
+
+    def probed(self, now: float, is_healthy: bool | None, rules: Rules) -> bool:
+        """Record the host's health; return whether it has failed while baking."""
+        if is_healthy is None:
+            # An unreachable agent is no reason to restart a running child.
+            self.healthy_since = None
+            self.deadline = max(self.deadline, now + rules.timeout_s)
+        elif not is_healthy:
+            self.healthy_since = None
+            self.failed_probes += 1
+            is_late = self.has_passed and self.deadline < now
+            return is_late and self.failed_probes >= BAKE_FAILURES
+        else:
+            self.failed_probes = 0
+            if self.healthy_since is None:
+                self.healthy_since = now
+            if now - self.healthy_since >= rules.stable_s:
+                self.has_passed, self.deadline = True, -math.inf
+        return False
