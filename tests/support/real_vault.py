@@ -68,7 +68,8 @@ class RealVault:
                 ["vault", "server", *self._words],
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=os.environ | {"HOME": str(self._folder)},
+                env=os.environ
+                | {"HOME": str(self._folder), "AWS_EC2_METADATA_DISABLED": "true"},
             )
         try:
             self.eventually("GET", "sys/seal-status")
@@ -82,7 +83,11 @@ class RealVault:
         self.eventually("GET", "sys/mounts")
 
     def request(
-        self, method: str, path: str, body: dict[str, Any] | None = None
+        self,
+        method: str,
+        path: str,
+        body: dict[str, Any] | None = None,
+        headers: dict[str, str] | None = None,
     ) -> tuple[int, Any]:
         """Return status and JSON of an answer."""
         connection = http.client.HTTPConnection(self.address, timeout=30)
@@ -92,7 +97,7 @@ class RealVault:
             )
         try:
             data = None if body is None else json.dumps(body)
-            headers = {"X-Vault-Token": self.token}
+            headers = {"X-Vault-Token": self.token, **(headers or {})}
             connection.request(method, f"/v1/{path}", data, headers)
             answer = connection.getresponse()
             return answer.status, json.loads(answer.read() or b"null")

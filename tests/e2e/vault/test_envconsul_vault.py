@@ -11,6 +11,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from envconsul_process import shown, starter
+from foreign import eventually
 from real_vault import needs_vault
 from running_agent import free_port
 
@@ -128,3 +129,25 @@ def test_explicit_attempts_end_a_run_whose_token_is_revoked(vault, configure, st
     vault.ask("PUT", "auth/token/revoke", token=token["client_token"])
     assert tool.wait() == 14
     assert "gave up after 2 attempts" in tool.err.read_text()
+
+
+def test_the_countdown_of_a_static_role_is_not_a_change(vault, configure, start):
+    # Without a rotation, the LDAP engine needs no server.
+    vault.ask("PUT", "sys/mounts/ldap", type="ldap")
+    vault.ask("PUT", "ldap/config", binddn="a", bindpass="b", url="ldap://127.0.0.1:1")
+    role = {"rotation_period": "1h", "skip_import_rotation": True}
+    vault.ask("PUT", "ldap/static-role/app", username="app", **role)
+    vault.ask("PUT", "kv1/clock", v="1")
+    tool = start(
+        configure({"refresh_interval": "1s"}),
+        *("-secret=ldap/static-cred/app", "-secret=kv1/clock", "-no-prefix"),
+        *("-wait=0s", "sh", "-c", 'echo "$v $ttl"; exec sleep 60'),
+    )
+    tool.until("\n")
+    ttl = int(tool.text().split()[1])
+    eventually(
+        lambda: vault.ask("GET", "ldap/static-cred/app")["data"]["ttl"] < ttl - 2
+    )
+    vault.ask("PUT", "kv1/clock", v="2")
+    tool.until("\n2 ")
+    assert tool.text().splitlines() == [f"1 {ttl}", f"2 {ttl}"]

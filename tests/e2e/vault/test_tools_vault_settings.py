@@ -141,6 +141,7 @@ def test_every_key(home, tool):
       approle {{
         role_id = "app"  role_id_file = ""  mount_path = "roles"
         secret_id = "{(folder / "secret").read_text()}"  secret_id_file = ""
+        secret_id_response_wrapping_path = ""
       }}
       jwt {{ role = ""  token_file = ""  mount_path = "" }}
       state_file = ""  state_key_file = ""  revoke_on_exit = false
@@ -241,7 +242,13 @@ def test_a_configuration_of_vault_agent(home, tool, method):
 @pytest.mark.parametrize(
     ("block", "words"),
     [
-        ('auto_auth { method "aws" {} }', "or vault { token_command }"),
+        ('auto_auth { method "gcp" {} }', "or vault { token_command }"),
+        (
+            'auto_auth { method { type = "aws" config { type = "ec2" role = "a" } } }',
+            'only the type "iam"',
+        ),
+        ('listener "tcp" { address = "127.0.0.1:8100" }', "not a Vault API proxy"),
+        ("api_proxy { use_auto_auth_token = true }", "not a Vault API proxy"),
         ('auto_auth { method "jwt" {} }', "config needs path"),
         (
             'auto_auth { method "cert" { wrap_ttl = "5m" } }',

@@ -15,7 +15,7 @@ from pyconsul_toolkit.schema import Blocks
 
 E2E = Path(__file__).parents[2] / "e2e" / "replicate"
 SIDES = ("source.", "destination.")
-VAULT = ("vault.", "auto_auth", "template_config.")
+VAULT = ("vault.", "auto_auth", "api_proxy", "listener", "template_config.")
 """The toolkit's Vault keys, which ``test_tool_options.py`` covers."""
 
 

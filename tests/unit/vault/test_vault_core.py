@@ -11,7 +11,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
-from pyconsul_toolkit.vault.core import Policy, Schedule, kv2_path, plan
+from pyconsul_toolkit.vault.core import Policy, Schedule, is_unchanged, kv2_path, plan
 from pyconsul_toolkit.vault.records import Auth, Secret, parse_request
 from pyconsul_toolkit.vault.responses import scrub
 from pyconsul_toolkit.vault_settings import vault_settings
@@ -138,3 +138,22 @@ def test_files_override_variables_and_vault_variables_override_openbao():
     assert (settings.address, settings.token, settings.namespace) == ("f", "v", "b")
     assert (settings.ssl.verify, settings.renew_token) == (False, None)
     assert settings.exported == {"VAULT_ADDR": "f", "VAULT_CACERT": "ca.pem"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "lease_duration", "is_countdown"),
+    [
+        ({"rotation_period": 60}, 0, True),
+        ({"rotation_schedule": "0 0 * * *"}, 0, True),
+        ({"expire_time": "2030-01-01T00:00:00Z"}, 0, True),
+        ({"rotation_period": 60}, 3600, False),
+        ({}, 0, False),
+    ],
+)
+def test_only_a_countdown_is_not_a_change(fields, lease_duration, is_countdown):
+    def read(ttl, password):
+        data = fields | {"ttl": ttl, "password": password}
+        return secret(data, lease_duration=lease_duration)
+
+    assert is_unchanged(read(60, "a"), read(59, "a")) == is_countdown
+    assert not is_unchanged(read(60, "a"), read(59, "b"))

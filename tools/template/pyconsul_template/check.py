@@ -34,7 +34,7 @@ def check(call: ToolArguments) -> int:
     for note in (*settings.warnings, *_detected_languages(settings)):
         print(printable(note), file=sys.stderr)
     problems = [line for plan in settings.templates for line in problems_of(plan)]
-    if _callers(settings, SECRET_CALL):
+    if _callers(settings, SECRET_CALL) or settings.vault.sinks:
         problems += _vault_problems(settings)
     if _callers(settings, NOMAD_CALL):
         problems += _nomad_problems(settings)

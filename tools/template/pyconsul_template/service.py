@@ -452,6 +452,8 @@ class Service:
         settings = self._settings
         async with self._shared(runner, client, views) as consul:
             self._providers.start_run(settings, consul)
+            if settings.once:
+                await self._providers.fill_sinks()
             if self._coordination is not None:
                 self._coordination.prepare(runner)
             runner.prepare(self._held or self._providers)

@@ -15,6 +15,14 @@ _METHODS: dict[str, dict[str, str]] = {
         "mount_path": "approle.mount_path",
         "role_id_file_path": "approle.role_id_file",
         "secret_id_file_path": "approle.secret_id_file",
+        "secret_id_response_wrapping_path": "approle.secret_id_response_wrapping_path",
+    },
+    "aws": {
+        key: f"aws.{key}"
+        for key in (
+            *("mount_path", "role", "region", "header_value", "use_metadata"),
+            *("access_key", "secret_key", "session_token", "credential_poll_interval"),
+        )
     },
     "jwt": {
         "mount_path": "jwt.mount_path",
@@ -38,6 +46,7 @@ _METHODS: dict[str, dict[str, str]] = {
 """For each method, the ``vault`` key that each of its own keys sets."""
 _REQUIRED = {
     "approle": "role_id_file_path",
+    "aws": "role",
     "jwt": "path",
     "kubernetes": "role",
     "token_file": "token_file_path",
@@ -45,6 +54,7 @@ _REQUIRED = {
 _RETRY = {"min_backoff": "retry.backoff", "max_backoff": "retry.max_backoff"}
 _REMOVALS = ("remove_secret_id_file_after_reading", "remove_jwt_after_reading")
 _WITHOUT_EFFECT = ("type", "reload", "reload_period", "jwt_read_period", "exit_on_err")
+_REAUTH = "enable_reauth_on_new_credentials"
 SINK_MODE = 0o640
 """Vault Agent's default."""
 
@@ -52,10 +62,11 @@ SINK_MODE = 0o640
 def translate(value: object, vault_keys: Schema) -> Values:
     """Return the ``vault`` values for an ``auto_auth`` block; raises ``ValueError``.
 
-    The result also has the items ``sinks`` and ``removes_login_file``.
+    The result also has the items ``sinks``, ``removes_login_file`` and
+    ``reauthenticates``.
     """
     block = _merged(value, "")
-    _reject(block.keys() - {"method", "sink", "sinks"}, "")
+    _reject(block.keys() - {"method", "sink", "sinks", _REAUTH}, "")
     methods = _typed(block.get("method", []), "method")
     if len(methods) != 1:
         raise ValueError("expected exactly one method block")
@@ -67,6 +78,11 @@ def translate(value: object, vault_keys: Schema) -> Values:
         )
     if kind in _REQUIRED and not method.get(_REQUIRED[kind]):
         raise ValueError(f'method "{kind}": config needs {_REQUIRED[kind]}')
+    if kind == "aws" and method.get("type", "iam") != "iam":
+        raise ValueError(
+            'method "aws": only the type "iam" is supported; for "ec2", use '
+            "vault { token_command }"
+        )
     keys = _METHODS[kind] | _RETRY | {"namespace": "namespace"}
     _reject(method.keys() - {*keys, *_REMOVALS, *_WITHOUT_EFFECT}, f'method "{kind}": ')
     values: Values = {"cert": {}} if kind == "cert" else {}
@@ -76,6 +92,7 @@ def translate(value: object, vault_keys: Schema) -> Values:
     sinks = _typed([*as_list(block.get("sink", [])), *_wrapped(block)], "sink")
     values["sinks"] = tuple(_sink(*sink) for sink in sinks)
     values["removes_login_file"] = any(boolean(method.get(k, False)) for k in _REMOVALS)
+    values["reauthenticates"] = boolean(block.get(_REAUTH, False))
     return values
 
 
@@ -86,14 +103,23 @@ def _wrapped(block: Values) -> list[Any]:
     ]
 
 
-def _sink(kind: str, sink: Values) -> tuple[str, int]:
-    _reject(sink.keys() - {"type", "path", "mode"}, "sink: ")
+def _sink(kind: str, sink: Values) -> tuple[str, int, int, int]:
+    _reject(sink.keys() - {"type", "path", "mode", "owner", "group"}, "sink: ")
     if kind != "file" or not sink.get("path"):
         raise ValueError('sink: expected the type "file" and a path in config')
     mode = sink.get("mode", SINK_MODE)
     if type(mode) is not int or not 0 <= mode <= 0o777:
         raise ValueError("sink: mode: expected a number such as 0600")
-    return text(sink["path"]), mode
+    return text(sink["path"]), mode, _id(sink, "owner"), _id(sink, "group")
+
+
+def _id(sink: Values, key: str) -> int:
+    if key not in sink:
+        return -1
+    value = str(sink[key])
+    if not (value.isascii() and value.isdigit() and int(value) < 2**32 - 1):
+        raise ValueError(f"sink: {key}: expected a numeric ID such as 1000")
+    return int(value)
 
 
 def _typed(value: object, name: str) -> list[tuple[str, Values]]:
@@ -105,6 +131,7 @@ def _typed(value: object, name: str) -> list[tuple[str, Values]]:
         for kind, bodies in labelled.items():
             for body in as_list(bodies):
                 keys = _merged(body, name)
+                keys.pop("type", None)  # The config of "aws" has a type too.
                 blocks.append((kind, _merged(keys.pop("config", []), "config") | keys))
     return blocks
 

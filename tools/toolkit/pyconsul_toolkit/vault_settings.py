@@ -7,7 +7,7 @@ the first request, so a block that no template uses never stops a run.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from . import common, schema
 from .schema import (
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 VAULT_GROUP = "Vault Options"
 DEFAULT_ADDRESS = "https://127.0.0.1:8200"
+NOT_A_PROXY = "this tool is not a Vault API proxy or cache"
 
 _TLS_VARIABLES = {
     "ca_cert": "CACERT",
@@ -92,6 +93,22 @@ def auto_auth(value: object) -> Values:
     return translate(value, VaultSettings.keys)
 
 
+def _proxy_block(_: object) -> None:
+    raise ValueError(
+        f"{NOT_A_PROXY}; remove this block, or run Vault Proxy for the programs that "
+        "use it"
+    )
+
+
+class Sink(NamedTuple):
+    """A file to which ``auto_auth`` writes the token; -1 keeps the owner or group."""
+
+    path: str
+    mode: int
+    owner: int = -1
+    group: int = -1
+
+
 class VaultRetry(common.Retry):
     """The ``vault { retry }`` block: backoff for failed requests to Vault."""
 
@@ -145,6 +162,12 @@ class AppRole(Block):
     role_id_file = field(text, "", "File with the AppRole role ID.", offers="files")
     secret_id = field(text, "", "AppRole secret ID.", flag="")
     secret_id_file = field(text, "", "File with the AppRole secret ID.", offers="files")
+    secret_id_response_wrapping_path = field(
+        text,
+        "",
+        "The secret ID is a wrapping token that was created at this Vault path.",
+        flag="",
+    )
     mount_path = field(text, "approle", "Mount path of the AppRole auth method.")
 
 
@@ -161,6 +184,24 @@ class CertLogin(Block):
 
     name = field(text, "", "Role of the TLS certificate auth method.")
     mount_path = field(text, "cert", "Mount path of the TLS certificate auth method.")
+
+
+class Aws(Block):
+    """``vault { aws }``: log in with the IAM type of the AWS auth method."""
+
+    role = field(text, "", "Role of the AWS auth method.")
+    use_metadata = field(
+        boolean, False, "Also get AWS credentials from the EC2 or container metadata."
+    )
+    region = field(text, "us-east-1", "Region of Vault's STS endpoint.", flag="")
+    header_value = field(text, "", "Value of X-Vault-AWS-IAM-Server-ID.", flag="")
+    access_key = field(text, "", "AWS access key ID.", flag="")
+    secret_key = field(text, "", "AWS secret access key.", flag="")
+    session_token = field(text, "", "AWS session token.", flag="")
+    credential_poll_interval = field(
+        interval, "60s", "How often to look for new AWS credentials.", flag=""
+    )
+    mount_path = field(text, "aws", "Mount path of the AWS auth method.", flag="")
 
 
 class TemplateConfig(Block):
@@ -225,6 +266,7 @@ class VaultSettings(Block):
     approle = maybe_nested(AppRole)
     jwt = maybe_nested(Jwt)
     cert = maybe_nested(CertLogin)
+    aws = maybe_nested(Aws)
     token_command = field(
         words, "", "Command that prints a Vault token; it runs when one is needed."
     )
@@ -255,8 +297,10 @@ class VaultSettings(Block):
     tls_server_name = maybe(text, "Vault Agent's name for ssl.server_name.", flag="")
     tls_skip_verify = maybe(boolean, "Vault Agent's opposite of ssl.verify.", flag="")
 
-    sinks: tuple[tuple[str, int], ...] = ()
-    """The path and mode of each file to which ``auto_auth`` writes the token."""
+    sinks: tuple[Sink, ...] = ()
+    """The files to which ``auto_auth`` writes the token."""
+    reauthenticates = False
+    """Whether ``auto_auth`` logs in again as soon as the credential changes."""
     removes_login_file = False
     """Whether ``auto_auth`` removes the secret ID or JWT file after reading it."""
     wrap_ttl = ""
@@ -271,6 +315,8 @@ class VaultKeys(common.Common):
     """The top-level keys of a tool that can use Vault."""
 
     auto_auth = maybe(auto_auth, "Vault Agent's block for logging in.", flag="")
+    api_proxy = maybe(_proxy_block, "Vault Agent's block; it is an error.", flag="")
+    listener = maybe(_proxy_block, "Vault Agent's block; it is an error.", flag="")
     template_config = maybe_nested(TemplateConfig, flag="")
     vault = nested(VaultSettings, group=VAULT_GROUP)
 
@@ -284,6 +330,7 @@ def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
     defaults = schema.from_environment(VaultSettings.keys, _VARIABLES, environ)
     method = dict(values.get("auto_auth", {}))
     sinks, removes = method.pop("sinks", ()), method.pop("removes_login_file", False)
+    reauthenticates = method.pop("reauthenticates", False)
     if method:
         defaults.pop("token", None)  # It would take precedence over a Kubernetes login.
     if sinks or "vault_agent_token_file" in method:
@@ -291,7 +338,8 @@ def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
     for layer in (method, _from_agent_names(values)):
         given = schema.merge(layer, given, VaultSettings.keys)
     settings = VaultSettings(schema.merge(defaults, given, VaultSettings.keys))
-    settings.sinks, settings.removes_login_file = sinks, removes
+    settings.sinks = tuple(Sink(*sink) for sink in sinks)
+    settings.removes_login_file, settings.reauthenticates = removes, reauthenticates
     settings.wrap_ttl = environ.get("VAULT_WRAP_TTL") or environ.get("BAO_WRAP_TTL", "")
     settings.home = environ.get("HOME", "")
     settings.exported = _exported(given) if settings.enabled else {}

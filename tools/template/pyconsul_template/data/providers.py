@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, cast
 
 from pyconsul_client.queries import Query
 from pyconsul_template.data.source import QueryResult, ViewsLike
@@ -62,6 +62,10 @@ class Provider(ViewsLike, Protocol):
         ...
 
 
+class _Vault(Protocol):
+    async def fill_sinks(self) -> None: ...
+
+
 class Providers:
     """Routes each query to the data source for its scheme, or else to Consul."""
 
@@ -82,8 +86,16 @@ class Providers:
             self._settings = settings
             for provider in self.started.values():
                 provider.reload(settings)
-        if settings.vault.renew_token and settings.data is None:
+        vault = settings.vault
+        if (vault.renew_token or vault.sinks) and settings.data is None:
             self._provider("vault")  # The token is renewed even without a secret.
+
+    async def fill_sinks(self) -> None:
+        """Wait until the sinks of ``auto_auth`` have a token; raises ``VaultError``."""
+        settings = self._settings
+        is_preview = settings.dry or settings.explain or settings.data is not None
+        if settings.vault.sinks and settings.vault.enabled and not is_preview:
+            await cast(_Vault, self._provider("vault")).fill_sinks()
 
     def get(self, query: Query) -> QueryResult:
         """Return the holder of a query's latest result; start the query if new."""

@@ -81,6 +81,10 @@ class VaultProvider:
         self._settings = settings
         self.manager.reload(settings.vault)
 
+    async def fill_sinks(self) -> None:
+        """Wait until the sinks of ``auto_auth`` have a token; raises ``VaultError``."""
+        await self.manager.fill_sinks()
+
     async def aclose(self) -> None:
         """Close the Vault client."""
         await self.manager.aclose()

@@ -84,11 +84,13 @@ def build(
     ``None``, it overrides the setting of the same name in every template block, as
     consul-template's flag does.
     """
+    if values.get("exit_after_auth"):
+        values = {"once": True, **values}
     settings = Settings(values, environ)
     has_work = (
         settings.template or settings.exec or settings.execs or settings.env_template
     )
-    if needs_template and not has_work:
+    if needs_template and not (has_work or settings.vault.sinks):
         raise ConfigError("no template: give -template or a template block")
     settings.dry, settings.explain = dry, explain
     settings.error_fatal = error_fatal

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from pyconsul_template.errors import ConfigError
+from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.schema import Decimal, FileConfig
 from pyconsul_toolkit import config_files as directories
 from pyconsul_toolkit import schema
@@ -71,6 +72,7 @@ def normalize_values(values: Values, text: str, name: str) -> Values:
     values are converted back to octal digits, because HCL and YAML parse ``0644`` as
     the number 420.
     """
+    values = vault_agent.translate(values, name)
     if not (text.lstrip().startswith("{") or name.lower().endswith(".toml")):
         _write_octal(values, set(_DECIMAL.findall(text)))
     parts = _blocks(values.get("exec"))

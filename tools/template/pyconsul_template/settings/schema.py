@@ -389,6 +389,7 @@ class FileConfig(WorkloadSettings, group="Command Options"):
     once = field(
         boolean, False, "Render everything once, waiting for all data, and exit."
     )
+    exit_after_auth = field(boolean, False, "Vault Agent's name for once.", flag="")
     exit_code_compat = field(
         boolean,
         False,

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from msgspec.structs import replace
+
 from .records import Request, Secret
 
 RENEW_AFTER = (0.55, 0.65)
@@ -190,6 +192,21 @@ def _lifetime(
         candidates.append(ssh_expiration(str(fields["signed_key"])) - unix_time)
     candidates.append((secret.auth or secret).lease_duration)
     return next((seconds for seconds in candidates if seconds > 0), math.inf)
+
+
+def is_unchanged(old: Secret, new: Secret) -> bool:
+    """Return whether two responses differ at most in a ``ttl`` that counts down.
+
+    Static database and LDAP roles and token lookups have such a field (observed).
+    """
+    if old.same_value(new):
+        return True
+    # KV version 1 has a lease duration, and a "ttl" in it is the user's data.
+    if new.lease_duration or not old.same_value(replace(new, data=old.data)):
+        return False
+    before, after = old.fields(), new.fields()
+    counts_down = _is_static_role(after) or {"expire_time", "ttl"} <= after.keys()
+    return counts_down and before | {"ttl": after["ttl"]} == after
 
 
 def _is_static_role(fields: dict[str, Any]) -> bool:

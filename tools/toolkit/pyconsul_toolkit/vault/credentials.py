@@ -112,6 +112,10 @@ def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
                 "vault.cert needs a client certificate in vault.ssl.cert"
             )
         return _login("vault.cert", cert.mount_path, name=cert.name)
+    if aws := settings.aws:
+        if not aws.role:
+            raise RejectedError("vault.aws needs role")
+        return _login("vault.aws", aws.mount_path, role=aws.role)
     if settings.token.strip():
         return _token(settings, "vault.token or VAULT_TOKEN", settings.token.strip())
     if role := settings.k8s_auth_role_name:
@@ -127,6 +131,22 @@ def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
         return _token(settings, path, read_file("the default token file", path))
     # A local Vault agent or proxy can add the token.
     return Credential("vault.token or VAULT_TOKEN")
+
+
+def login_digest(settings: VaultSettings) -> str:
+    """Return a hash of the secret with which the next login would be made.
+
+    This can block, and raises ``VaultError``.
+    """
+    credential = read_credential(settings, for_login=True)
+    parts = [value for _, value in credential.login_fields]
+    if credential.setting == "vault.cert":
+        parts.append(read_file("vault.ssl.cert", settings.ssl.cert))
+    elif credential.setting == "vault.aws" and settings.aws:
+        from .aws import find_credentials
+
+        parts.append(find_credentials(settings.aws).access_key)
+    return digest(json.dumps(parts))
 
 
 async def run_command(settings: VaultSettings, credential: Credential) -> Credential:

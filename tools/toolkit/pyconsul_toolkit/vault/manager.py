@@ -11,7 +11,6 @@ from typing import Any
 
 from pyconsul_client.errors import reason_of
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import exposure_warning
 
 from ..vault_settings import VaultSettings
@@ -20,6 +19,7 @@ from .connection import Connection
 from .context import Context, Log
 from .errors import MissingSecretError, UnavailableError, VaultError
 from .records import Auth, Request, Secret
+from .sinks import write_sinks
 from .state import SavedSecret, State, StateFile
 from .status import LeaseStatus, VaultStatus
 from .subscription import Subscription
@@ -30,6 +30,7 @@ UNUSED_MAX = Limit(10_000, "vault_unused_secrets")
 SAVE_DELAY_S = 0.1
 """Seconds by which a write of the state file is delayed to batch changes."""
 REVOKE_TIMEOUT_S = 10.0
+SINK_RETRY_S = 2.0
 HEALTH_CHECK_S = (2.0, 3.0)
 """The range of seconds between checks of ``sys/health`` during an outage."""
 
@@ -80,6 +81,9 @@ class SecretManager:
         self._tasks: set[asyncio.Task[None]] = set()
         self._keeper: asyncio.Task[None] | None = None
         self._health_check: asyncio.Task[None] | None = None
+        self._follower: asyncio.Task[None] | None = None
+        self._sink_retry: asyncio.Task[None] | None = None
+        self._sink_error = ""
         self._loading = asyncio.Lock()
         self._is_loaded = False
         self._file: StateFile | None = None
@@ -144,6 +148,22 @@ class SecretManager:
             )
         self._keep_token_if_requested()
 
+    async def fill_sinks(self) -> None:
+        """Return once the sinks have a token; raise ``VaultError`` if they get none."""
+        retry, backoff = self._context.settings.retry, self._context.backoff()
+        while True:
+            try:
+                await self._load()
+                token = await self._tokens.current()
+                break
+            except VaultError as error:
+                delay, attempts = backoff.next_delay(), retry.max_attempts(once=True)
+                if not error.retryable or 0 < attempts <= backoff.failures:
+                    raise
+                await asyncio.sleep(delay)
+        if self._sink_error or not token.value:
+            raise VaultError(self._sink_error or "auto_auth.sink: there is no token")
+
     def status(self) -> VaultStatus:
         """Return the expiry times, refresh times and errors of the token and the
         secrets.
@@ -199,7 +219,7 @@ class SecretManager:
 
     def _keep_token_if_requested(self) -> None:
         settings = self._context.settings
-        if settings.renew_token and settings.enabled:
+        if (settings.renew_token or settings.sinks) and settings.enabled:
             self._keep_token()
 
     def _keep_token(self) -> None:
@@ -210,6 +230,8 @@ class SecretManager:
 
         if self._keeper is None:
             self._keeper = self._spawn(run())
+        if self._follower is None and self._context.settings.reauthenticates:
+            self._follower = self._spawn(self._tokens.follow_credential())
 
     async def _run(self, subscription: Subscription, find: Finder | None) -> None:
         while True:
@@ -308,11 +330,17 @@ class SecretManager:
         token = self._tokens.token
         if token is None or self._is_dry:
             return
-        for path, mode in self._context.settings.sinks:
-            try:
-                replace_file(path, token.value.encode(), mode)
-            except OSError as error:
-                self._context.log("warn", f"auto_auth.sink: {path}: {reason_of(error)}")
+        error = write_sinks(self._context.settings.sinks, token.value)
+        if error and error != self._sink_error:
+            self._context.log("warn", error)
+        self._sink_error = error
+        if error and self._sink_retry is None:
+            self._sink_retry = self._spawn(self._retry_sinks())
+
+    async def _retry_sinks(self) -> None:
+        await asyncio.sleep(SINK_RETRY_S)
+        self._sink_retry = None
+        self._write_sinks()
 
     # The state file
 

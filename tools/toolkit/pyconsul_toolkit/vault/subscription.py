@@ -275,7 +275,7 @@ class Subscription:
     def _accept(
         self, secret: Secret, schedule: Schedule, received_at: float, owner: str
     ) -> None:
-        if self.secret is None or not secret.same_value(self.secret):
+        if self.secret is None or not core.is_unchanged(self.secret, secret):
             self.secret = secret
             self.version += 1
         self.schedule, self._received_at, self.owner = schedule, received_at, owner

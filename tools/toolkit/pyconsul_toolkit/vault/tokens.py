@@ -14,7 +14,7 @@ from typing import Literal
 from .connection import Connection
 from .context import Context, wait_until
 from .core import Schedule
-from .credentials import Credential, digest, read_credential, run_command
+from .credentials import Credential, digest, login_digest, read_credential, run_command
 from .errors import (
     DeniedError,
     InvalidTokenError,
@@ -26,6 +26,7 @@ from .errors import (
 from .records import NO_CONTENT, Auth
 from .responses import not_from_vault
 from .state import SavedToken
+from .wrapped_secret_id import unwrap_secret_id
 
 FILE_POLL_S = 2.0
 """Seconds between checks of the token file for new content."""
@@ -106,6 +107,8 @@ class TokenKeeper:
         self._next_check_at = 0.0
         self._candidate: Token | None = None
         """A new token that replaces the current one if Vault accepts it."""
+        self._login_digest = ""
+        """A hash of the secret of the last login, if a new one starts a login."""
 
     @property
     def is_lost(self) -> bool:
@@ -266,7 +269,11 @@ class TokenKeeper:
 
     async def _log_in(self, credential: Credential) -> Token:
         context = self._context
-        source = read_credential(context.settings, for_login=True)
+        settings, used = context.settings, ""
+        if settings.reauthenticates and credential.login_path:
+            used = await asyncio.to_thread(login_digest, settings)
+        source = read_credential(settings, for_login=True)
+        fields = dict(source.login_fields)
         if source.command:
             source = await run_command(context.settings, source)
             if not source.is_wrapped:
@@ -276,15 +283,25 @@ class TokenKeeper:
             # A new connection reads the certificate again, which might be renewed.
             old, context.connection = context.connection, Connection(context.settings)
             await old.aclose()
-        auth = await self._exchange(source)
+        elif source.setting == "vault.aws" and settings.aws:
+            from .aws import login_fields
+
+            fields |= await asyncio.to_thread(login_fields, settings.aws)
+        elif source.setting == "vault.approle" and settings.approle:
+            path = settings.approle.secret_id_response_wrapping_path
+            if path and "secret_id" in fields:
+                fields["secret_id"] = await unwrap_secret_id(
+                    context.connection, fields["secret_id"], path
+                )
+        auth = await self._exchange(source, fields)
+        self._login_digest = used
         token = Token(auth.client_token, credential)
         token.can_look_up = "default" in (auth.policies or ())
         self._plan(token, auth.lease_duration, auth.lease_duration, auth.renewable)
         return token
 
-    async def _exchange(self, credential: Credential) -> Auth:
+    async def _exchange(self, credential: Credential, fields: dict[str, str]) -> Auth:
         """Log in or unwrap a wrapping token, and return the token that Vault issues."""
-        fields = dict(credential.login_fields)
         action = "log in to Vault" if credential.login_path else "unwrap the token"
         prefix = f"cannot {action} ({credential.setting})"
         try:
@@ -351,6 +368,28 @@ class TokenKeeper:
                 await self._poll_file(next_at)
             else:
                 await wait_until(next_at, self._wake)
+
+    async def follow_credential(self) -> None:
+        """Log in again whenever the secret of the login changes, until cancelled."""
+        reported = ""
+        while True:
+            aws = self._context.settings.aws
+            await asyncio.sleep(aws.credential_poll_interval if aws else FILE_POLL_S)
+            settings, token, latest = self._context.settings, self.token, ""
+            if not (settings.reauthenticates and token and token.credential.login_path):
+                continue
+            try:
+                latest = await asyncio.to_thread(login_digest, settings)
+                # A token from the state file has no known secret.
+                if latest != (self._login_digest or latest):
+                    await self._refresh(outdated=token)
+                self._login_digest, reported = self._login_digest or latest, ""
+            except VaultError as error:
+                if not error.retryable:
+                    # Repeating a rejected secret ID can lock the role out.
+                    self._login_digest = latest or self._login_digest
+                if latest and str(error) != reported:
+                    self._context.log("warn", reported := str(error))
 
     async def _poll_file(self, until: float) -> None:
         """Wait until the token file has new content, or until the time ``until``.

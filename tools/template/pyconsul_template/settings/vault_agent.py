@@ -1,0 +1,34 @@
+"""Translate the top-level keys of Vault Agent that have another form here."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pyconsul_template.errors import ConfigError
+from pyconsul_toolkit.schema import as_list
+from pyconsul_toolkit.vault_settings import NOT_A_PROXY
+
+if TYPE_CHECKING:
+    from pyconsul_toolkit.schema import Values
+
+_ROTATION = ("log_rotate_bytes", "log_rotate_duration", "log_rotate_max_files")
+
+
+def translate(values: Values, name: str) -> Values:
+    """Return the raw values of the file ``name`` in the form of the schema."""
+    values = dict(values)
+    if isinstance(values.get("log_file"), str):
+        rotation = {key: values.pop(key) for key in _ROTATION if key in values}
+        values["log_file"] = {"path": values["log_file"], **rotation}
+    # A string is the tool's own key of this name.
+    blocks: list[Any] = as_list(values.get("cache", ""))
+    if all(hasattr(block, "keys") for block in blocks):
+        # use_auto_auth_token affects only the requests of a listener.
+        keys = {key for block in blocks for key in block} - {"use_auto_auth_token"}
+        if keys and "listener" not in values:
+            raise ConfigError(
+                f"{name}: cache: {', '.join(sorted(keys))}: {NOT_A_PROXY}; "
+                "vault { state_file } keeps leases across restarts"
+            )
+        del values["cache"]
+    return values
