@@ -657,7 +657,7 @@ SCHEMA = obj(
             "clients retry over TCP."
         ),
         enable_weights=B(
-            "Orders the A and AAAA records of a service by the "
+            "Orders the A, AAAA and SRV records of a service or prepared query by the "
             "[weights](dns.md#weighted-dns) of its instances."
         ),
         max_stale=DURATION(

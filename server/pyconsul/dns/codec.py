@@ -18,7 +18,7 @@ from typing import Any
 import dnslib as _dnslib  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
 
-from pyconsul.dns.weights import WeightedOrder
+from pyconsul.calls.weights import WeightedOrder
 from pyconsul.types.durations import DNS_TTL_S_MAX
 
 dnslib: Any = _dnslib
@@ -159,6 +159,12 @@ class Answer(msgspec.Struct):
     scoped: bool = False
     """Whether the response depends on the client's subnet."""
 
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether the order of the answer records differs between responses."""
+        answers = self.answers
+        return len(answers) > 1 and not self.ordered and answers[0].type != CNAME
+
 
 class Packing(msgspec.Struct, frozen=True):
     """The ``dns_config`` limits and options that affect response encoding."""
@@ -263,14 +269,8 @@ def pack(
     """
     edns = query.edns
     plain_udp = not tcp and (edns is None or edns.udp_size <= PLAIN_UDP_BYTES_MAX)
-    if tcp:
-        size_max = TCP_REPLY_BYTES_MAX
-    elif plain_udp:
-        size_max = PLAIN_UDP_BYTES_MAX
-    else:
-        assert edns is not None
-        size_max = edns.udp_size - EDNS_MARGIN_BYTES
-    answers = _shuffled(answer, random, size_max // _RECORD_BYTES_MIN + 1)
+    size_max = _size_max(query, tcp=tcp)
+    answers = _shuffled(answer, random, records_needed(query, tcp=tcp))
     if packing.a_record_limit > 0:
         answers = _limit_addresses(answers, packing.a_record_limit)
     has_services = any(r.type == SRV for r in answers)
@@ -324,10 +324,23 @@ def pack(
     return fitting
 
 
+def _size_max(query: Query, *, tcp: bool) -> int:
+    if tcp:
+        return TCP_REPLY_BYTES_MAX
+    if query.edns is None or query.edns.udp_size <= PLAIN_UDP_BYTES_MAX:
+        return PLAIN_UDP_BYTES_MAX
+    return query.edns.udp_size - EDNS_MARGIN_BYTES
+
+
+def records_needed(query: Query, *, tcp: bool) -> int:
+    """Return a number of answer records that is too large for any response."""
+    return _size_max(query, tcp=tcp) // _RECORD_BYTES_MIN + 1
+
+
 def _shuffled(answer: Answer, random: Random | None, most: int) -> list[Record]:
     """Return at most ``most`` answer records, shuffled unless their order matters."""
     answers = answer.answers
-    if answer.ordered or random is None or not answers or answers[0].type == CNAME:
+    if random is None or not answer.is_shuffled:
         return answers[:most]
     if answer.weights is not None:
         return [answers[position] for position in answer.weights.draw(random, most)]

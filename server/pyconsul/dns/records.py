@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv6Address
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Record
 from pyconsul.dns.options import DnsOptions
-from pyconsul.types.records import CheckServiceNode, Node
+from pyconsul.types.records import Node
 
 
 def address_record(
@@ -34,16 +34,6 @@ def replace_ttl(record: Record, ttl: int) -> Record:
 def is_wanted(record: Record, qtype: int) -> bool:
     """Return whether a record answers a query of type ``qtype``."""
     return qtype in (record.type, codec.ANY)
-
-
-def weight(instance: CheckServiceNode) -> int:
-    """Return an instance's SRV weight, which depends on its health status."""
-    weights = instance.service.weights
-    if weights is None:
-        return 1
-    warning = any(check.status == "warning" for check in instance.checks)
-    chosen = weights.warning if warning else weights.passing
-    return min(max(chosen, 0), 65535)
 
 
 def meta_records(owner: str | None, node: Node, ttl: int) -> list[Record]:

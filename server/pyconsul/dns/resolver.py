@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 import sys
 from asyncio import Future
@@ -41,6 +42,7 @@ from pyconsul.dns.service_records import (
     has_tag_suffix,
     ip_versions,
     service_records,
+    srv_weights,
     translate_addresses,
     usable,
 )
@@ -553,6 +555,7 @@ class Resolver:
             **self._read_options,
             source=replace(agent, node="", ip=client),
             agent=agent,
+            weighted=o.enable_weights,
         )
         result: QueryResult | None = await self._call(
             "PreparedQuery.Execute", args, resolved
@@ -584,18 +587,24 @@ class Resolver:
     ) -> Resolved:
         """Add the SRV or address records of ``instances`` to ``resolved``."""
         answers = resolved.answer.answers
+        is_weighted = self._options.enable_weights and not resolved.answer.ordered
         if qtype == codec.SRV:
             await self._service_srv(instances, name, ttl, depth, resolved)
+            if is_weighted:
+                resolved.answer.weights = srv_weights(answers)
         else:
             work = address_records(instances, name, qtype, ttl, answers)
             hosts = await resolved.await_sliced(work)
-            if self._options.enable_weights and not resolved.answer.ordered:
+            if is_weighted:
                 weighing = address_weights(instances, name, answers)
                 resolved.answer.weights = await resolved.await_sliced(weighing)
             if not answers and hosts and qtype != codec.MX:
-                # A name can have only one CNAME, so use the first instance.
+                # A name can have only one CNAME, so each response chooses an instance.
+                host = hosts[0]
+                if len(hosts) > 1 and not resolved.answer.ordered:
+                    host, resolved.cells = random.choice(hosts), None
                 chain = await self._target_records(
-                    None, hosts[0], qtype, ttl, depth, resolved
+                    None, host, qtype, ttl, depth, resolved
                 )
                 # All records get the service's TTL, up to the chain limit.
                 answers += [

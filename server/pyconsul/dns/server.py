@@ -1,11 +1,8 @@
 """The UDP and TCP DNS listeners and their response cache.
 
-The cache key is the raw DNS query without its message ID. To vary the order of records
-between responses, each cache entry holds several encoded copies of the response, each
-with a different record order. After every ``HITS_PER_SHUFFLE`` cache hits, one copy is
-shuffled again. An entry is removed when the catalog data in its response changes. A
-cache hit costs one lookup and one ``sendto`` call. A response with weighted records is
-encoded again for every hit, because 16 copies cannot represent a share such as 5 %.
+The cache key is the raw DNS query without its message ID. A cache hit costs one lookup,
+one draw of the record order (``orders.py``) and one ``sendto`` call. An entry is
+removed when the catalog data in its response changes.
 """
 
 from __future__ import annotations
@@ -27,8 +24,9 @@ from pyconsul.calls.cache import Cache, CacheEntry
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.calls.views.reads import ViewReads
 from pyconsul.dns import codec
-from pyconsul.dns.codec import FormatError, Packing, Query
+from pyconsul.dns.codec import Answer, FormatError, Packing, Query
 from pyconsul.dns.options import DnsOptions
+from pyconsul.dns.orders import Orders, orders_of
 from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.result import Resolved
@@ -49,13 +47,11 @@ DNS_CACHE_BYTES = Limit(64 << 20, "dns_cache_bytes")
 """Estimated memory of the cached DNS responses; the oldest response is evicted.
 
 An entry keeps all records of its service in order to shuffle them, and about 250,000
-records fit.
+address records fit.
 """
 _ENTRY_BYTES, _RECORD_BYTES = 1_500, 250  # Estimated bytes of Python objects.
 CACHED_RESPONSE_BYTES_MAX = 2048
 """Encoded responses larger than this are not cached."""
-ORDERS = 16
-HITS_PER_SHUFFLE = 32
 SOA_CACHE_S = 1.0
 """The maximum seconds to cache a response that has an SOA record.
 
@@ -71,19 +67,19 @@ TCP_IDLE_S = 20.0
 
 
 class _CacheEntry(CacheEntry):
-    """A cached DNS response, encoded once for each of several record orders."""
+    """A cached DNS response, without its message ID."""
 
-    __slots__ = ("expires", "has_orders", "orders", "query", "resolved")
+    __slots__ = ("encoded", "expires", "orders")
 
-    def __init__(self, key: bytes, query: Query, resolved: Resolved) -> None:
-        answer = resolved.answer
+    def __init__(
+        self, key: bytes, answer: Answer, encoded: bytes, orders: Orders | None
+    ) -> None:
         records = len(answer.answers) + len(answer.authority) + len(answer.additional)
-        super().__init__(key, _ENTRY_BYTES + 2 * len(key) + _RECORD_BYTES * records)
-        self.query = query
-        self.resolved = resolved
+        size = _ENTRY_BYTES + 2 * len(key) + _RECORD_BYTES * records + len(encoded)
+        super().__init__(key, size + (orders.size if orders else 0))
+        self.encoded = encoded
+        self.orders = orders
         self.expires = 0.0
-        self.has_orders = len(resolved.answer.answers) > 1
-        self.orders: list[bytes] = []
 
 
 class DnsResponseCache(Cache[_CacheEntry]):
@@ -105,15 +101,9 @@ class DnsResponseCache(Cache[_CacheEntry]):
         if now > entry.expires or (entry.expiring and entry.expiring.has_expired()):
             self.drop(entry)
             return None
-        hits = entry.hits = entry.hits + 1
+        entry.hits += 1
         orders = entry.orders
-        count = len(orders)
-        if (count < ORDERS or not hits % HITS_PER_SHUFFLE) and entry.has_orders:
-            if entry.resolved.answer.weights is not None:
-                return data[:2] + self._encode(entry)
-            self._add_order(entry)
-            count = len(orders)
-        return data[:2] + orders[hits % count]
+        return data[:2] + (entry.encoded if orders is None else orders.next())
 
     def put(self, data: bytes, query: Query, resolved: Resolved, now: float) -> None:
         """Cache the response to the UDP query ``data``, if the response is cacheable.
@@ -127,28 +117,17 @@ class DnsResponseCache(Cache[_CacheEntry]):
         key = data[2:]
         if key in self.entries:
             return
-        entry = _CacheEntry(key, query, resolved)
-        self._add_order(entry)
-        if len(entry.orders[0]) > CACHED_RESPONSE_BYTES_MAX:
+        answer, packing = resolved.answer, self._packing
+        encoded = codec.pack(query, answer, packing, None, tcp=False)[2:]
+        if len(encoded) > CACHED_RESPONSE_BYTES_MAX:
             return
-        entry.size += len(entry.orders[0]) * (ORDERS if entry.has_orders else 1)
+        orders = orders_of(query, answer, encoded, self._random, packing)
+        entry = _CacheEntry(key, answer, encoded, orders)
         # After this time, the response could be staler than ``max_stale`` allows.
         entry.expires = now + self._max_stale_s - resolved.contact_s
         if resolved.has_soa:
             entry.expires = min(entry.expires, now + SOA_CACHE_S)
         self.add(entry, dict.fromkeys(resolved.cells))
-
-    def _encode(self, entry: _CacheEntry) -> bytes:
-        return codec.pack(
-            entry.query, entry.resolved.answer, self._packing, self._random, tcp=False
-        )[2:]
-
-    def _add_order(self, entry: _CacheEntry) -> None:
-        packed = self._encode(entry)
-        if len(entry.orders) < ORDERS:
-            entry.orders.append(packed)
-        else:
-            entry.orders[self._random.randrange(ORDERS)] = packed
 
 
 class DnsServer:

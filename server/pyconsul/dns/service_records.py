@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from pyconsul.calls.weights import WeightedOrder, weight, weighted_order
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Record, SrvData
 from pyconsul.dns.names import parse_address
@@ -17,9 +18,7 @@ from pyconsul.dns.records import (
     is_wanted,
     meta_records,
     node_name,
-    weight,
 )
-from pyconsul.dns.weights import WeightedOrder
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.messages import Row
 from pyconsul.types.records import FAILED_STATUSES, CheckServiceNode
@@ -109,8 +108,14 @@ def address_weights(
         yield
         if address := parse_address(_target(instance, name)):
             totals[address.packed] = totals.get(address.packed, 0) + weight(instance)
-    weights = [totals[record.data] for record in answers]
-    return WeightedOrder(weights) if len(set(weights)) > 1 else None
+    return weighted_order([totals[record.data] for record in answers])
+
+
+def srv_weights(answers: list[Record]) -> WeightedOrder | None:
+    """Return the weights of the SRV records, or ``None`` if they are all equal."""
+    return weighted_order(
+        [record.data.weight for record in answers if isinstance(record.data, SrvData)]
+    )
 
 
 def has_tag_suffix(instances: list[CheckServiceNode], suffix: str) -> SlicedWork[bool]:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import RecordWrites, query_owners
+from pyconsul.calls.weights import by_weight
 from pyconsul.config.definitions import validate_meta
 from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.context import Context
@@ -70,7 +71,7 @@ _NEAREST = 10
 When the results of a prepared query are sorted by RTT from a node, an instance that
 runs on that node is moved to the front.
 """
-_shuffle = Random().shuffle
+_random = Random()
 
 
 def apply(
@@ -271,6 +272,9 @@ def _execute(
     args: PreparedQueryExecuteRequest,
     authz: Authorizer,
 ) -> Reply | Future[Reply]:
+    def ordered(nodes: list[CheckServiceNode]) -> list[CheckServiceNode]:
+        return by_weight(nodes, _random) if args.weighted else nodes
+
     skipped = 0
     if query.service.sameness_group:
         query, nodes, skipped = _first_member(server, query, args.connect, authz)
@@ -280,8 +284,10 @@ def _execute(
         here = _result(server, query, nodes, args.limit)
         failover_result = execute_failover(server, query, args, here)
         return then(
-            asyncio.ensure_future(failover_result), lambda result: Reply(result, 1)
+            asyncio.ensure_future(failover_result),
+            lambda result: Reply(replace(result, nodes=ordered(result.nodes)), 1),
         )
+    nodes = ordered(nodes)
     if not query.service.peer:  # Imported nodes have no coordinates.
         nodes = _sorted(server, _sort_origin(server, query.service, args), nodes)
     result = _result(server, query, nodes, args.limit)
@@ -355,7 +361,7 @@ def _matching_instances(
         for instance in nodes
         if authz.allows_all or can_read_instance(authz, instance)
     ]
-    _shuffle(nodes)
+    _random.shuffle(nodes)
     return nodes
 
 

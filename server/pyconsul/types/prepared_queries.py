@@ -103,6 +103,8 @@ class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
     connect: bool = False
     source: QuerySource = NO_SOURCE
     agent: QuerySource = NO_SOURCE
+    weighted: bool = False
+    """Whether the random order follows the instances' weights. Consul ignores it."""
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True):

@@ -9,12 +9,12 @@ from dnslib import QTYPE, RCODE, DNSRecord
 from msgspec.structs import replace
 from test_dns_answers import OPTIONS, Catalog, ask, asking
 
+from pyconsul.calls.weights import WeightedOrder
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Packing, parse_query
 from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.server import DnsResponseCache
-from pyconsul.dns.weights import WeightedOrder
 from pyconsul.types.records import Weights
 
 WEIGHTED = replace(OPTIONS, enable_weights=True)

@@ -713,7 +713,7 @@ async def play(
         uuid, "uuid4", lambda: uuid.UUID(int=0xABC0 + next(counter), version=4)
     )
     monkeypatch.setattr(time, "time_ns", lambda: 1_800_000_000 * 10**9)
-    monkeypatch.setattr(prepared_query, "_shuffle", list[Any])
+    monkeypatch.setattr(prepared_query._random, "shuffle", list[Any])
     cluster = Cluster(acl=acl)
     AclInitializer(cluster.server).start()
     await asyncio.sleep(0)

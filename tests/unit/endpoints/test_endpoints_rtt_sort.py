@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import Any
 
 import pytest
 from endpoints_fakes import Cluster, run, settle, waits
 from endpoints_pool import FakePool, server
 
+from pyconsul.endpoints import prepared_query
 from pyconsul.serf.member import Status
 from pyconsul.state import commands
 from pyconsul.types.coordinates import (
@@ -38,7 +40,7 @@ from pyconsul.types.prepared_queries import (
     QueryTemplate,
     ServiceQuery,
 )
-from pyconsul.types.records import HealthCheck, NodeService
+from pyconsul.types.records import HealthCheck, NodeService, Weights
 
 
 def at(node: str, x: float, segment: str = "") -> Coordinate:
@@ -222,6 +224,30 @@ def test_the_own_node_is_in_front_if_it_is_among_the_ten_nearest() -> None:
         await query(cluster, name="q")
         for _ in range(20):
             assert (await executed(cluster, **sourced("b")))[0] == "b"
+
+    run(main)
+
+
+def test_weights_order_a_query_unless_it_has_a_near(monkeypatch) -> None:
+    monkeypatch.setattr(prepared_query, "_random", Random(1))
+
+    async def main() -> None:
+        cluster = await filled({"a": 3.0, "c": 1.0})
+        heavy = NodeService(service="web", weights=Weights(passing=19))
+        request = RegisterRequest(node="c", address="10.0.0.2", service=heavy)
+        await cluster.ask("Catalog.Register", request)
+        await query(cluster, name="q")
+        await query(cluster, name="near", service=ServiceQuery(service="web", near="a"))
+
+        async def light_first(name: str, weighted: bool) -> int:
+            found = [
+                await executed(cluster, name, weighted=weighted) for _ in range(400)
+            ]
+            return found.count("ac")
+
+        assert 5 <= await light_first("q", True) <= 40
+        assert 160 <= await light_first("q", False) <= 240
+        assert await light_first("near", True) == 400
 
     run(main)
 

@@ -1,11 +1,24 @@
-"""Weighted random ordering of DNS records."""
+"""Weighted random ordering of service instances and their DNS records."""
 
 from __future__ import annotations
 
 import heapq
+from bisect import bisect
 from collections.abc import Sequence
 from itertools import accumulate
 from random import Random
+
+from pyconsul.types.records import CheckServiceNode
+
+
+def weight(instance: CheckServiceNode) -> int:
+    """Return an instance's SRV weight, which depends on its health status."""
+    weights = instance.service.weights
+    if weights is None:
+        return 1
+    warning = any(check.status == "warning" for check in instance.checks)
+    chosen = weights.warning if warning else weights.passing
+    return min(max(chosen, 0), 65535)
 
 
 class WeightedOrder:
@@ -22,6 +35,10 @@ class WeightedOrder:
     def __init__(self, weights: Sequence[int]) -> None:
         self._weights = weights
         self._totals = list(accumulate(weights))
+
+    def first(self, random: Random) -> int:
+        """Return the first position of a new order."""
+        return bisect(self._totals, random.random() * self._totals[-1])
 
     def draw(self, random: Random, count: int) -> list[int]:
         """Return the first ``count`` positions of a new order."""
@@ -42,3 +59,18 @@ class WeightedOrder:
 
         rest = [position for position in positions if position not in drawn]
         return [*drawn, *heapq.nsmallest(count - len(drawn), rest, key=key)]
+
+
+def weighted_order(weights: Sequence[int]) -> WeightedOrder | None:
+    """Return the order of these weights, or ``None`` if they are all equal."""
+    return WeightedOrder(weights) if len(set(weights)) > 1 else None
+
+
+def by_weight(
+    instances: list[CheckServiceNode], random: Random
+) -> list[CheckServiceNode]:
+    """Reorder shuffled instances, so that each comes first as often as its share."""
+    order = weighted_order([*map(weight, instances)])
+    if order is None:
+        return instances
+    return [instances[position] for position in order.draw(random, len(instances))]
