@@ -138,6 +138,7 @@ class Components:
         )
         agent = self._agent = FullAgent(config, side.caller, process)
         agent.sync.members = pools.alive
+        agent.sync.on_synced = pools.advertise_synced
         side.on_server.append(agent.sync.server_up)
         side.on_leader_change.append(self._on_leader_change)
         side.on_failure.append(self._on_failure)

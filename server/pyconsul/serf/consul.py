@@ -39,6 +39,11 @@ This value is never sent in a tag.
 """
 PYCONSUL_TAG: Final = "pyconsul"
 """The tag that holds pyconsul's own version. Consul and pyconsul 0.1 do not send it."""
+UNSYNCED_TAG: Final = "unsynced"
+"""The tag of an agent whose services in the catalog can be out of date.
+
+The leader does not mark a failed node as alive while it has this tag.
+"""
 UNVERSIONED_BUILD: Final = "1.10.11:"
 """The ``build`` tag of pyconsul 0.1. Consul's tag also has a revision."""
 _UNIQUE_IDS_SINCE: Final = (0, 8, 5)

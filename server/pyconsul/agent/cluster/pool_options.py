@@ -20,6 +20,7 @@ from pyconsul.serf.consul import (
     ACLS_DISABLED,
     ACLS_ENABLED,
     PYCONSUL_TAG,
+    UNSYNCED_TAG,
     AgentTags,
     ServerTags,
     area_merge_check,
@@ -89,7 +90,10 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
             )
             for segment in config.segments
         }
-        tags = _fitted(lan_tags(replace(_server_tags(config), segments=listeners)))
+        tags = lan_tags(replace(_server_tags(config), segments=listeners))
+        snapshot = _file(config, "local.snapshot")
+        has_run = snapshot is not None and snapshot.exists()
+        tags = _fitted(tags | {UNSYNCED_TAG: "1"} if has_run else tags)
     else:
         rejoin = config.advertise_reconnect_timeout
         tags = client_tags(
@@ -103,6 +107,7 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
                 reconnect_timeout=format_duration(rejoin) if rejoin else "",
             )
         )
+        tags[UNSYNCED_TAG] = "1"
     return PoolOptions(
         name=config.node_name,
         bind_host=config.serf_lan or config.bind_addr,
@@ -127,7 +132,7 @@ def _fitted(tags: dict[str, str]) -> dict[str, str]:
     Return the remaining tags. The limit can be exceeded because network segments add
     tags. Raises ``StartError`` if the required tags alone are too large.
     """
-    optional = ["grpc_port", "grpc_tls_port", PYCONSUL_TAG]
+    optional = [UNSYNCED_TAG, "grpc_port", "grpc_tls_port", PYCONSUL_TAG]
     while True:
         try:
             encode_tags(tags)

@@ -31,11 +31,11 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
-from pyconsul.serf.consul import ServerInfo, runs_consul, server_info
+from pyconsul.serf.consul import UNSYNCED_TAG, ServerInfo, runs_consul, server_info
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.serf.outputs import QueryEvent
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, TooLargeError
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.formats.host_port import join_host_port
 
@@ -157,6 +157,14 @@ class Pools:
     def alive(self) -> int:
         """Return how many members of the datacenter are alive."""
         return sum(m.status is Status.ALIVE for m in self.segments.members())
+
+    def advertise_synced(self, is_synced: bool) -> None:
+        """Remove or add the gossip tag that keeps a failed node critical."""
+        tags = dict(self.lan.local_member().tags)
+        if (tags.pop(UNSYNCED_TAG, None) is None) != is_synced:
+            # A server with many segments can lack the space for the tag.
+            with contextlib.suppress(TooLargeError):
+                self.lan.set_tags(tags if is_synced else tags | {UNSYNCED_TAG: "1"})
 
     def is_consul_server(self, address: str) -> bool:
         """Return whether the live server with this RPC address runs Consul."""

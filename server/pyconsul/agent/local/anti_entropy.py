@@ -23,9 +23,14 @@ from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import succeed
-from pyconsul.lib.tasks import wait_for_event
+from pyconsul.lib.tasks import Timer, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
-from pyconsul.types.errors import ConsulError, NoLeaderError, PermissionDeniedError
+from pyconsul.types.errors import (
+    ConsulError,
+    NoLeaderError,
+    NoServersError,
+    PermissionDeniedError,
+)
 from pyconsul.types.messages import (
     Caller,
     NodeSpecificRequest,
@@ -39,6 +44,8 @@ FULL_SYNC_S = 60.0
 RETRY_S = 1.0
 RETRY_MAX_S = 15.0
 SERVER_UP_S = 3.0
+STALLED_S = 1.0
+"""The seconds without a reply after which a changed service counts as unsynced."""
 RESYNC_MIN_S = 3.0
 """The minimum seconds between full syncs that re-registering a service can trigger."""
 SCALE_FROM = 128
@@ -59,6 +66,11 @@ def size_factor(members: int) -> int:
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
+
+
+def _is_unreachable(error: BaseException) -> bool:
+    """Return whether a call failed because no server could handle it."""
+    return isinstance(error, NoLeaderError | NoServersError) or hasattr(error, "sent")
 
 
 class AntiEntropy:
@@ -82,6 +94,12 @@ class AntiEntropy:
         self._compared_at = -math.inf
         self.members: Callable[[], int] = lambda: 1
         """Returns the number of members in the LAN pool."""
+        self.on_synced: Callable[[bool], None] = lambda is_synced: None
+        """Called with ``True`` when a full sync has reached the servers, and with
+        ``False`` when a change of a service does not reach them.
+        """
+        self._is_synced = self._is_running = False
+        self._stall = Timer()
         self._pusher = Pusher(local, caller)
         self._paused = 0
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
@@ -89,6 +107,7 @@ class AntiEntropy:
     def trigger(self) -> None:
         """Schedule a sync of the changed local services and checks to the catalog."""
         self._wakeup.set()
+        self._watch_progress()
 
     def request_full_sync(self) -> None:
         """Request an immediate full sync of the local state to the catalog.
@@ -137,9 +156,12 @@ class AntiEntropy:
 
         A sync runs after each change and periodically.
         """
+        self._is_running = True
         try:
             await self._run()
         finally:
+            self._is_running = False
+            self._stall.cancel()
             self._pusher.stop()
 
     async def _run(self) -> None:
@@ -165,7 +187,9 @@ class AntiEntropy:
                 ok = await self._full()
                 due = self._next_full(ok)
             else:
-                await self.push()
+                ok = await self.push()
+                if not self._is_synced:
+                    due = min(due, now if ok else self._next_full(False))
 
     def _next_full(self, ok: bool) -> float:
         if ok:
@@ -179,8 +203,33 @@ class AntiEntropy:
             await self._compare()
         except ConsulError as error:
             log.error('anti_entropy: failed to sync remote state: error="%s"', error)
+            if not _is_unreachable(error):
+                self._set_synced(True)  # A rejected agent must not stay critical.
             return False
-        return await self.push()
+        ok = await self.push()
+        if ok or not self._pusher.was_unreachable:
+            self._set_synced(True)
+        return ok
+
+    def _watch_progress(self) -> None:
+        """Report a stalled sync from a timer, because calls hang in a partition."""
+        if self._is_running and self._is_synced and not self._stall.is_pending:
+            report = partial(self._report_stall, self._pusher.replies)
+            self._stall.start(STALLED_S, report)
+
+    def _report_stall(self, earlier_replies: int) -> None:
+        # Checks do not count: in an outage, most agents would broadcast a tag.
+        if any(isinstance(entry, ServiceEntry) for entry in self._local.unsynced()):
+            if self._pusher.replies == earlier_replies:
+                self._set_synced(False)
+                self._wakeup.set()
+            elif self._pusher.is_busy:
+                self._watch_progress()
+
+    def _set_synced(self, is_synced: bool) -> None:
+        if is_synced != self._is_synced:
+            self._is_synced = is_synced
+            self.on_synced(is_synced)
 
     async def _compare(self) -> None:
         self._compared_at = self._clock()
@@ -206,6 +255,7 @@ class AntiEntropy:
 
         Return whether all RPCs succeeded.
         """
+        self._watch_progress()
         return await self._pusher.push()
 
 
@@ -220,6 +270,10 @@ class Pusher:
     def __init__(self, local: LocalState, caller: Caller) -> None:
         self._local = local
         self._caller = caller
+        self.replies = 0
+        """The number of calls that a server has handled."""
+        self.was_unreachable = False
+        """Whether the latest call failed because no server could handle it."""
         self._busy: set[str] = set()
         self._calls = 0
         self._replies: set[Future[Reply]] = set()
@@ -248,6 +302,11 @@ class Pusher:
         self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
         """Identifies the ``run_exclusive`` call that currently has exclusive access."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether calls are in flight, or the latest one reached no server."""
+        return bool(self._calls) or self.was_unreachable
 
     async def push(self) -> bool:
         """Sync the currently changed services and checks to the catalog.
@@ -363,6 +422,8 @@ class Pusher:
         self._calls -= 1
         self._busy -= keys
         self._moved = True
+        self.was_unreachable = error is not None and _is_unreachable(error)
+        self.replies += not self.was_unreachable
         ok = True
         if error is None:
             self._local.done(step)
@@ -376,7 +437,7 @@ class Pusher:
         else:
             log.error('anti_entropy: failed to sync changes: error="%s"', error)
             ok = False
-            if step.node or isinstance(error, NoLeaderError) or hasattr(error, "sent"):
+            if step.node or self.was_unreachable:
                 # The remaining calls would fail in the same way.
                 self._give_up()
                 return

@@ -20,7 +20,7 @@ from pyconsul.endpoints.leader.gossip_pools import SegmentPools, ServerMember, s
 from pyconsul.lib.futures import log_failure
 from pyconsul.lib.tasks import Timer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
-from pyconsul.serf.consul import ROLE_CLIENT, ROLE_SERVER
+from pyconsul.serf.consul import ROLE_CLIENT, ROLE_SERVER, UNSYNCED_TAG
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.catalog_keys import node_key
 from pyconsul.types.errors import ConsulError
@@ -140,6 +140,8 @@ class MemberReconciler:
             service = _service(member, info)
             self._join(info)
         state = self._server.state
+        if UNSYNCED_TAG in member.tags and self._is_critical(member.name):
+            return  # Its old tags and check results would count again.
         node = state.get_node(node_key(member.name))
         node_id = member.tags.get("id", "")
         keep = node is not None and _same_node(node, node_id, member.host)
@@ -242,11 +244,14 @@ class MemberReconciler:
         node_id = member.tags.get("id", "")
         if node.id and node_id and node.id.lower() != node_id.lower():
             return  # Another node now has this name.
-        check = state.get_check(node_key(member.name), SERF_CHECK_ID)
-        if check is not None and check.status == "critical":
+        if self._is_critical(member.name):
             return
         _log.info("member failed, marking health critical: member=%s", member.name)
         self._mark_critical(member.name, node_id, member.host)
+
+    def _is_critical(self, name: str) -> bool:
+        check = self._server.state.get_check(node_key(name), SERF_CHECK_ID)
+        return check is not None and check.status == "critical"
 
     def _mark_critical(self, name: str, node_id: str, address: str) -> None:
         self._register(

@@ -1,0 +1,64 @@
+"""A failed node's old tags never count again before its agent has synced."""
+
+import pytest
+
+from pyconsul.testing import run_cluster
+
+PRIMARIES = "/v1/health/service/db?tag=primary&passing"
+WAIT_S = 50
+
+
+def register(agent, tag):
+    body = {"Name": "db", "Tags": [tag]}
+    agent.request("PUT", "/v1/agent/service/register", body)
+
+
+def member(server, client):
+    members = server.request("GET", "/v1/agent/members")
+    return next(one for one in members if one["Name"] == client.name)
+
+
+@pytest.mark.parametrize("outage", ["restart", "partition"])
+def test_a_former_primary_returns_as_a_replica(outage):
+    settings = {"performance": {"rpc_hold_timeout": "100ms"}}
+    with run_cluster(1, 1, settings=settings, process=True) as cluster:
+        server, client = cluster.agents
+        register(client, "primary")
+        server.wait_for(PRIMARIES, seconds=WAIT_S)
+        cluster.partition(client)
+        server.wait_for(PRIMARIES, lambda rows: not rows, WAIT_S)
+        register(client, "replica")
+        if outage == "restart":
+            client.kill()
+            client.launch()
+        client.wait_for("/v1/agent/self", lambda me: "unsynced" in me["Member"]["Tags"])
+
+        # Only gossip returns, which keeps the window before the sync open.
+        client._update(blocked_ports=frozenset([server.ports["server"]]))
+        server.cut_off([])
+        join = f"/v1/agent/join/127.0.0.1:{server.ports['serf_lan']}"
+        client.request("PUT", join)
+        server.wait_for(
+            "/v1/agent/members", lambda _: member(server, client)["Status"] == 1, WAIT_S
+        )
+        for _ in range(3):  # The leader's own write would precede one of these.
+            server.request("PUT", "/v1/kv/barrier", b"")
+            assert server.request("GET", PRIMARIES) == []
+
+        cluster.heal()
+        [row] = server.wait_for("/v1/health/service/db?passing", seconds=WAIT_S)
+        assert row["Service"]["Tags"] == ["replica"]
+        assert "unsynced" not in member(server, client)["Tags"]
+
+
+def test_an_agent_whose_sync_is_denied_still_returns():
+    with run_cluster(1, 1, token="root") as cluster:
+        server, client = cluster.agents
+        path = f"/v1/health/node/{client.name}"
+        tokens = {
+            "acl": {"enable_token_persistence": False, "tokens": {"agent": "gone"}}
+        }
+        client.kill()
+        server.wait_for(path, lambda rows: rows[0]["Status"] == "critical", WAIT_S)
+        client.restart(settings=tokens)
+        server.wait_for(path, lambda rows: rows[0]["Status"] == "passing", WAIT_S)
