@@ -28,7 +28,7 @@ class Flag(enum.Flag):
     """
     LEADER = enum.auto()
     """The read depends on state that is not replicated, so a follower forwards it to
-    the leader unless it is a stale read.
+    the leader. For a stale read, it does so only with ``LEADER_ONLY_READS``.
     """
     PRIMARY = enum.auto()
     """The primary datacenter handles the call, even if the request names another

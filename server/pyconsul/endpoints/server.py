@@ -41,6 +41,7 @@ from pyconsul.calls.coalescing import ReadCoalescer
 from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
 from pyconsul.calls.method_spec import Flag, Kind
 from pyconsul.calls.methods import (
+    LEADER_ONLY_READS,
     METHODS,
     READ_METHODS,
     method_names,
@@ -427,7 +428,9 @@ class Server:
             )
         if method in READS or method in QUERIES:
             if args.allow_stale:
-                if log.has_leader_contact and not (
+                if method in LEADER_ONLY_READS and self._follows_a_leader():
+                    args = msgspec.structs.replace(args, allow_stale=False)
+                elif log.has_leader_contact and not (
                     log.is_lagging and self._leader_must_serve(args)
                 ):
                     return self._serve_read(method, args)
@@ -487,6 +490,10 @@ class Server:
     def _follows_leader(self) -> bool:
         """Return the ``KnownLeader`` of stale reads, which is false while lagging."""
         return bool(self.log.leader_address) and not self.log.is_lagging
+
+    def _follows_a_leader(self) -> bool:
+        log = self.log
+        return bool(log.leader_address) and not (log.is_leader or log.is_lagging)
 
     def _leader_must_serve(self, args: QueryOptions) -> bool:
         """Return whether a leader is known and the state exceeds ``max_stale``."""

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from pyconsul.acl.permissions import Permission
 from pyconsul.calls.cache import Version
-from pyconsul.calls.methods import METHODS
+from pyconsul.calls.methods import LEADER_ONLY_READS, METHODS
 from pyconsul.calls.token_cell import token_cells
 from pyconsul.calls.watch import await_call
 from pyconsul.http.app import HttpApp, LogEntry
@@ -157,7 +157,8 @@ class PageRequest:
         page is rendered again when the result changes.
         """
         fields.setdefault("datacenter", self.datacenter)
-        fields.setdefault("allow_stale", not self.strict)
+        needs_leader = self.strict or method in LEADER_ONLY_READS
+        fields.setdefault("allow_stale", not needs_leader)
         fields.setdefault("token", self.token)
         args: Any = METHODS[method].args(**fields)
         reply = await self._call(method, args, rule)
