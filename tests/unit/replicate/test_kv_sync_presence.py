@@ -121,6 +121,15 @@ def test_a_pattern_for_a_file_type_protects_only_existing_files(tmp_path):
     assert [bool(read.why_unknown(key)) for key in keys] == [True, True, False, False]
 
 
+def test_an_ignored_file_does_not_protect_its_directory(tmp_path):
+    ignored = {"a/b/x.log": "", "build/y": ""}
+    commit(tmp_path / "d", {".gitignore": "*.log\nbuild/\n"} | ignored)
+    read = snapshot(tmp_path / "d")
+    assert read.values == {}
+    keys = "a/b/x.log", "build/z", "a/b/deleted", "a/deleted"
+    assert [bool(read.why_unknown(key)) for key in keys] == [True, True, False, False]
+
+
 def test_backups_are_skipped_with_a_warning(tmp_path):
     backups = dict.fromkeys(("a.yaml.bak", "b/c.orig", "d.REJ", "4913"), "")
     files = {"ports/4913": "web", "x.bak/y": "1", "bak": ""}

@@ -151,8 +151,10 @@ class Checkout:
         if self._directory in self.unknown or self._git("check-ignore", "."):
             return
         options = "-z", "--others", "--ignored", "--exclude-standard", "--directory"
-        for name in self._git("ls-files", *options):
-            self.ignored.add(f"{self._directory}/{name.rstrip('/')}")
+        names = {name.rstrip("/") for name in self._git("ls-files", *options)}
+        # Git also lists a directory that is not ignored if all of its files are.
+        names -= {os.path.dirname(name) for name in names}
+        self.ignored = {f"{self._directory}/{name}" for name in names}
 
     def _inspect_without_git(self) -> None:
         if os.path.exists(self._git_dir / "info/sparse-checkout"):
