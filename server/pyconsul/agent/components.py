@@ -36,6 +36,7 @@ from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.options import PoolEvent
@@ -99,6 +100,20 @@ class Components:
         ``end`` is used to request shutdown. Raises ``StartError`` if a part cannot be
         created.
         """
+        self._reloads = Operation(
+            "config-reload",
+            "Reload config failed",
+            reveals="service",
+            lifetime="owner",
+            level=logging.ERROR,
+        )
+        self._certificate_reloads = Operation(
+            "certificate-reload",
+            "Certificates changed but cannot be used; keeping the current ones",
+            reveals="",
+            lifetime="owner",
+            level=logging.ERROR,
+        )
         self._config = config
         self._load_config = load_config
         self._systemd = systemd
@@ -163,6 +178,8 @@ class Components:
             self._self_test,
             server and server.clock,
         )
+        self._collectors.collectors.append(diagnostics.set_gauges)
+        tls.on_change.append(self._certificate_reloads.succeeded)
         agent.collect_reports, pools.on_query = diagnostics.collect, diagnostics.respond
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
         caller, metered = side.register_metrics(self._collectors)
@@ -368,6 +385,7 @@ class Components:
     def _on_wan(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
             log_members(event, "wan")
+            self._pools.report_datacenters()
             self._delegate.on_datacenters(event)
             self._update_grpc_servers(event)
 
@@ -406,12 +424,8 @@ class Components:
         try:
             self._tls.reload()
         except ConsulError as error:
-            log.error(
-                "Certificates changed but cannot be used; keeping the current ones: "
-                'files=%s error="%s"',
-                files,
-                error,
-            )
+            self._certificate_reloads.subject = f"files={files}"
+            self._certificate_reloads.failed(error, is_final=True)
         else:
             log.info("Certificates reloaded: files=%s", files)
 
@@ -440,8 +454,10 @@ class Components:
             if self._delegate.is_leader():
                 self._entries.write(self._agent.caller)
         except ConsulError as error:
-            log.error('Reload config failed: error="%s"', error)
+            self._reloads.failed(error, is_final=True)
             raise
+        else:
+            self._reloads.succeeded()
         finally:
             if was_ready:
                 self._systemd.ready()

@@ -19,16 +19,19 @@ from pyconsul.agent.api.info import FullAgent
 from pyconsul.agent.cert_expiry import CertExpiryMonitor
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
+from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.self_test import SelfTest
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.cluster_clock import ClusterClock
+from pyconsul.lib.operations import current_registry
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.consul import PYCONSUL_TAG
 from pyconsul.serf.diagnostics import (
     QUERY_NAME,
     AgentReport,
+    FailingOperation,
     Failure,
     decode_report,
     digest,
@@ -87,6 +90,8 @@ class Diagnostics:
         clock: ClusterClock | None = None,
     ) -> None:
         self._clock = clock
+        self._operations = current_registry()
+        self._metered: set[str] = set()
         self._config = config
         self._agent = agent
         self._pools = pools
@@ -168,12 +173,39 @@ class Diagnostics:
             entries=join_fingerprints(entries),
             digest=digest(entries),
             failures=(*self._self_test.failures, *self._gossip_failures()),
+            operations=self._failing_operations(),
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",
             time=int(self._system_time()),
             clock_jump=self._clock_jump(),
         )
+
+    def _failing_operations(self) -> tuple[FailingOperation, ...]:
+        now = self._operations.clock()
+        return tuple(
+            FailingOperation(
+                name=each.name,
+                subject=_encodable(each.subject),
+                error=_encodable(each.error),
+                failures=each.failures,
+                age=int(now - each.first_failure),
+                last_success_age=(
+                    None if each.last_success is None else int(now - each.last_success)
+                ),
+                reveals=each.reveals,
+            )
+            for each in self._operations.failing()
+        )
+
+    def set_gauges(self, metrics: Metrics) -> None:
+        """Set the gauges of failing operations, and reset those that recovered."""
+        failing = self._operations.failing()
+        metrics.gauge("agent.operations.failing", len(failing))
+        self._metered.update(each.name for each in failing)
+        for name in self._metered:
+            most = max((op.failures for op in failing if op.name == name), default=0)
+            metrics.gauge("agent.operations.failures", most, (("operation", name),))
 
     def _system_time(self) -> float:
         return self._clock.system.wall_ns() / SECOND if self._clock else time.time()
@@ -240,6 +272,11 @@ def _with_clock_offset(report: AgentReport, began: float, ended: float) -> Agent
     """Compare the report's time with the period in which the report was made."""
     nearest = min(max(report.time, int(began)), int(ended))
     return replace(report, clock_offset=report.time - nearest if report.time else 0)
+
+
+def _encodable(text: str) -> str:
+    """Replace the surrogates that a file name can contain."""
+    return text.encode(errors="replace").decode()
 
 
 def _is_local(address: str) -> bool:

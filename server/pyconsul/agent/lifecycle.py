@@ -24,6 +24,7 @@ from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.garbage import collection_paused
+from pyconsul.lib.operations import Registry
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
@@ -108,6 +109,7 @@ class Lifecycle:
         Raises ``StartError`` if the agent cannot start.
         """
         request_queue(asyncio.get_running_loop()).limit()
+        Registry().install()
         async with contextlib.AsyncExitStack() as closing:
             try:
                 parts = await self._started(closing)

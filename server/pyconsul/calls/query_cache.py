@@ -38,6 +38,7 @@ from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import method_names
 from pyconsul.calls.watch import Watch, await_call
 from pyconsul.lib.futures import then, when_done
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
@@ -487,6 +488,7 @@ class QueryCache(Cache[CachedQuery]):
                 replace(args, max_query_time=REFRESH_WAIT),
                 index=max(index, 1),
                 on_error=on_error,
+                operation=Operation("cache-refresh", "", f"method={method}"),
                 min_interval_s=1.0 / self._rate,
             ):
                 entry.store(reply, self._clock(), Version())

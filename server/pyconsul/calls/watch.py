@@ -19,6 +19,7 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
@@ -47,8 +48,8 @@ class Watch:
     - ``args`` holds the query and its ``max_query_time``. Pass a function if the
       arguments, such as the token, can change between queries.
     - ``index`` makes the first query block, for a caller that already has a reply.
-    - ``on_error`` is called for each failed query, which is then retried with
-      ``backoff``. Without ``on_error``, the iterator raises the error.
+    - A failed query is reported to ``operation`` and to ``on_error``, and is retried
+      with ``backoff``. Without either of them, the iterator raises the error.
     - ``while_`` is checked before each query; the iteration ends when it is false.
     - ``min_interval_s`` is the minimum time between the starts of two queries.
     - Setting ``wake`` ends the current delay early.
@@ -62,6 +63,7 @@ class Watch:
         *,
         index: int = 0,
         on_error: Callable[[ConsulError], object] | None = None,
+        operation: Operation | None = None,
         backoff: Backoff | None = None,
         while_: Callable[[], bool] | None = None,
         min_interval_s: float = 0.0,
@@ -73,6 +75,7 @@ class Watch:
         self.index = index
         """The index that the next query waits on, or 0 if it will not block."""
         self._on_error = on_error
+        self._operation = operation
         self._backoff = backoff or default_backoff()
         self._while = while_
         self._min_interval_s = min_interval_s
@@ -87,6 +90,8 @@ class Watch:
         # A round counts as a success only now, because the loop body can ``fail`` it.
         if not self._has_failed:
             self._backoff.reset()
+            if self._operation is not None and self._delay_s is not None:
+                self._operation.succeeded()
         while True:
             await self._sleep()
             if self._while is not None and not self._while():
@@ -121,15 +126,18 @@ class Watch:
     def fail(self, error: Exception) -> None:
         """Report an error to ``on_error`` and delay the next query by the backoff.
 
-        The loop body calls this when it fails to process a reply. Without ``on_error``,
-        the error is raised.
+        The loop body calls this when it fails to process a reply. The error is raised
+        if the watch has neither ``on_error`` nor an operation.
         """
-        if self._on_error is None:
+        if self._on_error is None and self._operation is None:
             raise error
         if not isinstance(error, ConsulError):
             _log.error("watch failed: method=%s", self._method, exc_info=error)
             error = ConsulError(str(error) or type(error).__name__)
-        self._on_error(error)
+        if self._operation is not None:
+            self._operation.failed(error)
+        if self._on_error is not None:
+            self._on_error(error)
         self.index, self._has_failed = 0, True
         self._delay_s = self._backoff.next_delay()
 

@@ -9,6 +9,7 @@ from random import Random
 
 from pyconsul.dns.codec import NOERROR, NXDOMAIN, QR, TC
 from pyconsul.dns.exchange import exchange
+from pyconsul.lib.operations import Operation
 from pyconsul_support.limits import Limit
 
 IN_FLIGHT_MAX = Limit(512, "dns_forwarded")
@@ -31,6 +32,22 @@ class Recursor:
         self._random = random
         self._timeout_s = timeout_s
         self._in_flight = 0
+        self._queries = {
+            (host, port): Operation(
+                "dns-recursor",
+                "",
+                f"recursor={host} port={port}",
+                reveals="",
+                lifetime="idle",
+            )
+            for host, port in servers
+        }
+
+    def close(self) -> None:
+        """Stop reporting these servers, because a reload has replaced them."""
+        for queries in self._queries.values():
+            queries.forget()
+        self._queries.clear()
 
     def __bool__(self) -> bool:
         return bool(self._servers)
@@ -51,12 +68,20 @@ class Recursor:
                 try:
                     async with asyncio.timeout(self._timeout_s):
                         reply = await exchange(data, host, port, tcp=tcp)
-                except (OSError, EOFError):
+                except (OSError, EOFError) as error:
+                    self._failed(host, port, str(error) or "no response")
                     continue
                 flags = struct.unpack_from("!H", reply, 2)[0]
                 usable = flags & 0xF in (NOERROR, NXDOMAIN) or flags & TC
                 if flags & QR and usable:
+                    if queries := self._queries.get((host, port)):
+                        queries.succeeded()
                     return reply
+                self._failed(host, port, f"response code {flags & 0xF}")
         finally:
             self._in_flight -= 1
         return None
+
+    def _failed(self, host: str, port: int, error: str) -> None:
+        if queries := self._queries.get((host, port)):
+            queries.failed(error)

@@ -151,6 +151,7 @@ class DnsServer:
         self.query_cache = QueryCache(caller, tokens)
         self.query_cache.views = views
         self.cache = DnsResponseCache(Packing(), self._random)
+        self._recursor = Recursor((), 0.0)
         self.reconfigure(options)
         self._socket: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
@@ -161,6 +162,7 @@ class DnsServer:
     def reconfigure(self, options: DnsOptions) -> None:
         """Apply new settings; queries in progress finish with the old settings."""
         self._options = options
+        self._recursor.close()
         self._recursor = Recursor(
             options.recursors,
             options.recursor_timeout_s,

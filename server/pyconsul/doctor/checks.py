@@ -6,7 +6,15 @@ from collections.abc import Callable, Container, Iterator
 from dataclasses import replace
 from datetime import datetime
 
-from pyconsul.doctor import anti_entropy, guards, network, peerings, self_tests, servers
+from pyconsul.doctor import (
+    anti_entropy,
+    guards,
+    network,
+    operations,
+    peerings,
+    self_tests,
+    servers,
+)
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import (
     NAMES_SHOWN,
@@ -263,6 +271,7 @@ CHECKS: dict[str, Check] = {
     "clocks": network.clocks,
     "agent-tokens": self_tests.agent_tokens,
     "dns": self_tests.dns,
+    "operations": operations.check,
     "versions": _versions,
     "certificates": _certificates,
     "tokens": _tokens,

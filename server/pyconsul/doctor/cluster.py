@@ -64,6 +64,18 @@ class ClusterHealth(_Record, frozen=True):
     servers: list[ServerHealth] | None = None
 
 
+class RaftPeer(_Record, frozen=True):
+    """A server in the Raft configuration."""
+
+    node: str
+
+
+class RaftPeers(_Record, frozen=True):
+    """The Raft configuration."""
+
+    servers: list[RaftPeer]
+
+
 class LostServer(_Record, frozen=True):
     """A server that failed, was removed and has not been replaced."""
 
@@ -200,6 +212,13 @@ class Cluster:
         """
         path = "operator/autopilot/health"
         return self._read(path, ClusterHealth, "operator:read", also=429)
+
+    @cached_property
+    def raft_peers(self) -> set[str]:
+        """The node names of the servers in the Raft configuration."""
+        path = "operator/raft/configuration"
+        peers: RaftPeers = self._read(path, RaftPeers, "operator:read")
+        return {peer.node for peer in peers.servers}
 
     @cached_property
     def lost_servers(self) -> list[LostServer]:

@@ -30,6 +30,13 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
             cause, fix = _why_unhealthy(cluster, server, newest)
             message = f"The server {server.name} is unhealthy: {cause}."
             yield Finding("warning", message, fix, (server.name,))
+    outside = _kept_out(cluster, servers)
+    yield from on_nodes(
+        "warning",
+        outside,
+        "Servers are alive but are not Raft peers",
+        "The operations check and the leader's log give the reason.",
+    )
     if cluster.health.failure_tolerance < 1:
         voters = [server for server in servers if server.voter]
         healthy = sum(server.healthy for server in voters)
@@ -37,6 +44,8 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         fix = "Run 3 or 5 servers."
         if is_degraded:
             fix = "Restore the unhealthy servers."
+        elif outside:
+            fix = f"Fix what keeps these servers out of Raft: {name_list(outside)}."
         elif missing := _missing_servers(cluster, len(servers)):
             fix = f"Restart or replace the missing servers: {name_list(missing)}."
         yield Finding(
@@ -45,6 +54,15 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
             "One more server failure causes an outage.",
             fix,
         )
+
+
+def _kept_out(cluster: Cluster, assessed: list[ServerHealth]) -> set[str]:
+    """Return the live servers that the leader has not added to Raft."""
+    with contextlib.suppress(UnavailableError):
+        alive = set(_servers_with(cluster, Status.ALIVE))
+        if outside := alive - {server.name for server in assessed}:
+            return outside - cluster.raft_peers  # Autopilot's report lags behind.
+    return set()
 
 
 def _no_leader(cluster: Cluster) -> Finding:

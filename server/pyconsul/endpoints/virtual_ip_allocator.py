@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Log
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.state import commands
@@ -251,6 +252,12 @@ class VirtualIPAllocator:
     # -- the background task
 
     async def _run(self) -> None:
+        assignment = Operation(
+            "virtual-ips",
+            "failed to assign virtual IPs",
+            log=_log,
+            reveals="service peering",
+        )
         had_older_server = False
         while not self._state.virtual_ips.follows_consul:
             if self._older_servers.find():
@@ -266,10 +273,11 @@ class VirtualIPAllocator:
                     await self._repeat_assignments()
                     had_older_server = False
                 count = await self._reconcile()
+                assignment.succeeded()
                 await asyncio.sleep(_PAUSE_S + count * _PAUSE_PER_INSTANCE_S)
                 await wait_for_event(self._changed, _IDLE_S)
             except ConsulError as error:
-                _log.warning('failed to assign virtual IPs: error="%s"', error)
+                assignment.failed(error)
                 await asyncio.sleep(_RETRY_S)
             finally:
                 for cell in cells:

@@ -19,6 +19,7 @@ includes a node name of up to 128 bytes.
 """
 _DETAIL_CHARS = 200
 _NAMES_KEPT = 3
+_SHORT_ERROR_CHARS = 120
 Entry = tuple[str, str]
 """``service`` or ``check``, and an ID."""
 
@@ -29,6 +30,25 @@ class Failure(msgspec.Struct, frozen=True, rename="pascal"):
     test: str
     cause: str
     detail: str = ""
+
+
+class FailingOperation(
+    msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"
+):
+    """A recurring operation that keeps failing. ``lib/operations.py`` records them."""
+
+    name: str
+    subject: str = ""
+    error: str = ""
+    failures: int
+    """The number of consecutive failures."""
+    age: int
+    """The seconds since the first of those failures."""
+    last_success_age: int | None = None
+    reveals: str = ""
+    """The ACL resources that a token must read to see ``subject`` and ``error``."""
+    is_redacted: bool = False
+    """Whether ACLs hid ``subject`` and ``error``."""
 
 
 class AgentReport(
@@ -58,6 +78,9 @@ class AgentReport(
     it always fits.
     """
     failures: tuple[Failure, ...] = ()
+    operations: tuple[FailingOperation, ...] = ()
+    more_operations: int = 0
+    """The number of failing operations that did not fit in the report."""
     tcp_only: tuple[str, ...] = msgspec.field(name="TCPOnly", default=())
     """The members that responded to this agent's latest probe only over TCP."""
     applied_index: int = 0
@@ -131,8 +154,28 @@ def _shortened(report: AgentReport) -> AgentReport:
             return replace(report, tcp_only=report.tcp_only[:-1])
         if report.entries:
             return replace(report, entries=None)
+    if report.operations:
+        return _with_shorter_operations(report)
     assert report.failures, "the fixed fields must fit"
     return replace(report, failures=report.failures[:-1])
+
+
+def _with_shorter_operations(report: AgentReport) -> AgentReport:
+    """Give up long errors, repeated names, the later errors and then the last name."""
+    rows = list(report.operations)
+    longest = max(range(len(rows)), key=lambda at: len(rows[at].error))
+    described = [at for at, row in enumerate(rows) if row.error]
+    if len(error := rows[longest].error) > _SHORT_ERROR_CHARS:
+        half = _SHORT_ERROR_CHARS // 2 - 2  # The cause is often at the end.
+        rows[longest] = replace(
+            rows[longest], error=f"{error[:half]}...{error[-half:]}"
+        )
+    elif described and all(row.name != rows[-1].name for row in rows[:-1]):
+        rows[described[-1]] = replace(rows[described[-1]], error="")
+    else:
+        rows.pop()
+    more = report.more_operations + len(report.operations) - len(rows)
+    return replace(report, operations=tuple(rows), more_operations=more)
 
 
 def decode_report(data: bytes) -> AgentReport | None:

@@ -22,6 +22,7 @@ from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.calls.views.reads import ViewReads
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.advice import UseReport
 from pyconsul.types.errors import ConsulError
@@ -50,7 +51,12 @@ class UseReporter:
         self.recorder = self._new_recorder()
         self._by_node = self._new_recorder()
         self._anonymous = AnonymousCalls(self._by_node, config)
-        self._is_failing = False
+        self._reports = Operation(
+            "advice-report",
+            "cannot report uses for advice; retrying",
+            lifetime="idle",
+            log=log,
+        )
 
     def _new_recorder(self) -> Recorder:
         store = UseStore(self._config.acl_advice.max_names)
@@ -115,11 +121,6 @@ class UseReporter:
                 except ConsulError as error:
                     if not any(text in str(error) for text in _PERMANENT):
                         recorder.store.restore(subject, secret)
-                        self._warn(error)
+                        self._reports.failed(error)
                         return
-                self._is_failing = False
-
-    def _warn(self, error: ConsulError) -> None:
-        if not self._is_failing:
-            log.warning('cannot report uses for advice; retrying: error="%s"', error)
-        self._is_failing = True
+                self._reports.succeeded()

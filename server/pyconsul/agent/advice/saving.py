@@ -11,6 +11,7 @@ import msgspec
 
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.uses import decode_subject
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.types.errors import format_os_error
 from pyconsul_support.system.atomic_files import replace_file
@@ -31,6 +32,14 @@ class UseFile:
     def __init__(self, recorder: Recorder, data_dir: str) -> None:
         self._recorder = recorder
         self._path = Path(data_dir, FILE) if data_dir else None
+        self._saves = Operation(
+            "advice-save",
+            "cannot save the recorded uses",
+            f"path={self._path}",
+            lifetime="owner",
+            log=log,
+            reveals="",
+        )
 
     def load(self) -> None:
         """Load the saved token usage records; a damaged file is renamed and ignored."""
@@ -68,11 +77,9 @@ class UseFile:
         try:
             await asyncio.to_thread(replace_file, self._path, data, mode=0o600)
         except OSError as error:
-            log.warning(
-                'cannot save the recorded uses: path=%s error="%s"',
-                self._path,
-                format_os_error(error),
-            )
+            self._saves.failed(format_os_error(error))
+        else:
+            self._saves.succeeded()
 
     async def run(self) -> None:
         """Periodically record cache hits and save usage records, until cancelled."""

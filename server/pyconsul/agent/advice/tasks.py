@@ -15,6 +15,7 @@ from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.telemetry import report_limit
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.advice.recording import Recording
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.types.messages import Caller
@@ -76,14 +77,19 @@ class AdviceTasks:
         closing.push_async_callback(stop)
 
     async def _record_pending(self) -> None:
+        recording = Operation(
+            "advice-recording",
+            "cannot record uses for advice",
+            level=logging.ERROR,
+            log=log,
+        )
         while True:
             await asyncio.sleep(RECORD_INTERVAL_S)
-            try:
+            # Without this task, the buffers would keep growing.
+            with recording.attempt(Exception):
                 await await_sliced(self.reporter.record_pending())
                 if self._recording is not None:
                     await await_sliced(self._recording.recorder.record_pending())
-            except Exception:  # Without this task, the buffers would keep growing.
-                log.exception("cannot record uses for advice")
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply the setting ``acl.advice.shadow`` from a reloaded configuration."""

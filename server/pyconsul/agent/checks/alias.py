@@ -9,6 +9,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.checks.status import Notify
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.watch import Watch, await_call, default_backoff
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, Timer
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, NodeSpecificRequest, record_of
@@ -203,7 +204,14 @@ class RemoteAlias:
                 self._notify("critical", text)
 
         watch = Watch(
-            self._caller, "Health.NodeChecks", args, on_error=failed, backoff=backoff
+            self._caller,
+            "Health.NodeChecks",
+            args,
+            on_error=failed,
+            backoff=backoff,
+            operation=Operation(
+                "alias-check", "", f"node={self._node}", reveals="node service"
+            ),
         )
         async for reply in watch:
             records: list[HealthCheck] = [record_of(row) for row in reply.value]

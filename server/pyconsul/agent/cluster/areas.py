@@ -18,6 +18,7 @@ from pyconsul.agent.cluster.server_lookup import in_area, join_neighbours
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.federation.areas import PREFIX, read_areas
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.net.gossip.addresses import AddressError, resolve
 from pyconsul.net.gossip.options import PoolEvent
@@ -35,7 +36,6 @@ from pyconsul.types.areas import Area, AreaJoin
 from pyconsul.types.errors import ConsulError, StartError
 from pyconsul_support.formats.host_port import join_host_port
 
-log = logging.getLogger("agent")
 RECONCILE_S = 30.0
 """Seconds between periodic updates of the network areas' gossip pools.
 
@@ -79,6 +79,14 @@ class Areas:
         self._open: dict[str, _OpenArea] = {}
         self._without_tls: dict[str, Area] = {}
         """Areas whose pools stay closed because they need TLS, which is not set up."""
+        self._openings = OperationGroup(
+            "network-area-open",
+            "cannot open network area",
+            "id",
+            lifetime="owner",
+            level=logging.ERROR,
+            reveals="",
+        )
         self._known_peers: dict[str, Sequence[str]] = {}
         """The last known addresses of the peer datacenter's servers, by area ID.
 
@@ -197,6 +205,7 @@ class Areas:
         self._closing = {
             area_id: task for area_id, task in self._closing.items() if not task.done()
         }
+        self._openings.retain(known.__contains__)
         self._known_peers = {
             known_id: met
             for known_id, met in self._known_peers.items()
@@ -214,8 +223,9 @@ class Areas:
         try:
             await opening.start()
         except StartError as error:  # the next reconciliation retries
-            log.error('cannot open network area: id=%s error="%s"', area.id, error)
+            self._openings.failed(area.id, error)
         else:
+            self._openings.succeeded(area.id)
             self._open[area.id] = opening
             self._known_peers.pop(area.id, None)
 
@@ -312,8 +322,6 @@ class _OpenArea:
         self._neighbours = neighbours
         self._on_members = on_members
         self._tasks = Tasks()
-        self._logged: dict[str, str] = {}
-        """The last logged join error for each server."""
 
     async def start(self) -> None:
         """Start the area's gossip pool and the task that joins other servers to it.
@@ -383,6 +391,12 @@ class _OpenArea:
 
     async def _keep_joining(self) -> None:
         failures, before = 0, dict[str, str]()
+        joins = OperationGroup(
+            "network-area-join",
+            "network area: cannot join",
+            f"datacenter={self.peer} server",
+            reveals="node",
+        )
         without: set[str] = set()
         """The local servers that do not support network areas.
 
@@ -399,18 +413,10 @@ class _OpenArea:
             if reason := await self._join_peer():
                 missing[self.peer] = reason
             failures = failures + 1 if missing else 0
-            for server_name, reason in missing.items():
-                # Log only repeated errors; the record might reach a server late.
-                if reason == before.get(server_name) and reason != self._logged.get(
-                    server_name
-                ):
-                    self._logged[server_name] = reason
-                    log.warning(
-                        'network area: cannot join: datacenter=%s server=%s error="%s"',
-                        self.peer,
-                        server_name,
-                        reason,
-                    )
+            # Report only repeated errors; the record might reach a server late.
+            joins.report_round(
+                {name: missing[name] for name in missing if name in before}
+            )
             before = missing
             pause = retry_delay_s(failures, RECONCILE_S) if failures else RECONCILE_S
             await wait_for_event(self.again, pause)

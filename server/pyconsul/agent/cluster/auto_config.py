@@ -23,6 +23,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import tls_settings
 from pyconsul.endpoints.auto_config import check
 from pyconsul.endpoints.context import AutoConfigOptions
+from pyconsul.lib.operations import Operation
 from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.serf.member import Status
 from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
@@ -155,16 +156,15 @@ async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
             raise StartError(
                 f"{path}: {error}: remove it to request the settings again"
             ) from None
-    attempt = 0
+    requests = Operation(
+        "auto-config", "auto-config failed, will retry", level=logging.ERROR
+    )
     while (values := await _request_settings(config)) is None:
-        attempt += 1
-        pause = retry_delay_s(attempt, config.retry_interval / SECOND)
-        log.error(
-            "No servers successfully responded to the auto-config request: "
-            "retry_interval=%gs",
-            pause,
+        requests.failed("No servers successfully responded to the auto-config request")
+        await asyncio.sleep(
+            retry_delay_s(requests.failures, config.retry_interval / SECOND)
         )
-        await asyncio.sleep(pause)
+    requests.succeeded()
     if path is not None:
         try:
             replace_file(path, msgspec.json.encode(values))

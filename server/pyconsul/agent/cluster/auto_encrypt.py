@@ -22,6 +22,7 @@ from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.tls_files import AgentTls, ReceivedTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
+from pyconsul.lib.operations import Operation
 from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import HOUR, SECOND
@@ -127,44 +128,40 @@ class AutoEncryptClient:
 
     async def fetch_initial(self) -> None:
         """Obtain the first certificate, retrying until a server signs it."""
-        attempt = 0
-        while True:
-            try:
-                await self._get(await self._first_servers())
-            except ConsulError as error:
-                attempt += 1
-                pause = retry_delay_s(attempt, self._config.retry_interval / SECOND)
-                log.error("%s: retry_interval=%gs", error, pause)
-                await asyncio.sleep(pause)
-            else:
-                log.info("automatically upgraded to TLS")
-                return
+
+        async def fetch() -> None:
+            await self._get(await self._first_servers())
+
+        most_s = self._config.retry_interval / SECOND
+        first = Operation(
+            "agent-certificate",
+            "no agent certificate yet",
+            level=logging.ERROR,
+            reveals="node",
+        )
+        await first.retry(fetch, lambda failures: retry_delay_s(failures, most_s))
+        log.info("automatically upgraded to TLS")
 
     async def run(self, caller: Caller) -> None:
         """Renew the certificate before it expires and after each CA rotation."""
         roots = RootsWatcher(caller, self._config.datacenter, self._random)
-        attempt = 0
+        renewal = Operation(
+            "agent-certificate", "failed to renew the agent certificate", reveals="node"
+        )
         try:
             while True:
-                if not attempt:
+                if not renewal.failures:
                     await self._until_due(roots)
                 try:
                     await self._get(self._servers() or await self._first_servers())
                 except ConsulError as error:
-                    attempt += 1
-                    pause = self._random.uniform(0.5, 1) * retry_delay_s(
-                        attempt, _RETRY_S_MAX
-                    )
-                    log.warning(
-                        'failed to renew the agent certificate: error="%s" '
-                        "hours_left=%d retry_interval=%gs",
-                        error,
-                        (self.expires_at - time.time_ns()) // HOUR,
-                        pause,
-                    )
-                    await asyncio.sleep(pause)
+                    hours_left = (self.expires_at - time.time_ns()) // HOUR
+                    renewal.subject = f"hours_left={hours_left}"
+                    renewal.failed(error)
+                    pause = retry_delay_s(renewal.failures, _RETRY_S_MAX)
+                    await asyncio.sleep(self._random.uniform(0.5, 1) * pause)
                 else:
-                    attempt = 0
+                    renewal.succeeded()
                     log.info("renewed the agent certificate")
         finally:
             roots.stop()
@@ -239,6 +236,11 @@ async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
     """
     roots = RootsWatcher(caller, datacenter, Random())
     root = ""
+    updates = Operation(
+        "agent-ca-roots",
+        "failed to update the CA roots for agent certificates",
+        reveals="",
+    )
     try:
         while True:
             if not await roots.wait_for_rotation(root, _CLOCK_CHECK_S):
@@ -248,10 +250,9 @@ async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
                 tls.apply_received(replace(tls.given, agents=pem_of(ca_roots)))
                 root = ca_roots.active_root_id
             except ConsulError as error:
-                log.warning(
-                    'failed to update the CA roots for agent certificates: error="%s"',
-                    error,
-                )
+                updates.failed(error)
                 await asyncio.sleep(1.0)
+            else:
+                updates.succeeded()
     finally:
         roots.stop()

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.operations import Operation
 from pyconsul.types.coordinates import CoordinateUpdateRequest
-from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller
 
 if TYPE_CHECKING:
     from pyconsul.agent.cluster.pools import Pools
 
-log = logging.getLogger("agent")
 INTERVAL_MIN_S = 15.0
 UPDATES_PER_S = 64.0
 """The target number of coordinate updates per second from all agents together."""
@@ -46,6 +44,9 @@ class CoordinateSender:
         A failed update is logged and is not retried.
         """
         config = self._config
+        updates = Operation(
+            "coordinate-update", "Coordinate update error", reveals="node"
+        )
         while True:
             interval = max(INTERVAL_MIN_S, self._pools.alive() / UPDATES_PER_S)
             await asyncio.sleep(interval * (1 + self._random.random()))
@@ -57,7 +58,5 @@ class CoordinateSender:
                     coord=pool.coordinate(),
                     token=self._token(),
                 )
-                try:
+                with updates.attempt():
                     await await_call(self._caller, "Coordinate.Update", request)
-                except ConsulError as error:
-                    log.warning('Coordinate update error: error="%s"', error)

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.timeline.archive import decode_archive, encode_archive
 from pyconsul.types.errors import format_os_error
@@ -37,6 +38,13 @@ class HistoryFile:
     def __init__(self, server: Context, folder: Path) -> None:
         self._server = server
         self._path = folder / FILE
+        self._saves = Operation(
+            "change-history-save",
+            "cannot save the change history",
+            f"path={self._path}",
+            lifetime="owner",
+            reveals="",
+        )
 
     async def load(self) -> None:
         """Load the saved history; call this before the Raft log is applied."""
@@ -68,11 +76,9 @@ class HistoryFile:
                 write_history, self._path, pieces, server.samples.encode()
             )
         except OSError as error:
-            log.warning(
-                'cannot save the change history: path=%s error="%s"',
-                self._path,
-                format_os_error(error),
-            )
+            self._saves.failed(format_os_error(error))
+        else:
+            self._saves.succeeded()
 
     async def run(self) -> None:
         """Save the history periodically, until cancelled."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, server_of
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.serf.consul import UNVERSIONED_BUILD
@@ -179,6 +180,9 @@ class LogRules:
     async def _learn(self, path: Path | None) -> None:
         driver, changed = self._driver, asyncio.Event()
         driver.on_leader_known.append(lambda _: changed.set())
+        learning = Operation(
+            "log-rules", "failed to determine the log rules", reveals="node"
+        )
         for failures in itertools.count(1):
             while not driver.leader_address:
                 changed.clear()
@@ -191,7 +195,7 @@ class LogRules:
                     driver.resume_applying()
                     return
             except (ConsulError, OSError) as error:
-                log.warning('failed to determine the log rules: error="%s"', error)
+                learning.failed(error)
             await asyncio.sleep(backoff_delay(failures, _RETRY_S, _RETRY_MAX_S))
 
     async def _ask_cluster(self) -> _Start | None:
@@ -251,12 +255,16 @@ class LogRules:
         self._upgrading.cancel()
 
     async def _upgrade(self) -> None:
+        upgrade = Operation(
+            "log-rules-upgrade",
+            "cannot upgrade the log rules yet",
+            level=logging.DEBUG,
+            reveals="node",
+        )
         while self._state.rules is not LATEST:
-            try:
+            wait_s = POLL_S
+            with upgrade.attempt():
                 wait_s = await self._try_upgrade()
-            except ConsulError as error:
-                log.debug('cannot upgrade the log rules yet: error="%s"', error)
-                wait_s = POLL_S
             await asyncio.sleep(wait_s)
 
     async def _try_upgrade(self) -> float:

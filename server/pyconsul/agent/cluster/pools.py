@@ -28,6 +28,7 @@ from pyconsul.agent.cluster.server_lookup import (
     join_neighbours,
 )
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.operations import Operation, OperationGroup
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
@@ -119,10 +120,13 @@ class Pools:
         """The servers already reported as using this datacenter's name in another
         cluster.
         """
-        self._logged: dict[str, dict[str, str]] = {}
-        """The last logged reason why a server could not be joined, by pool and server
-        name.
-        """
+        self._datacenters = OperationGroup(
+            "federated-datacenter",
+            "A federated datacenter is down",
+            "datacenter",
+            lifetime="owner",
+            reveals="",
+        )
 
     def _pool(self, options: PoolOptions) -> GossipPool:
         """Create a LAN or segment pool whose events go to the ``on_lan`` callback."""
@@ -252,7 +256,12 @@ class Pools:
         interval = config.retry_interval_wan if wan else config.retry_interval
         most = config.retry_max_wan if wan else config.retry_max
         log.info("Joining cluster...: cluster=%s", where)
-        attempt = 0
+        joining = Operation(
+            "retry-join",
+            "Join cluster failed, will retry",
+            f"cluster={where}",
+            reveals="",
+        )
         while True:
             try:
                 joined = await join()
@@ -268,18 +277,10 @@ class Pools:
                 return
             if not wan:
                 self.join_error = reason
-            attempt += 1
-            pause = retry_delay_s(attempt, interval / SECOND)
-            if most > 0 and attempt > most:
+            if 0 < most <= joining.failures:
                 raise ConsulError(f"max join {where} retry exhausted, exiting")
-            log.warning(
-                "Join cluster failed, will retry: cluster=%s retry_interval=%gs "
-                'error="%s"',
-                where,
-                pause,
-                reason,
-            )
-            await asyncio.sleep(pause)
+            joining.failed(reason)
+            await asyncio.sleep(retry_delay_s(joining.failures, interval / SECOND))
 
     async def flood(self) -> None:
         """Keep adding this datacenter's servers to the WAN and network segment pools.
@@ -287,19 +288,32 @@ class Pools:
         The servers are taken from the LAN gossip pool. The joins are attempted
         periodically and whenever the set of servers changes.
         """
+        joins = OperationGroup(
+            "server-pool-join", "Server is missing", "pool", reveals="node"
+        )
         while self._shared:
+            missing: dict[str, str] = {}
             self.servers_changed.clear()
             for pool, find in self._shared:
                 name = pool.options.pool_name
-                missing = await join_neighbours(self.lan.members(), pool, find)
-                logged, self._logged[name] = self._logged.get(name, {}), missing
-                for server, reason in missing.items():
-                    if reason != logged.get(server):
-                        text = 'Server is missing: pool=%s server=%s reason="%s"'
-                        log.warning(text, name, server, reason)
+                found = await join_neighbours(self.lan.members(), pool, find)
+                missing |= {f"{name} server={each}": found[each] for each in found}
+            joins.report_round(missing)
             if self.wan is not None:
                 self._warn_of_duplicate_datacenter(self.wan)
             await wait_for_event(self.servers_changed, FLOOD_S)
+
+    def report_datacenters(self) -> None:
+        """Report the datacenters in which WAN gossip finds only failed servers."""
+        statuses: dict[str, set[Status]] = {}
+        for member in self.wan.members() if self.wan is not None else ():
+            statuses.setdefault(member.tags.get("dc", ""), set()).add(member.status)
+        down = {
+            name: "all of its servers have failed in the WAN gossip pool"
+            for name, seen in statuses.items()
+            if Status.FAILED in seen and Status.ALIVE not in seen
+        }
+        self._datacenters.report_round(down, is_final=True)
 
     def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
         """Log a warning if another cluster in the WAN pool uses this datacenter's name.

@@ -11,6 +11,7 @@ from pyconsul.agent.dataplane.tokens import TokenGroups, wait_for_change
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache
 from pyconsul.calls.token_cell import token_cells
 from pyconsul.calls.watch import Watch, default_backoff
+from pyconsul.lib.operations import Operation
 from pyconsul.mesh.envoy.inputs import InputKey, Proxy
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -57,14 +58,19 @@ class _ProxyWatch:
     async def follow_token(self, resolver: Resolver, groups: TokenGroups) -> None:
         """Keep the proxy in the group of its token."""
         token, backoff = self._key.token, default_backoff()
+        resolving = Operation(
+            "proxy-token", "", f"proxy={self._key.name}", reveals="node service"
+        )
         while True:
             try:
                 cells = await token_cells(resolver, token)
             except ConsulError as error:
+                resolving.failed(error)
                 self._on_error(error)
                 await asyncio.sleep(backoff.next_delay())
                 continue
             backoff.reset()
+            resolving.succeeded()
             self._alias = groups.join(self, token)
             self._update()
             await wait_for_change(cells)
@@ -82,7 +88,16 @@ class _ProxyWatch:
             allow_stale=True,
             max_query_time=_WAIT,
         )
-        watch = Watch(caller, "Internal.CatalogProxy", args, on_error=self._on_error)
+        reads = Operation(
+            "proxy-registration", "", f"proxy={key.name}", reveals="node service"
+        )
+        watch = Watch(
+            caller,
+            "Internal.CatalogProxy",
+            args,
+            on_error=self._on_error,
+            operation=reads,
+        )
         is_first = True
         async for reply in watch:
             proxy: CatalogProxy = reply.value

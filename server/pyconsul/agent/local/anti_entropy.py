@@ -23,6 +23,7 @@ from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import succeed
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Timer, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.errors import (
@@ -103,6 +104,13 @@ class AntiEntropy:
         self._pusher = Pusher(local, caller)
         self._paused = 0
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
+        self._reads = Operation(
+            "anti-entropy-read",
+            "anti_entropy: failed to sync remote state",
+            lifetime="owner",
+            level=logging.ERROR,
+            reveals="node service",
+        )
 
     def trigger(self) -> None:
         """Schedule a sync of the changed local services and checks to the catalog."""
@@ -202,10 +210,11 @@ class AntiEntropy:
         try:
             await self._compare()
         except ConsulError as error:
-            log.error('anti_entropy: failed to sync remote state: error="%s"', error)
+            self._reads.failed(error)
             if not _is_unreachable(error):
                 self._set_synced(True)  # A rejected agent must not stay critical.
             return False
+        self._reads.succeeded()
         ok = await self.push()
         if ok or not self._pusher.was_unreachable:
             self._set_synced(True)
@@ -256,7 +265,10 @@ class AntiEntropy:
         Return whether all RPCs succeeded.
         """
         self._watch_progress()
-        return await self._pusher.push()
+        ok = await self._pusher.push()
+        if ok:
+            self._pusher.writes.succeeded()
+        return ok
 
 
 class Pusher:
@@ -274,6 +286,13 @@ class Pusher:
         """The number of calls that a server has handled."""
         self.was_unreachable = False
         """Whether the latest call failed because no server could handle it."""
+        self.writes = Operation(
+            "anti-entropy-sync",
+            "anti_entropy: failed to sync changes",
+            lifetime="owner",
+            level=logging.ERROR,
+            reveals="node service",
+        )
         self._busy: set[str] = set()
         self._calls = 0
         self._replies: set[Future[Reply]] = set()
@@ -435,7 +454,7 @@ class Pusher:
         elif step.method == "Catalog.Deregister" and "Unknown" in str(error):
             self._local.done(step)
         else:
-            log.error('anti_entropy: failed to sync changes: error="%s"', error)
+            self.writes.failed(error)
             ok = False
             if step.node or self.was_unreachable:
                 # The remaining calls would fail in the same way.

@@ -26,6 +26,7 @@ import msgspec
 
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
 from pyconsul_support.redaction import SecretStr, hide_secrets
@@ -105,6 +106,14 @@ class Persistence:
         ``flush``.
         """
         self._flushes: list[_Flush] = []
+        self._writes = OperationGroup(
+            "data_dir-write",
+            "Failed persisting",
+            "directory",
+            lifetime="owner",
+            level=logging.ERROR,
+            reveals="",
+        )
 
     @property
     def enabled(self) -> bool:
@@ -127,6 +136,8 @@ class Persistence:
             ),
             return_exceptions=True,
         )
+        for path, result in zip(contents, results, strict=True):
+            self._report(path, result)
         staged = [result for result in results if isinstance(result, StagedFile)]
         for result in results:
             if isinstance(result, BaseException):
@@ -266,8 +277,7 @@ class Persistence:
     ) -> None:
         del self._writing[path]
         error = None if done.cancelled() else done.exception()
-        if error is not None:
-            log.error("Failed persisting: file=%s error=%s", path, error)
+        self._report(path, error)
         if path in self._next:
             self._begin(loop, path, self._next.pop(path))
             return
@@ -275,6 +285,14 @@ class Persistence:
         for flush in list(self._flushes):
             if path in flush.left and flush.ended(path, error):
                 self._flushes.remove(flush)
+
+    def _report(self, path: str, outcome: object) -> None:
+        """Record a write without the file's name, which is a hash of an ID."""
+        if isinstance(outcome, BaseException):
+            error = getattr(outcome, "strerror", None) or type(outcome).__name__
+            self._writes.failed(os.path.dirname(path), error)
+        elif self._writes:
+            self._writes.succeeded(os.path.dirname(path))
 
     def _rename_consul_files(
         self, kind: str, record: type[T], id_of: Callable[[T], str]

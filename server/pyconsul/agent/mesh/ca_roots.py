@@ -12,6 +12,7 @@ from random import Random
 from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed
+from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CARoots
@@ -78,7 +79,7 @@ class RootsWatcher:
             self._caller,
             "ConnectCA.Roots",
             DCSpecificRequest(datacenter=self._datacenter, max_query_time=_WAIT),
-            on_error=lambda _: None,  # the servers log the cause
+            operation=Operation("ca-roots", reveals="node"),
             backoff=default_backoff(self._random),
         ):
             roots: CARoots = reply.value

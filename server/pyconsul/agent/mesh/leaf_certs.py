@@ -27,6 +27,7 @@ from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import fail, succeed
+from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     AclNotFoundError,
@@ -261,6 +262,13 @@ class LeafCertCache:
         """
         loop = asyncio.get_running_loop()
         key, backoff = entry.key, Backoff(_RETRY_S, _RETRY_S_MAX, self._random.random)
+        renewal = Operation(
+            "leaf-certificate",
+            "failed to renew",
+            f"service={key[0]}",
+            log=_log,
+            reveals="node service",
+        )
         while entry.waiting or loop.time() - entry.last_used < UNUSED_S:
             try:
                 issued, root = await self._issue(key)
@@ -268,11 +276,12 @@ class LeafCertCache:
             except ConsulError as error:
                 if entry.issued is None or not is_valid_now(entry.issued):
                     raise
-                _log.warning('failed to renew: service=%s error="%s"', key[0], error)
+                renewal.failed(error)
                 await self._check_token(key)
                 await asyncio.sleep(backoff.next_delay())
                 continue
             backoff.reset()
+            renewal.succeeded()
             entry.issued = issued
             for waiting in entry.waiting:
                 succeed(waiting, None)

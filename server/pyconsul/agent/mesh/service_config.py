@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed, then_shielded
+from pyconsul.lib.operations import Operation
 from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -130,12 +131,6 @@ class ProxySettings:
         loop = asyncio.get_running_loop()
 
         def failed(error: ConsulError) -> None:
-            _log.warning(
-                "cannot read the central configuration of a proxy: service=%s "
-                'error="%s"',
-                service_id,
-                error,
-            )
             succeed(watch.first, None)
             if isinstance(error, PermissionDeniedError) and not watch.is_denied:
                 watch.is_denied = True
@@ -146,6 +141,13 @@ class ProxySettings:
             "ConfigEntry.ResolveServiceConfig",
             replace(watch.request, max_query_time=_WAIT),
             on_error=failed,
+            operation=Operation(
+                "proxy-central-config",
+                "cannot read the central configuration of a proxy",
+                f"service={service_id}",
+                reveals="node service",
+                log=_log,
+            ),
             backoff=default_backoff(self._random),
             while_=lambda: loop.time() - watch.last_used < _UNUSED_S,
         ):

@@ -262,6 +262,15 @@ _AGENT = {
         "`dns`, `rpc` or `registration`.",
         "test",
     ),
+    "agent.operations.failing": _gauge(
+        "Recurring operations that "
+        "[keep failing](../how-to/operate/doctor.md#failing-operations)."
+    ),
+    "agent.operations.failures": _gauge(
+        "Consecutive failures of an operation that keeps failing, or 0 after it has "
+        "recovered.",
+        "operation",
+    ),
     "limits.used": _gauge(
         "Current usage of a [limit](limits.md), of the file descriptors "
         "(`open_files`), or of a server's disk (`raft_disk_bytes`).",

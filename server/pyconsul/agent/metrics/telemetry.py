@@ -28,6 +28,7 @@ from pyconsul.agent.metrics.registry import (
 from pyconsul.agent.metrics.settings import TelemetrySettings
 from pyconsul.agent.metrics.sinks import Sink, TcpSink, UdpSink, dogstatsd_line
 from pyconsul.http.routing import StreamSink
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.tasks import Tasks, Timer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced, run_to_end
 from pyconsul.types.errors import format_os_error
@@ -39,9 +40,6 @@ STREAMS_MAX = Limit(64, "metrics_streams")
 log = logging.getLogger("agent")
 
 Collector = Callable[[Metrics], None]
-
-_LOGGED_MAX = 10
-"""Number of distinct metric sink errors that are logged."""
 
 
 class Telemetry:
@@ -76,7 +74,13 @@ class Telemetry:
         self._ending: Interval | asyncio.Future[Interval] | None = None
         self._loop_monitor: LoopMonitor | None = None
         self._streams: list[StreamSink] = []
-        self._logged: set[tuple[str, str]] = set()
+        self._sends = OperationGroup(
+            "metrics-sink",
+            "failed to send metrics",
+            "address",
+            lifetime="idle",
+            reveals="",
+        )
         self._reached = {name: limit.times for name, limit in Limit.known.items()}
 
     # -- lifecycle
@@ -140,14 +144,10 @@ class Telemetry:
             try:
                 await sink.send(interval)
             except (OSError, TimeoutError) as error:
-                # Log each error once, because a sink can be down for days.
                 text = format_os_error(error) or type(error).__name__
-                failure = (sink.address, text)
-                if failure not in self._logged and len(self._logged) < _LOGGED_MAX:
-                    self._logged.add(failure)
-                    log.warning(
-                        'failed to send metrics: address=%s error="%s"', *failure
-                    )
+                self._sends.failed(sink.address, text)
+            else:
+                self._sends.succeeded(sink.address)
 
     def _now(self) -> int:
         return int(self._clock()) // INTERVAL_S

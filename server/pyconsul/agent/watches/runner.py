@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Any
 
 from anyio.abc import TaskGroup
 
 from pyconsul.agent.watches.local_transport import LocalTransport
 from pyconsul.http.app import HttpApp
+from pyconsul.lib.operations import ERROR_CHARS, Operation
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
+from pyconsul_client.http.responses import Response
 from pyconsul_client.options import Options
 from pyconsul_client.watches.handlers import (
     CommandHandler,
@@ -34,12 +37,16 @@ class WatchLogger:
     def __init__(self, plan: WatchPlan) -> None:
         self._type = plan.type
         self._handler = "http" if plan.http is not None else " ".join(plan.argv)
+        self._runs = Operation("watch-handler", "", f"type={plan.type}")
 
     def handled(self, done: HandlerResult) -> None:
         """Log the error and output in ``done``, the result of a watch handler."""
         if done.reason:
             text = "Failed to run watch handler: watch_handler=%s error=%s"
             log.error(text, self._handler, done.reason)
+            self._runs.failed(done.reason)
+        else:
+            self._runs.succeeded()
         if done.output:
             text = "watch handler output: watch_handler=%s output=%s"
             log.debug(text, self._handler, done.output)
@@ -57,13 +64,31 @@ class WatchLogger:
         log.error("watch: type=%s %s", self._type, text)
 
 
+class _ReportingTransport(LocalTransport):
+    """Reports the queries of a watch, which the client library retries."""
+
+    def __init__(self, app: HttpApp, token: Callable[[], str], kind: str) -> None:
+        super().__init__(app, token)
+        self._queries = Operation("watch-query", "", f"type={kind}")
+
+    async def request(self, method: str, target: str, **options: Any) -> Response:
+        response = await super().request(method, target, **options)
+        if response.status in (200, 404):
+            self._queries.succeeded()
+        else:
+            self._queries.failed(response.body[:ERROR_CHARS].decode(errors="replace"))
+        return response
+
+
 def new_watches(
     group: TaskGroup, app: HttpApp, default_token: Callable[[], str]
 ) -> Watches:
     """Return an empty set of watches that run in ``group`` and query ``app``."""
 
     async def watch(plan: WatchPlan, watcher: Watcher) -> None:
-        http = LocalTransport(app, lambda: plan.token or default_token())
+        http = _ReportingTransport(
+            app, lambda: plan.token or default_token(), plan.type
+        )
         options = Options()
         # The transport sends the token; the watcher only checks that there is one.
         options.token = plan.token or default_token()

@@ -13,6 +13,7 @@ import socket
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine, Iterable
+from contextvars import copy_context
 from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -246,7 +247,10 @@ class _Thread:
 
     def start(self, make: Callable[[], Proxies], balances: bool) -> None:
         self._thread = threading.Thread(
-            target=self._run, args=(make, balances), name="envoy", daemon=True
+            target=copy_context().run,  # for the agent's registry of operations
+            args=(self._run, make, balances),
+            name="envoy",
+            daemon=True,
         )
         self._thread.start()
 

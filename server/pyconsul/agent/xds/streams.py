@@ -17,6 +17,7 @@ from pyconsul.agent.xds import protobuf
 from pyconsul.agent.xds.authentication import denial
 from pyconsul.agent.xds.watches import ALLOWED, NOT_FOUND
 from pyconsul.lib.grpc import Status
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.mesh.envoy.builder import ConfigBuilder, Configuration
 from pyconsul.mesh.envoy.delta import DeltaStream, Response
 from pyconsul.mesh.envoy.inputs import InputKey, Proxy, Settings
@@ -279,6 +280,9 @@ class Stream:
         self._backoff = Backoff(_RETRY_S, _RETRY_MAX_S)
         self._retry_timer: asyncio.TimerHandle | None = None
         self._logged: set[int] = set()
+        self._updates = OperationGroup(
+            "envoy-config", "", "proxy", reveals="node service", lifetime="owner"
+        )
 
     def receive(self, message: bytes) -> None:
         """Handle an encoded discovery request from Envoy."""
@@ -296,6 +300,12 @@ class Stream:
                 received.request.kind.rpartition(".")[2],
                 received.refusal,
             )
+        if received.request.is_nack or (self._updates and received.request.nonce):
+            subject = f"{key.name} type={received.request.kind.rpartition('.')[2]}"
+            if received.request.is_nack:
+                self._updates.failed(subject, received.refusal)
+            else:
+                self._updates.succeeded(subject)
         self._send(self._delta.handle_request(received.request))
         if received.request.is_nack and self._retry_timer is None and not self._is_over:
             delay = self._backoff.next_delay()
@@ -364,6 +374,7 @@ class Stream:
         if self._is_over:
             return
         self._is_over = True
+        self._updates.forget()
         if self._retry_timer is not None:
             self._retry_timer.cancel()
         if self._key is not None:

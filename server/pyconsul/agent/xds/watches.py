@@ -20,6 +20,7 @@ from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafDeniedError, LeafK
 from pyconsul.agent.xds.queries import InputQuery
 from pyconsul.calls.watch import Watch
 from pyconsul.entry_kinds import INVALID_KIND
+from pyconsul.lib.operations import Operation
 from pyconsul.mesh.envoy.inputs import (
     MESH_GATEWAY,
     InputDeniedError,
@@ -94,6 +95,10 @@ async def watch_query(
     polled.
     """
 
+    reads = Operation(
+        "proxy-data", "", f"method={query.method}", reveals="node service peering"
+    )
+
     def failed(error: ConsulError) -> None:
         if query.method == "ConfigEntry.Get" and INVALID_KIND in str(error):
             # An old Consul server cannot have an entry of a kind that it lacks.
@@ -105,7 +110,10 @@ async def watch_query(
         elif query.method == _IMPORTS and isinstance(error, PermissionDeniedError):
             publish([])  # The proxy still serves its local traffic.
         else:
+            reads.failed(error)
             report_failure(error)
+            return
+        reads.succeeded()
 
     watch = Watch(
         caller,
@@ -115,6 +123,7 @@ async def watch_query(
         backoff=Backoff(_RETRY_S, _RETRY_MAX_S, random.random),
     )
     async for reply in watch:
+        reads.succeeded()
         value = query.read(reply.value)
         if value is not None or not query.blocks:
             publish(value)
@@ -132,12 +141,19 @@ async def watch_leaf(
         key.name, datacenter, key.token, key.detail, key.name == MESH_GATEWAY
     )
     index, backoff = 0, Backoff(_RETRY_S, _RETRY_MAX_S)
+    issuing = Operation(
+        "proxy-certificate",
+        "no certificate",
+        f"service={key.name}",
+        log=_log,
+        reveals="node service",
+    )
     while True:
         try:
             issued = await leaves.get(leaf_key, index, _WAIT)
         except ConsulError as error:
             # The cache serves through outages, so the last certificate is unusable.
-            _log.warning('no certificate: service=%s error="%s"', key.name, error)
+            issuing.failed(error)
             is_denied = isinstance(error, LeafDeniedError)
             kind = InputDeniedError if is_denied else InputUnavailableError
             publish(kind(str(error)))
@@ -146,6 +162,7 @@ async def watch_leaf(
         else:
             index = issued.modify_index
             backoff.reset()
+            issuing.succeeded()
             publish(issued)
 
 
@@ -158,6 +175,9 @@ async def watch_permission(
 
     ``key`` holds the token and the service name. Each result is published.
     """
+    resolving = Operation(
+        "proxy-token", "", f"service={key.name}", reveals="node service"
+    )
     while True:
         try:
             resolved = get_authorizer(key.token)
@@ -167,7 +187,10 @@ async def watch_permission(
         except PermissionDeniedError:
             publish(DENIED)
         except ConsulError as error:
-            _log.debug('cannot resolve the token of a proxy: error="%s"', error)
+            resolving.failed(error)
+            await asyncio.sleep(_PERMISSION_POLL_S)
+            continue
         else:
             publish(ALLOWED if authorizer.service_write(key.name) else DENIED)
+        resolving.succeeded()
         await asyncio.sleep(_PERMISSION_POLL_S)

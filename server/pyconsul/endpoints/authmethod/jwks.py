@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.jwts import JwtConfig, UnknownKeyError, read_key_set, verify
 from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.bounded import BoundedDict, estimate_bytes
 from pyconsul_support.limits import Limit
@@ -96,6 +97,14 @@ class JwksCache:
 
     def __init__(self) -> None:
         self._cache = BoundedDict[tuple[str, ...], _Entry](CACHE_BYTES)
+        self._fetches = OperationGroup(
+            "jwt-issuer-keys",
+            "cannot refresh the keys of a JWT issuer",
+            "issuer",
+            lifetime="idle",
+            log=_log,
+            reveals="acl",
+        )
 
     async def find(
         self, config: JwtConfig, max_age_s: float = inf, *, is_probe: bool = False
@@ -137,10 +146,8 @@ class JwksCache:
         try:
             issuer = await _fetch_issuer(config)
         except ConsulError as error:
-            if entry.issuer is not None and not entry.error:
-                _log.warning(
-                    'cannot refresh the keys of a JWT issuer: error="%s"', error
-                )
+            if entry.issuer is not None:  # Otherwise the caller gets the error.
+                self._fetches.failed(_issuer_name(source), error)
             entry.error = str(error)
             entry.backoff_s = min(2 * entry.backoff_s or 1, BACKOFF_MAX_S)
             entry.retry_at = now() + entry.backoff_s
@@ -148,6 +155,7 @@ class JwksCache:
         finally:
             entry.fetch = None
         entry.issuer, entry.fetched_at = issuer, now()
+        self._fetches.succeeded(_issuer_name(source))
         entry.error, entry.backoff_s, entry.retry_at = "", 0, -inf
         size = estimate_bytes((*source, *issuer.urls.values()))
         size += sum(map(_key_bytes, issuer.keys))
@@ -172,6 +180,10 @@ class JwksCache:
 
 def _key_bytes(key: AllowedPublicKeys) -> int:
     return max(_KEY_BYTES, getattr(key, "key_size", 0) // 2)
+
+
+def _issuer_name(source: tuple[str, ...]) -> str:
+    return next((part for part in source if part.startswith("http")), "")
 
 
 async def _fetch_issuer(config: JwtConfig) -> Issuer:

@@ -9,6 +9,7 @@ import time
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.timeslice import await_sliced
 from pyconsul.mesh.api_gateways import reconcile
@@ -51,6 +52,12 @@ class APIGatewayStatus:
         self._changed.set()
 
     async def _run(self) -> None:
+        updates = Operation(
+            "api-gateway-status",
+            "failed to update API gateways",
+            log=_log,
+            reveals="service",
+        )
         while True:
             self._changed.clear()
             read = self._server.state.api_gateway_entries()
@@ -60,9 +67,10 @@ class APIGatewayStatus:
                 if read.value:
                     await self._reconcile(read.value)
                     await asyncio.sleep(_PAUSE_S + len(read.value) * _PAUSE_PER_ENTRY_S)
+                updates.succeeded()
                 await self._changed.wait()
             except ConsulError as error:
-                _log.warning('failed to update API gateways: error="%s"', error)
+                updates.failed(error)
                 await asyncio.sleep(_RETRY_S)
             finally:
                 for cell in read.cells:

@@ -28,6 +28,7 @@ from pyconsul.endpoints.connect.ca_vault import (
 )
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.mesh.settings import (
     BUILT_IN,
@@ -183,6 +184,9 @@ class CAManager:
     async def _maintain(self) -> None:
         backoff = Backoff(_RETRY_S, _RETRY_S_MAX)
         renewal_backoff = Backoff(_RETRY_S, _RENEWAL_RETRY_S_MAX)
+        maintenance = Operation(
+            "ca-maintenance", "CA maintenance failed", log=_log, reveals="acl"
+        )
         await wait_for_mesh(self._server)
         given, stored = self._server.options.connect, self.config()
         if stored is None:
@@ -201,7 +205,7 @@ class CAManager:
                 await self.renew()
                 self.warn_if_root_expires()
             except (ConsulError, ValueError) as error:
-                _log.warning('CA maintenance failed: error="%s"', error)
+                maintenance.failed(error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None
                 await asyncio.sleep(
@@ -210,6 +214,7 @@ class CAManager:
             else:
                 backoff.reset()
                 renewal_backoff.reset()
+                maintenance.succeeded()
                 await asyncio.sleep(_PRUNING_S)
 
     def warn_if_root_expires(self) -> None:

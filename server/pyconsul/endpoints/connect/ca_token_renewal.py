@@ -7,11 +7,12 @@ import logging
 from collections.abc import Callable
 
 from pyconsul.endpoints.connect.ca_vault import TokenNotRenewableError, Vault
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_CONFIG
 from pyconsul.types.errors import ConsulError
-from pyconsul_client.backoff import Backoff
+from pyconsul_client.backoff import backoff_delay
 
 _log = logging.getLogger("server.connect")
 RETRY_S, _RETRY_MAX_S = 1.0, 30.0
@@ -35,7 +36,12 @@ class TokenRenewal:
         self._state = state
         self._get_provider = get_provider
         self._changed = asyncio.Event()
-        self._backoff = Backoff(RETRY_S, _RETRY_MAX_S)
+        self._renewal = Operation(
+            "ca-token-renewal",
+            "failed to renew the CA provider token",
+            log=_log,
+            reveals="acl",
+        )
 
     def fire(self) -> None:
         """Wake the renewal loop after a CA config change or a snapshot restore."""
@@ -60,12 +66,13 @@ class TokenRenewal:
         try:
             provider = self._get_provider()
             if provider is None:
+                self._renewal.forget()
                 return _INTERVAL_MAX_S
             wait_s = await asyncio.to_thread(provider.renew_token)
         except (ConsulError, ValueError) as error:
-            _log.warning('failed to renew the CA provider token: error="%s"', error)
+            self._renewal.failed(error)
             if isinstance(error, TokenNotRenewableError):
                 return _INTERVAL_MAX_S
-            return self._backoff.next_delay()
-        self._backoff.reset()
+            return backoff_delay(self._renewal.failures, RETRY_S, _RETRY_MAX_S)
+        self._renewal.succeeded()
         return max(wait_s, RETRY_S)

@@ -20,6 +20,7 @@ from pyconsul.endpoints.leader.intention_format import (
     has_legacy_server,
     uses_legacy_format,
 )
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.state import commands
 from pyconsul.state.tables.config_entries import encode_config_entry
@@ -101,6 +102,12 @@ class IntentionMigration:
         options = self._server.options
         primary = options.primary_datacenter or options.datacenter
         replicator = None if primary == options.datacenter else self._server.replication
+        upgrade = Operation(
+            "intention-upgrade",
+            "failed to upgrade intentions",
+            log=_log,
+            reveals="service",
+        )
         replicating = False
         while len(self._server.state.table(INTENTIONS)):
             wan = self._server.cluster.wan
@@ -116,10 +123,8 @@ class IntentionMigration:
             elif replicator is None or replicator.is_up_to_date(
                 CONFIG_ENTRY_REPLICATOR
             ):
-                try:
+                with upgrade.attempt():
                     await self._convert_all(writes=replicator is None)
-                except ConsulError as error:
-                    _log.warning('failed to upgrade intentions: error="%s"', error)
             await asyncio.sleep(_POLL_S)
 
     async def _convert_all(self, *, writes: bool) -> None:

@@ -7,7 +7,6 @@ other datacenters replicate them from the primary.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 
@@ -18,6 +17,7 @@ from pyconsul.endpoints.federation.datacenters import (
 )
 from pyconsul.endpoints.federation.federation_state import command
 from pyconsul.endpoints.mesh_enabled import wait_for_mesh
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.mesh.envoy.addresses import instance_address
 from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
@@ -116,6 +116,12 @@ class GatewaySync:
         state, backoff = self._server.state, default_backoff()
         always = state.services().cells + state.table(FEDERATION_STATES).list().cells
         sent: list[CheckServiceNode] | None = None
+        publishing = Operation(
+            "mesh-gateway-publish",
+            "failed to publish mesh gateways to the primary datacenter",
+            log=_log,
+            reveals="node service",
+        )
         while True:
             self._changed.clear()
             read = self.directory.local()
@@ -127,13 +133,10 @@ class GatewaySync:
                     await self._publish(read.value)
                     sent = read.value
                 backoff.reset()
+                publishing.succeeded()
                 await self._changed.wait()
             except ConsulError as error:
-                _log.warning(
-                    "failed to publish mesh gateways to the primary "
-                    'datacenter: error="%s"',
-                    error,
-                )
+                publishing.failed(error)
                 await asyncio.sleep(backoff.next_delay())
             finally:
                 for cell in cells:
@@ -155,12 +158,13 @@ class GatewaySync:
 
     async def _prune(self) -> None:
         server = self._server
+        pruning = Operation("federation-state-prune", "", log=_log, reveals="")
         while True:
             await asyncio.sleep(PRUNE_S)
             known = known_datacenters(server)
             for stored in list(server.state.table(FEDERATION_STATES).all()):
                 if stored.datacenter not in known:
-                    with contextlib.suppress(ConsulError):
+                    with pruning.attempt():
                         await server.log.propose(command("delete", stored))
 
     async def _publish(self, gateways: list[CheckServiceNode]) -> None:

@@ -21,6 +21,7 @@ from pyconsul.calls.watch import Watch, await_call
 from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.mesh_enabled import wait_for_mesh
+from pyconsul.lib.operations import Operation
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_ROOTS
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
@@ -207,11 +208,18 @@ class Replication:
         if earlier is not None:
             await earlier.wait()
         method, request = replicator.list_call
+        rounds = Operation(
+            "replication",
+            "replication failed, will retry",
+            f'what="{replicator.name}"',
+            log=_log,
+            reveals="acl service",
+        )
         watch = Watch(
             self._server,
             method,
             self._for_primary(request),
-            on_error=partial(self._record_failure, replicator.name),
+            on_error=partial(self._record_failure, replicator.name, rounds),
             backoff=Backoff(RETRY_MIN_S, RETRY_MAX_S),
             wake=self._retry_now,
         )
@@ -225,6 +233,7 @@ class Replication:
                 watch.fail(error)  # The next round also repairs local changes.
             else:
                 self._record_status(replicator.name, watch.index)
+                rounds.succeeded()
                 self._optional.discard(replicator.name)
                 done.set()
             finally:
@@ -242,7 +251,7 @@ class Replication:
                 before, up_to_date=False, since=time.time_ns()
             )
 
-    def _record_failure(self, name: str, error: ConsulError) -> None:
+    def _record_failure(self, name: str, rounds: Operation, error: ConsulError) -> None:
         text = str(error)
         if text.startswith(UNKNOWN_METHOD_PREFIX):
             text = "the primary datacenter's servers are too old to replicate this data"
@@ -253,10 +262,8 @@ class Replication:
             _log.info(
                 'service mesh data is not replicated: what="%s" reason="%s"', name, text
             )
-        elif text != before.error:
-            _log.warning(
-                'replication failed, will retry: what="%s" error="%s"', name, text
-            )
+        elif name not in self._optional:
+            rounds.failed(text)
         self._record_status(name, before.index, text)
 
     async def _replicate(self, replicator: Replicator, remote: Any) -> None:

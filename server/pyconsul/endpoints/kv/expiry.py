@@ -14,6 +14,7 @@ from heapq import heappop, heappush
 
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.writes import stamp_of
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.state import commands
@@ -115,6 +116,9 @@ class KeyExpiry:
         self._tasks.cancel()
 
     async def _run(self) -> None:
+        deletion = Operation(
+            "kv-expiry", "failed to delete expired keys", log=_log, reveals="key"
+        )
         while True:
             self._changed.clear()
             wait_s = self._heap[0][0] - self._server.now() if self._heap else None
@@ -125,8 +129,10 @@ class KeyExpiry:
             try:
                 await self._delete([*due.values()])
             except ConsulError as error:
-                _log.warning('failed to delete expired keys: error="%s"', error)
+                deletion.failed(error)
                 await asyncio.sleep(_RETRY_S)
+            else:
+                deletion.succeeded()
             finally:
                 # One renewed key fails the whole transaction.
                 for deadline in filter(self._current, due):

@@ -16,6 +16,7 @@ from pyconsul.endpoints.kv.timelines import HistoryView
 from pyconsul.endpoints.kv.writes import new_stamp
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.lengths import check_key
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.timeslice import value_or_lazy
 from pyconsul.state import commands
@@ -81,13 +82,14 @@ class HistoryTasks:
 
     async def _trim(self) -> None:
         server = self._server
+        trimming = Operation(
+            "kv-history-trim", "failed to trim the KV history", log=_log, reveals="key"
+        )
         while (history := server.state.kv_history).prefixes:
             if history.needs_trim(server.log.applied_index + 1, new_stamp(server)):
-                try:
+                with trimming.attempt():
                     await _propose(server, "trim")
                     continue
-                except ConsulError as error:
-                    _log.warning('failed to trim the KV history: error="%s"', error)
             await asyncio.sleep(_TRIM_S)
 
 

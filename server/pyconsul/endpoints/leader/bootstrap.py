@@ -18,6 +18,7 @@ from typing import Protocol
 import msgspec
 
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, ServerMember, server_of
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, Timer
 from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer
 from pyconsul.serf.member import Member, Status
@@ -224,6 +225,14 @@ class Bootstrap:
 
     async def _peers_of(self, server: ServerMember) -> list[str] | None:
         """Query a server's Raft peers with retries; return ``None`` if all fail."""
+        query = Operation(
+            "bootstrap-peers",
+            "Failed to confirm peer status for server (will retry).",
+            f"server={server.name}",
+            log=_log,
+            level=logging.ERROR,
+            reveals="node",
+        )
         for attempt in range(ATTEMPTS):
             try:
                 reply = await self._remote.call(
@@ -233,15 +242,9 @@ class Bootstrap:
                     timeout_s=PEERS_TIMEOUT_S,
                 )
             except ConsulError as error:
-                delay_s = backoff_delay(attempt + 1, RETRY_S, math.inf)
-                _log.error(
-                    "Failed to confirm peer status for server (will retry).: "
-                    'server=%s retry_interval=%gs error="%s"',
-                    server.name,
-                    delay_s,
-                    error,
-                )
-                await asyncio.sleep(delay_s)
+                query.failed(error)
+                await asyncio.sleep(backoff_delay(attempt + 1, RETRY_S, math.inf))
             else:
+                query.succeeded()
                 return list(reply.value)
         return None

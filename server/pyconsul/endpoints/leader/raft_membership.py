@@ -11,6 +11,7 @@ from asyncio import Future
 from collections.abc import Callable
 
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.raft.messages import Configuration
 
 _log = logging.getLogger("server.raft")
@@ -24,6 +25,14 @@ class RaftChanges:
         self._server = server
         self._waiting: dict[str, Change] = {}
         self._running = ""
+        self._changes = OperationGroup(
+            "raft-membership",
+            "failed to change the Raft configuration",
+            "change",
+            lifetime="idle",
+            log=_log,
+            reveals="node",
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -44,6 +53,7 @@ class RaftChanges:
     def stop(self) -> None:
         """Discard the queued changes."""
         self._waiting.clear()
+        self._changes.forget()
         self._running = ""
 
     def _next(self) -> None:
@@ -61,12 +71,9 @@ class RaftChanges:
     def _done(self, what: str, done: Future[object]) -> None:
         error = None if done.cancelled() else done.exception()
         if error is not None:
-            _log.warning(
-                'failed to change the Raft configuration: change="%s" error="%s"',
-                what,
-                error,
-            )
+            self._changes.failed(f'"{what}"', error)
         elif not done.cancelled():
+            self._changes.succeeded(f'"{what}"')
             _log.info("changed the Raft configuration: change=%r", what)
         if what == self._running:
             self._running = ""

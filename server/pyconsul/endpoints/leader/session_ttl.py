@@ -10,6 +10,7 @@ import asyncio
 from asyncio import Future, TimerHandle
 
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.operations import Operation
 from pyconsul.state import commands
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.messages import SessionRequest
@@ -33,6 +34,7 @@ class SessionTimers:
         self._server = server
         self._timers: dict[str, TimerHandle] = {}
         self._expiring: set[str] = set()
+        self._expiry = Operation("session-expiry", "", lifetime="idle", reveals="node")
 
     def __len__(self) -> int:
         return len(self._timers)
@@ -72,6 +74,7 @@ class SessionTimers:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
+        self._expiry.forget()
 
     def _start(self, session_id: str, delay_s: float, attempt: int) -> None:
         loop = asyncio.get_running_loop()
@@ -87,9 +90,12 @@ class SessionTimers:
 
         def retry(done: Future[object]) -> None:
             self._expiring.discard(session_id)
-            if done.cancelled() or done.exception() is None:
+            if done.cancelled():
                 return
-            if self._server.log.is_leader:
+            if (error := done.exception()) is None:
+                self._expiry.succeeded()
+            elif self._server.log.is_leader:
+                self._expiry.failed(error)
                 # Retry indefinitely, or a dead holder's lock would never be released.
                 failures = attempt + 1
                 pause_s = backoff_delay(failures, DESTROY_RETRY_S, DESTROY_RETRY_S_MAX)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from pyconsul.calls.watch import default_backoff
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.peering.context import Dial
 from pyconsul.endpoints.peering.exports import gateway_addresses
@@ -14,7 +13,8 @@ from pyconsul.endpoints.peering.importer import Importer
 from pyconsul.endpoints.peering.status import PeerStatus
 from pyconsul.endpoints.peering.stream import Stream
 from pyconsul.lib.grpc import Status
-from pyconsul.lib.tasks import Tasks, wait_for_event
+from pyconsul.lib.operations import Operation
+from pyconsul.lib.tasks import Tasks, Timer, wait_for_event
 from pyconsul.peering.messages import STREAM_PATH, Open, StreamError
 from pyconsul.state.tables.peerings import (
     PEERING_SECRETS,
@@ -29,6 +29,7 @@ from pyconsul.types.peering.commands import (
     TrustBundleDelete,
 )
 from pyconsul.types.peering.records import Peering, RemoteInfo, StreamSecrets
+from pyconsul_client.backoff import backoff_delay
 
 _log = logging.getLogger("server.peering")
 _RETRY_S = 0.25
@@ -106,17 +107,28 @@ class Peer:
             self._stream = None
             stream.abort(Status.FAILED_PRECONDITION, reason)
         self._tasks.cancel()
+        self.status.stream.forget()
 
     def _active_secret(self) -> str:
         return stream_secrets(self._server, self.peering.id).active
 
     async def _import(self) -> None:
+        imports = Operation(
+            "peering-import",
+            "",
+            f"peer={self.peering.name}",
+            reveals="peering node service",
+        )
+        recovery = Timer()
         while True:
             try:
                 await self._importer.run()
             except Exception as error:
                 if not isinstance(error, ConsulError):
                     _log.exception("import failed: peer=%s", self.peering.name)
+                imports.failed(error)
+                # The importer only returns with an error, so silence is its success.
+                recovery.start(_RETRY_MAX_S + _STABLE_S, imports.succeeded)
                 self._importer.clear()
                 if self._stream is not None:  # The next stream sends everything again.
                     self._stream.abort(Status.UNAVAILABLE, f"import failed: {error}")
@@ -212,17 +224,20 @@ class Peer:
     async def _clean_up(self, has_replicated: bool) -> None:
         """Remove the imported data, and the record if it was deleted here."""
         log, state, name = self._server.log, self._server.state, self.peering.name
-        backoff = default_backoff()
-        while True:
-            try:
-                # This command also waits for the imports that were already proposed.
-                if has_replicated or state.table(TRUST_BUNDLES).find(name.lower()):
-                    await log.propose(encode_command(TrustBundleDelete(name=name)))
-                await self._importer.retain([])
-                if state.table(PEERINGS).find(name.lower()) and self.peering.deleted_at:
-                    await log.propose(encode_command(PeeringDelete(name=name)))
-            except ConsulError as error:
-                _log.warning('peering cleanup failed: peer=%s error="%s"', name, error)
-                await asyncio.sleep(backoff.next_delay())
-            else:
-                return
+
+        async def remove() -> None:
+            # This command also waits for the imports that were already proposed.
+            if has_replicated or state.table(TRUST_BUNDLES).find(name.lower()):
+                await log.propose(encode_command(TrustBundleDelete(name=name)))
+            await self._importer.retain([])
+            if state.table(PEERINGS).find(name.lower()) and self.peering.deleted_at:
+                await log.propose(encode_command(PeeringDelete(name=name)))
+
+        cleanup = Operation(
+            "peering-cleanup",
+            "peering cleanup failed",
+            f"peer={name}",
+            log=_log,
+            reveals="peering service",
+        )
+        await cleanup.retry(remove, lambda n: backoff_delay(n, _RETRY_S, _RETRY_MAX_S))

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.types.gotime import Time
 from pyconsul.types.peering.records import Peering, PeeringState, StreamStatus
@@ -36,17 +37,27 @@ class PeerStatus:
         self.exported: list[str] = []
         self.problems: dict[str, str] = {}
         """The reason for each resource that is not being replicated."""
+        self.stream = Operation(
+            "peering-stream",
+            "",
+            f"peer={name}",
+            reveals="peering service",
+            lifetime="owner",
+            log=_log,
+        )
         self._log_allowance = TokenBucket(0.1, _PROBLEMS_MAX, clock)
 
     def connect(self) -> None:
         """Record that a stream has been opened."""
         self.is_connected, self.last_error = True, ""
         self.problems.clear()
+        self.stream.succeeded()
         _log.info("peering stream opened: peer=%s", self.name)
 
     def fail(self, reason: str) -> None:
         """Record why there is no stream, and log the reason if it is new."""
         reason = printable(reason)
+        self.stream.failed(reason)
         if self.is_connected:
             self.is_connected, self.stale_since = False, time.time_ns()
         if reason != self.last_error:

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from pyconsul.config.audit import AuditSink
 from pyconsul.lib.futures import EagerFuture, succeed
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.types.errors import format_os_error
 from pyconsul_support.limits import Limit
@@ -57,6 +58,9 @@ class Sink:
         self.dropped = 0
         """The number of events that were dropped because the queue was full."""
         self.is_failing = False
+        self._writes = Operation(
+            "audit-log", "", f"sink={settings.name}", lifetime="owner", reveals=""
+        )
         self._loop = asyncio.get_running_loop()
         self._queue: list[bytes] = []
         self._waiters: list[asyncio.Future[bool]] = []
@@ -169,6 +173,8 @@ class Sink:
             self._queue.insert(0, rest)
             self._fail(error)
         else:
+            if self._writes.failures:
+                self._writes.succeeded()
             if self.is_failing or (self._is_dropping and not self._queue):
                 self.is_failing = self._is_dropping = False
                 _log.info(
@@ -182,6 +188,7 @@ class Sink:
             self._schedule()
 
     def _fail(self, error: str) -> None:
+        self._writes.failed(error)
         if not self.is_failing:
             self.is_failing = True
             self._report("Cannot write the audit log", error)

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul.lib.handshake_pool import offload
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul_support.limits import Limit
@@ -73,13 +74,22 @@ class TlsListener:
 
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
+        accepts = Operation(
+            "https-accept",
+            "cannot accept HTTPS connections",
+            log=log,
+            level=logging.ERROR,
+            reveals="",
+        )
         while True:
             try:
                 sock, peer = await loop.sock_accept(self._socket)
             except OSError as error:
-                log.error('cannot accept HTTPS connections: error="%s"', error)
+                accepts.failed(error)
                 await asyncio.sleep(_PAUSE_S)
                 continue
+            if accepts.failures:
+                accepts.succeeded()
             remote = peer_address(peer)
             if HANDSHAKES.is_full(self._handshakes[remote]):
                 sock.close()

@@ -23,6 +23,7 @@ from zlib import crc32
 
 import msgspec
 
+from pyconsul.lib.operations import Operation
 from pyconsul.net.disk.segments import SEGMENT_BYTES, LogSegments
 from pyconsul.net.disk.snapshots import SnapshotFiles, Snapshots
 from pyconsul.net.disk.store import (
@@ -90,6 +91,14 @@ class DiskStore:
         self._thread: threading.Thread | None = None
         self._error: OSError | None = None
         self._full_callback: DoneCallback | None = None
+        self._writes = Operation(
+            "raft-log-write",
+            "raft: cannot write the log, will retry",
+            lifetime="owner",
+            log=_log,
+            level=logging.ERROR,
+            reveals="",
+        )
 
     def open(self) -> RecoveredState:
         """Verify and return the stored Raft state, and start the writer thread.
@@ -197,17 +206,16 @@ class DiskStore:
             except OSError as error:
                 if error.errno not in TEMPORARY_ERRORS:
                     raise
+                self._writes.failed(error)
                 if not reported:
                     reported = True
-                    _log.error(
-                        "raft: cannot write the log, will retry: error=%s", error
-                    )
                     if self._full_callback is not None:
                         self._full_callback(error)
                 if closing or not self._wait_for_space(work, left):
                     self._error = error
                     return False
         if reported:
+            self._writes.succeeded()
             _log.warning("raft: the log can be written again")
             if self._full_callback is not None:
                 self._full_callback(None)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from pathlib import Path
 
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Timer
 from pyconsul.net.gossip.files import SnapshotFile, load_snapshot
 from pyconsul.serf.snapshot import FLUSH_INTERVAL_S, SnapshotLog, SnapshotState
@@ -22,6 +23,14 @@ class SerfSnapshotWriter:
         self._log = SnapshotLog(rejoin_after_leave=rejoin_after_leave)
         self._file: SnapshotFile | None = None
         self._pending = bytearray()
+        self._writes = Operation(
+            "serf-snapshot",
+            "serf: Failed to write snapshot",
+            lifetime="owner",
+            log=_log,
+            level=logging.ERROR,
+            reveals="",
+        )
         self._timer = Timer()
         self._writing: asyncio.Task[None] | None = None
 
@@ -77,12 +86,14 @@ class SerfSnapshotWriter:
             return self._log.compacted(), True
         return pending, False
 
-    @staticmethod
-    def _write(file: SnapshotFile, data: bytes, replaces: bool) -> None:
+    def _write(self, file: SnapshotFile, data: bytes, replaces: bool) -> None:
         try:
             if replaces:
                 file.replace(data)
             elif data:
                 file.append(data)
         except OSError as error:
-            _log.error("serf: Failed to write snapshot: %s", error.strerror)
+            self._writes.failed(error)
+        else:
+            if data:
+                self._writes.succeeded()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
+from pyconsul.lib.operations import Operation, OperationGroup
 from pyconsul.net.disk.snapshots import SnapshotWriter
 from pyconsul.net.disk.store import RETRY_S, TEMPORARY_ERRORS, LogStore
 from pyconsul.net.raft.meters import RaftMeters
@@ -152,6 +153,22 @@ class RaftSnapshots:
         self._meters = meters
         self._taken_at = self._receive_began = clock()
         self._taking: asyncio.Task[None] | None = None
+        self._takes = Operation(
+            "raft-snapshot",
+            "raft: snapshot failed",
+            lifetime="owner",
+            log=_log,
+            level=logging.ERROR,
+            reveals="",
+        )
+        self._sends = OperationGroup(
+            "raft-snapshot-send",
+            "raft: snapshot not sent",
+            "peer",
+            lifetime="idle",
+            log=_log,
+            reveals="node",
+        )
         self._sending: set[str] = set()
         self._receiving = False
         self._received: SnapshotWriter | None = None
@@ -234,7 +251,9 @@ class RaftSnapshots:
                 self._store.compact(first_kept)
         except OSError as error:
             self.applied_bytes += counted
-            _log.error("raft: snapshot failed: index=%d error=%s", index, error)
+            self._takes.failed(error)
+        else:
+            self._takes.succeeded()
         finally:
             if writer is not None:
                 writer.abort()
@@ -273,8 +292,9 @@ class RaftSnapshots:
             _log.info("raft: sending snapshot: peer=%s size=%d", address, size)
             response = await sender.send_snapshot(address, message, size, chunks)
             self._pump.step(response, address)
+            self._sends.succeeded(address)
         except (OSError, KeyError, ValueError, ConsulError) as error:
-            _log.warning("raft: snapshot not sent: peer=%s error=%r", address, error)
+            self._sends.failed(address, repr(error))
             if (core := self._pump.core) is not None:
                 core.snapshot_failed(peer)
         finally:
@@ -452,16 +472,23 @@ class RaftSnapshots:
 
 async def _with_retry(step: Callable[[], T]) -> T:
     """Run a disk operation in a thread, retrying it after temporary errors."""
-    reported = False
+    loading = Operation(
+        "raft-snapshot-load",
+        "raft: cannot load a snapshot, will retry",
+        log=_log,
+        level=logging.ERROR,
+        reveals="",
+    )
     while True:
         try:
-            return await asyncio.to_thread(step)
+            result = await asyncio.to_thread(step)
         except OSError as error:
             if error.errno not in TEMPORARY_ERRORS:
                 raise
-            if not reported:
-                reported = True
-                _log.error("raft: cannot load a snapshot, will retry: error=%s", error)
+            loading.failed(error)
+        else:
+            loading.succeeded()
+            return result
         await asyncio.sleep(RETRY_S)
 
 

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from pyconsul.lib.handshake_pool import Offload
+from pyconsul.lib.operations import Operation
 from pyconsul_support.limits import Limit
 
 _log = logging.getLogger(__name__)
@@ -62,7 +63,14 @@ class Listener:
         )
         self._socket.setblocking(False)
         self.address: tuple[str, int] = self._socket.getsockname()[:2]
-        self._is_failing = False
+        self._accepts = Operation(
+            "rpc-accept",
+            "rpc: cannot accept connections",
+            lifetime="owner",
+            log=_log,
+            level=logging.ERROR,
+            reveals="",
+        )
         self._unattached: set[socket.socket] = set()
         self._listen()
 
@@ -86,13 +94,12 @@ class Listener:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
-                if not self._is_failing:
-                    _log.error('rpc: cannot accept connections: error="%s"', error)
-                self._is_failing = True
+                self._accepts.failed(error)
                 self._loop.remove_reader(self._socket.fileno())
                 self._loop.call_later(_ACCEPT_RETRY_S, self._listen)
                 return
-            self._is_failing = False
+            if self._accepts.failures:
+                self._accepts.succeeded()
             self._unattached.add(accepted)
             self._spawn(self._attach(accepted))
 

@@ -14,6 +14,7 @@ import random
 from asyncio import Future, Task
 
 from pyconsul.calls.views.view import ServiceView
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.net.rpc.errors import RpcConnectionError
@@ -141,12 +142,16 @@ class Subscriber:
     # -- the connection
 
     async def _run(self) -> None:
+        streams = Operation(
+            "streaming-subscriptions", "cannot subscribe", log=_log, reveals="node"
+        )
         backoff = Backoff(0.25, 10.0, random.random)
         while self._views:
             began = self._loop.time()
             try:
-                await self._use_a_server()
-            except Exception:
+                await self._use_a_server(streams)
+            except Exception as error:
+                streams.failed(type(error).__name__)
                 _log.exception("subscriptions failed")
                 self._close_views(all_views=True)
             if self._loop.time() - began > CHECK_S:
@@ -155,7 +160,7 @@ class Subscriber:
             self._unreachable_until = self._loop.time() + delay_s
             await self._sleep(delay_s)
 
-    async def _use_a_server(self) -> None:
+    async def _use_a_server(self, streams: Operation) -> None:
         """Choose a server and run all subscriptions on it until the connection ends."""
         self._must_reconnect = self._is_rejected = False
         now = self._loop.time()
@@ -176,12 +181,13 @@ class Subscriber:
         try:
             client = await self._connect(address)
         except OSError as error:
-            _log.warning("cannot subscribe: server=%s error=%s", address, error)
+            streams.failed(f"server {address}: {error}")
             await asyncio.shield(contact.probe())
             if address in self._usable_at and contact.error is None:
                 self._usable_at[address] = self._loop.time() + REFUSED_S
             self._close_views(all_views=False)
             return
+        streams.succeeded()
         self._address, self._client, self._contact = address, client, contact
         receiving = self._loop.create_task(client.run())
         receiving.add_done_callback(lambda _: self._wake.set())

@@ -25,6 +25,7 @@ from pyconsul.calls.methods import (
     READ_METHODS,
 )
 from pyconsul.lib.futures import succeed, then
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.gateway_dialer import ATTEMPT_S
 from pyconsul.net.rpc.client_caller import PING_METHOD
@@ -254,6 +255,7 @@ class WanCaller:
 
     async def _ping_until_responsive(self, address: str) -> None:
         """Ping a server, with backoff, until it responds."""
+        pings = Operation("wan-server", "", f"server={address}", reveals="node")
         backoff, dying = Backoff(PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S), True
         loop = asyncio.get_running_loop()
         while True:
@@ -271,6 +273,7 @@ class WanCaller:
                     continue
                 if _is_broken(error):
                     silent.mark_failed(address, error)
+                    pings.failed(error)
                     succeed(silent.first_ping, None)
                     await wait_for_event(silent.again, backoff.next_delay())
                     continue

@@ -15,7 +15,7 @@ from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.routes.agent.api import AgentApi, require, with_authorizer
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.lib.futures import then
-from pyconsul.serf.diagnostics import AgentReport, Failure
+from pyconsul.serf.diagnostics import AgentReport, FailingOperation, Failure
 from pyconsul.types.errors import BadRequestError
 
 _PERMISSION = requires(
@@ -53,8 +53,31 @@ def visible_reports(
                 report if sees_ids and authz.node_read(node) else _without_ids(report),
                 suspected=readable(report.suspected),
                 tcp_only=tuple(readable(report.tcp_only)),
+                operations=_visible_operations(report.operations, authz),
             )
     return visible
+
+
+def _visible_operations(
+    operations: Iterable[FailingOperation], authz: Authorizer
+) -> tuple[FailingOperation, ...]:
+    """Remove the subjects and errors that can name something unreadable."""
+    visible: dict[object, FailingOperation] = {}
+    for at, each in enumerate(operations):
+        if all(_reads_all(authz, resource) for resource in each.reveals.split()):
+            visible[at] = each
+        else:  # One row for each name, so that the subjects cannot be counted.
+            hidden = replace(each, subject="", error="", is_redacted=True)
+            visible.setdefault(each.name, hidden)
+    return tuple(visible.values())
+
+
+def _reads_all(authz: Authorizer, resource: str) -> bool:
+    if resource in ("node", "service", "key"):
+        return authz.decide_prefix(resource, "").level >= Level.READ
+    if resource == "peering":
+        return authz.peering_read()
+    return resource == "acl" and authz.acl_read()
 
 
 def _without_ids(report: AgentReport) -> AgentReport:
@@ -91,8 +114,9 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """
     GET /v1/operator/diagnostics
     Returns a report from each agent in the datacenter, keyed by node name. A report has
-    the agent's security settings, certificate expiry, failed self-tests, failed gossip
-    probes, clock offset and the limits that are closest to being reached.
+    the agent's security settings, certificate expiry, failed self-tests, failing
+    operations, failed gossip probes, clock offset and the limits that are closest to
+    being reached.
     [`pyconsul doctor`](how-to/operate/doctor.md) reads these reports. Consul lacks this
     endpoint. The request is not forwarded to other datacenters, so `dc` must be this
     agent's datacenter.

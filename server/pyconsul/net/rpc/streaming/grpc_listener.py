@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable
 from threading import Lock
 
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.listen import peer_address
@@ -65,12 +66,16 @@ class GrpcListener:
         self, listener: socket.socket, serve: Callable[[socket.socket], None]
     ) -> None:
         loop = asyncio.get_running_loop()
+        accepts = Operation("grpc-accept", "", reveals="")
         while True:
             try:
                 accepted = [await loop.sock_accept(listener)]
-            except OSError:  # For example, no file descriptor is left.
+            except OSError as error:  # For example, no file descriptor is left.
+                accepts.failed(error)
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
+            if accepts.failures:
+                accepts.succeeded()
             with contextlib.suppress(OSError):
                 while len(accepted) < _ACCEPTS_PER_STEP:
                     accepted.append(listener.accept())

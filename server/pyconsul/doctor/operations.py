@@ -1,0 +1,62 @@
+"""The check of the agents' recurring operations. It needs no list of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul.doctor.cluster import Cluster
+from pyconsul.doctor.findings import Finding, Thresholds, duration, name_list, on_nodes
+from pyconsul.serf.diagnostics import FailingOperation
+
+_SUBJECTS_SHOWN = 4
+_FIX = (
+    "Fix the cause of the error; the agent's log has the details. The finding clears "
+    "when the operation next succeeds."
+)
+
+
+def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    """Report each operation that keeps failing, with the agents on which it fails."""
+    found: dict[str, dict[str, dict[str, FailingOperation]]] = {}
+    for node, report in sorted(cluster.reports.items()):
+        for each in report.operations:
+            found.setdefault(each.name, {}).setdefault(each.subject, {})[node] = each
+    for name, subjects in sorted(found.items()):
+        ordered = sorted(subjects)
+        for subject in ordered[:_SUBJECTS_SHOWN]:
+            yield _finding(subjects[subject])
+        others = ordered[_SUBJECTS_SHOWN:]
+        yield from on_nodes(
+            "warning",
+            {node for subject in others for node in subjects[subject]},
+            f"The operation {name} also fails for {name_list(others)} on",
+            _FIX,
+        )
+    yield from on_nodes(
+        "warning",
+        [node for node, report in cluster.reports.items() if report.more_operations],
+        "More operations fail than fit in the report of",
+        "Run 'pyconsul doctor' on that node, or read its log.",
+    )
+
+
+def _finding(nodes: dict[str, FailingOperation]) -> Finding:
+    """Describe one operation by the agent on which it has failed for longest."""
+    node = max(nodes, key=lambda name: (bool(nodes[name].error), nodes[name].age))
+    worst = nodes[node]
+    subject = f" ({worst.subject})" if worst.subject else ""
+    error = f": {worst.error.rstrip('.')}" if worst.error else ""
+    history = f"{worst.failures} since {duration(worst.age)} ago"
+    if worst.last_success_age is not None:
+        history += f"; last success: {duration(worst.last_success_age)} ago"
+    fix = _FIX
+    if worst.is_redacted:
+        needs = ", ".join(f"{resource}:read" for resource in worst.reveals.split())
+        fix = f"To see the error, use a token with unrestricted {needs}."
+    return Finding(
+        "warning",
+        f"The operation {worst.name}{subject} fails on {name_list(nodes)}{error}. "
+        f"Consecutive failures{f' on {node}' if len(nodes) > 1 else ''}: {history}.",
+        fix,
+        tuple(nodes),
+    )
