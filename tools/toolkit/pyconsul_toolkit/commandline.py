@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from pyconsul_client import go_syntax
+from pyconsul_client import go_syntax, help_pages
 from pyconsul_client.commandline import (
     BOOL,
     FILE,
@@ -23,7 +23,7 @@ from pyconsul_client.commandline import (
 )
 from pyconsul_client.errors import ClientError, FlagError, OptionsError, SettingsError
 
-from . import exits, help_pages, schema
+from . import exits, schema
 from .common import AGENT, basic_auth
 from .logger import ToolLogger
 from .values import duration, integer, number

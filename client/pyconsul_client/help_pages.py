@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pyconsul_client.commandline import COMMAND_GROUP, help_text
 from pyconsul_support.formats.govalues import HELP_WIDTH
+
+from .commandline import COMMAND_GROUP, help_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from pyconsul_client.commandline import Flag
+    from .commandline import Flag
 
 ALL = "all"
 _ADVICE = f"For descriptions, use -help=GROUP, -help=FLAG or -help={ALL}."
