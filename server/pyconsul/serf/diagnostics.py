@@ -35,7 +35,7 @@ class Failure(msgspec.Struct, frozen=True, rename="pascal"):
 class FailingOperation(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"
 ):
-    """A recurring operation that keeps failing. ``lib/operations.py`` records them."""
+    """A recurring operation that keeps failing. ``lib/operations`` records them."""
 
     name: str
     subject: str = ""

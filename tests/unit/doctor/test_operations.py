@@ -154,7 +154,7 @@ def test_a_repeated_error_is_logged_once_a_minute_and_so_is_flapping(caplog):
     for second in range(150):
         clock.now += 1
         operation.failed("token 5a1f0c3e-0000-4000-8000-0123456789ab")
-        assert operation.error == "token [hidden]"
+        assert operation.error == "token <hidden>"
         if second % 2:
             operation.succeeded()
     assert caplog.text.count("it failed") == 3

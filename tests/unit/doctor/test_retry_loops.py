@@ -1,4 +1,4 @@
-"""Every retry loop of the agent reports to the registry in ``lib/operations.py``."""
+"""Every retry loop of the agent reports to the registry in ``lib/operations``."""
 
 import ast
 import re

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextvars import ContextVar
 from typing import Literal, TypeVar
 
-from pyconsul.lib.redaction import hide_secrets, hide_uuids
+from pyconsul.lib.operations.redaction import hide_credentials, hide_uuids
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.limits import Limit
 
@@ -179,7 +179,7 @@ class Operation:
                 self._follow_task()
         self.failures += 1
         self._is_final = is_final
-        text = hide_secrets(str(error) or type(error).__name__)
+        text = hide_credentials(str(error) or type(error).__name__)
         self.error = " ".join(hide_uuids(text).split())[:ERROR_CHARS]
         self._registry.add(self)
         pause_s = _LOG_REPEATED_S if text == self._logged_error else _LOG_CHANGED_S

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 
 from pyconsul.lib.private_keys import hide_private_keys
+from pyconsul_support.redaction import HIDDEN
 
 _SCANNED_CHARS = 4096
-_HIDDEN = "[hidden]"
+
 _SECRETS = re.compile(
     r"""
       (?<=://)[^/\s]*(?=@)                           # credentials in a URL
@@ -27,12 +28,12 @@ _ASSIGNED = re.compile(
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
-def hide_secrets(text: str) -> str:
+def hide_credentials(text: str) -> str:
     """Return the start of ``text`` without the credentials that have a known form."""
-    text = _SECRETS.sub(_HIDDEN, hide_private_keys(text)[:_SCANNED_CHARS])
-    return _ASSIGNED.sub(rf"\1{_HIDDEN}", text)
+    text = _SECRETS.sub(HIDDEN, hide_private_keys(text)[:_SCANNED_CHARS])
+    return _ASSIGNED.sub(rf"\1{HIDDEN}", text)
 
 
 def hide_uuids(text: str) -> str:
     """Hide all UUIDs, because an ACL token's secret looks like any other ID."""
-    return _UUID.sub(_HIDDEN, text)
+    return _UUID.sub(HIDDEN, text)
