@@ -216,6 +216,9 @@ class Fleet:
 
     def expire(self, session):
         self.records.pop(session, None)
+        for host in self.hosts:
+            if host.core is not None and host.core.session == session:
+                self.after(self.random.uniform(0, SESSION_TTL / 2), host.renew)
 
     @property
     def overview(self):
@@ -297,6 +300,8 @@ class Judge:
 
     def began(self, host, before):
         self._suspects.add(host)
+        if all(each.ignores_changes for each in self.fleet.hosts if each is not host):
+            host.is_exempt |= len(self.fleet.hosts) > 1  # No host can prove anything.
         if before and ROTATED in before:
             (old,), (new,) = before[ROTATED], host.running[ROTATED]
             if float(new) < float(old):
@@ -333,7 +338,7 @@ class Judge:
             )
             if not unproven:
                 self._suspects.discard(host)
-            elif not host.is_exempt:
+            elif not (host.is_exempt or host.ignores_changes):
                 trials[host] = unproven
         if not trials:
             return
@@ -387,7 +392,7 @@ class Machine:
         self.fleet, self.name = fleet, name
         self._tool_class, self.has_cache, self.cache = tool, has_cache, None
         self.running = self.core = None
-        self.is_broken = self.is_exempt = False
+        self.is_broken = self.is_exempt = self.ignores_changes = False
         self.cut_until = -1.0
         self.restarts = -1
         self.since = {}
@@ -574,7 +579,7 @@ class Machine:
 
     def _apply(self, action):
         fleet, turn = self.fleet, self.core.turn
-        is_changed = self._show(action.candidate)
+        is_changed = self._show(action.candidate) and not self.ignores_changes
         if action.on_trial and not turn.has_passed and self not in fleet.applying:
             self.is_exempt &= self.cut_until > fleet.now
             fleet.applying.add(self)

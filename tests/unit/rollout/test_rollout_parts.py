@@ -2,13 +2,18 @@
 
 from signal import SIGINT, SIGKILL, SIGTERM
 
+import msgspec
 import pytest
 
 from pyconsul_client.errors import LockConflictError, SettingsError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_toolkit import common, schema
+from pyconsul_toolkit.rollout.decision import decide
+from pyconsul_toolkit.rollout.driver import make_rules
+from pyconsul_toolkit.rollout.ledger import LEDGER_BYTES_MAX, Failure, Shared
 from pyconsul_toolkit.rollout.records import decode_state
+from pyconsul_toolkit.rollout.stamps import Mark
 from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.supervisor_rules import (
     DRAIN,
@@ -19,6 +24,8 @@ from pyconsul_toolkit.supervisor_rules import (
     ChildRules,
     Supervision,
 )
+from pyconsul_toolkit.vault.records import Request, Secret, is_credential
+from pyconsul_toolkit.workload_settings import RolloutBlock
 
 
 @pytest.mark.parametrize(
@@ -28,6 +35,11 @@ from pyconsul_toolkit.supervisor_rules import (
         ('rollout { lock = "r" limit = "0%" }', "rollout.limit: expected at least 1"),
         ('rollout { lock = "r" limit = "101%" }', "rollout.limit: expected"),
         ('rollout { lock = "r" healthy { tcp = "80" } }', "tcp: expected HOST:PORT"),
+        ('rollout { lock = "r" steps = [2, 1] }', "rollout.steps: expected growing"),
+        ('rollout { lock = "r" steps = ["0%"] }', "rollout.steps: expected at least"),
+        ('rollout { lock = "r" probe { query = "up" } }', "query and max together"),
+        ('rollout { lock = "r" probe { max = "nan" } }', "max: expected a number"),
+        ('rollout { lock = "r" templates = true }', "only pyconsul-template"),
         ('rollout { lock = "app/r" }', "outside the watched prefixes"),
         ('rollout { lock = "r" } restart_lock = "s"', "set only one"),
         ('rollout { lock = "r" } on_change = "exit"', "on_change must be"),
@@ -44,6 +56,67 @@ def test_an_invalid_block_is_named(text, message):
 
     with pytest.raises((SettingsError, ValueError), match=message):
         load()
+
+
+@pytest.mark.parametrize(
+    ("keys", "steps"),
+    [
+        ({}, []),
+        ({"canary": 9}, [(1, 9)]),
+        ({"bake": 5}, [(1, 5)]),
+        ({"promote": "manual"}, [(1, 0)]),
+        ({"probe": {"command": "true"}}, [(1, 0)]),
+        ({"steps": ["2", "10%"], "bake": 5}, [(2, 5), (20, 5)]),
+        ({"steps": ["10%"], "bake": 5, "canary": 9}, [(1, 9), (20, 5)]),
+        ({"steps": ["1", "10%"], "bake": 5, "canary": 9}, [(1, 9), (20, 5)]),
+    ],
+)
+def test_the_settings_become_steps(keys, steps):
+    rules = make_rules(RolloutBlock(keys), 0)
+    assert [(step.hosts(200), step.bake_s) for step in rules.steps] == steps
+
+
+@pytest.mark.parametrize(
+    ("path", "data", "expected"),
+    [
+        ("database/static-creds/app", None, True),
+        ("aws/static-creds/app", {"access_key": "a"}, True),
+        ("db/roles/app", {"rotation_schedule": "0 * * * *", "ttl": 5}, True),
+        ("ad/creds/app", {"username": "a", "current_password": "b"}, True),
+        ("identity/oidc/token/app", {"token": "a", "ttl": 5}, True),
+        ("kv/app", {"password": "a", "ttl": "1h"}, False),
+        ("kv/static-creds/app", {"data": {}, "metadata": {"version": 1}}, False),
+        ("kv/app", None, False),
+    ],
+)
+def test_credentials_are_told_from_static_secrets(path, data, expected):
+    secret = data and Secret(data=msgspec.Raw(msgspec.json.encode(data)))
+    assert is_credential(Request(operation="read", path=path), secret) is expected
+    assert is_credential(Request(operation="read", path=path), Secret(lease_id="l"))
+
+
+def stored(shared):
+    records = shared.records("r")
+    pairs = (KVPair(key=k, value=v, flags=SEMAPHORE_FLAGS) for k, v, _ in records)
+    return Shared.of("r", pairs), len(records[-1][1])
+
+
+def test_a_full_ledger_drops_old_sources_and_then_releases_none_without_a_trial():
+    marks = {f"key:config/{number}": Mark("a" * 12, number) for number in range(9000)}
+    shared, size = stored(Shared().released(marks))
+    assert size <= LEDGER_BYTES_MAX
+    actions = [
+        decide(shared, {name: marks[name]}, None, 0, is_start=True).action
+        for name in ("key:config/0", "key:config/8999")
+    ]
+    assert actions == ["try", "apply"]
+
+
+def test_keys_of_single_hosts_do_not_give_each_host_an_attempt():
+    bad = {"prefix:app/": Mark("bad")}
+    failure = Failure(version=0, changed=bad | {"key:a": Mark("new")})
+    marks = bad | {"key:b": Mark("new")}
+    assert decide(Shared().failed(failure), marks, {}, 0).waits_for == "failure"
 
 
 def test_a_version_changes_only_with_the_keys():

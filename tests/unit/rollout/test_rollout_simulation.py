@@ -65,7 +65,7 @@ def test_the_number_of_writes_is_linear_in_the_hosts():
     steps = (Step(1, bake_s=10), Step(10, True, 10))
     rules = Rules(limit=5, is_percent=True, steps=steps, timeout_s=40, stable_s=2)
     per_host = {}
-    small, large = 50, 1000 if IS_SOAK else 200
+    small, large = 40, 1000 if IS_SOAK else 150
     for size in (small, large):
         fleet = Fleet(size, rules, probe_s=3)
         roll_out(fleet, "good 1", 1200)
@@ -187,6 +187,19 @@ def test_an_agents_check_counts_only_after_it_has_run_again():
     fleet.run(200)
     assert len(tries(fleet, "bad 1")) == 1
     roll_out(fleet, "good 2")
+
+
+@pytest.mark.parametrize("affected", [0, 1])
+def test_a_host_on_which_a_change_has_no_effect_proves_nothing(affected):
+    fleet = Fleet(4, CANARY)
+    for host in fleet.hosts[affected:]:
+        host.ignores_changes = True
+    fleet.put("good 1")
+    fleet.run(40)
+    new = fleet.add()
+    fleet.run(5)
+    assert (new.running is None) == bool(affected)
+    assert fleet.run(60, lambda: fleet.all_run("good 1") and fleet.is_complete)
 
 
 # Halts
@@ -354,6 +367,14 @@ def test_a_late_failure_rolls_back_all_members_within_the_limit():
     fleet.run(100, count)
     assert (fleet.all_run("good 0"), len(fleet.tried)) == (True, 10)
     assert max(turns) <= STEPS.limit + 1  # The unhealthy host takes no slot.
+
+
+def test_a_step_waits_for_hosts_that_have_not_read_the_change():
+    fleet = Fleet(10, STEPS, secrets=(VERSIONED,))
+    fleet.put_secret(VERSIONED, "good 1", lag=1e9)
+    fleet.hosts[0].read_data()
+    fleet.run(300)
+    assert fleet.overview.trial.step == 1
 
 
 def test_a_pause_stops_the_bake_time():

@@ -173,12 +173,15 @@ class Coordination:
         held.on_change, held.on_credential = self._changed.set, rollout.refresh
         tasks.create_task(rollout.run())
         tasks.create_task(self._save(held))
+        may_use_files = not settings.once
         while not self._is_admitted:
             await wait_for(self._changed, WAIT_POLL_S)
             if (newest := await self._fetched(held)) is not host.wanted:
                 rollout.propose(newest, None if self._is_admitted else held.fallback())
-            if not (self._is_admitted or host.is_deciding or host.was_on_trial):
-                self._start_with_old_files()
+            if may_use_files and not (self._is_admitted or host.is_deciding):
+                may_use_files = False
+                if not host.was_on_trial:
+                    self._start_with_old_files()
         await self._complete(held, rollout)
         if not settings.once:
             await self._propose(held, rollout)

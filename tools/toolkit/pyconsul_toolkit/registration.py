@@ -26,6 +26,7 @@ DEREGISTER_AFTER = "10m"
 """How long the agent keeps the critical instance of a killed tool."""
 FAILURES = 2
 """Consecutive failed probes after which a ready child leaves the rotation."""
+_DRAINING = "the child is draining"
 
 
 def instance_id(block: RegisterBlock) -> str:
@@ -63,6 +64,11 @@ class Registration:
         """Whether the child is ready and the agent has confirmed that."""
         return self.problem == self._published == ""
 
+    @property
+    def is_draining(self) -> bool:
+        """Whether the child is out of rotation because it is about to be stopped."""
+        return self.problem == _DRAINING
+
     def running(self, is_running: bool) -> None:
         """Report that a child has started or exited."""
         self._set("the child is starting" if is_running else "the child has exited")
@@ -71,7 +77,7 @@ class Registration:
     def drain(self, done: Callable[[], None]) -> None:
         """Take the child out of rotation, and call ``done`` after the drain period."""
         may_have_traffic = self._was_ready and not (self.problem and self._published)
-        self._set("the child is draining")
+        self._set(_DRAINING)
         self._replace_task(asyncio.create_task(self._drain(done, may_have_traffic)))
 
     async def run(self) -> None:

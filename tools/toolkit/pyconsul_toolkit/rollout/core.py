@@ -25,8 +25,17 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from .decision import Decision, are_new, changes, decide, is_same_change
+from .admission import Admission
+from .decision import (
+    UNNUMBERED,
+    Decision,
+    changes,
+    decide_about,
+    is_same_change,
+    vouched,
+)
 from .ledger import Failure, Member, Shared, Trial, differ
+from .members import with_progress, with_stopped, without_dead
 from .messages import (
     Accept,
     Action,
@@ -45,14 +54,12 @@ from .numbering import Numbering
 from .records import PROTOCOL, HostRecord, HostStatus, Slot, WaitsFor
 from .rules import GRANT_S, Rules
 from .stamps import (
-    ABSENT,
     SECRET,
     TEMPLATES,
     Candidate,
     Inputs,
     Mark,
     Memory,
-    key_source,
 )
 from .steps import Steps
 from .turn import Turn
@@ -71,18 +78,6 @@ VERIFY_S = 1.0
 """Seconds before a host whose data was out of date compares it again."""
 STOPS = 2
 """Hosts that must be stopped while unhealthy before a released change fails."""
-
-
-class _Start(Struct, Generic[T]):
-    """A start or a reload that is not decided yet."""
-
-    accepted: Inputs | None
-    """The inputs that the host last accepted, if it knows them."""
-    fallback: Candidate[T] | None = None
-    recalled: Candidate[T] | None = None
-    recall: Recall | None = None
-    has_read: bool = False
-    is_waiting: bool = False
 
 
 class _Rollback(Struct, Generic[T], frozen=True):
@@ -130,7 +125,7 @@ class Host(Generic[T]):
         self._numbering = Numbering(memory.numbers)
         self._numbering.track(wanted.inputs)
         self._steps = Steps(rules)
-        self._start: _Start[T] | None = None
+        self._start: Admission[T] | None = None
         self._is_quiet: bool = True
         self._refresh_by: float | None = None
         self._rollback: _Rollback[T] | None = None
@@ -172,8 +167,11 @@ class Host(Generic[T]):
         ``fallback`` is what the tool can run instead of its newest data, and
         ``accepted`` are the inputs that it accepted before it was restarted.
         """
-        self._start, self._is_fresh = _Start(accepted, fallback), False
-        self._sleep_until = 0.0
+        is_reload = self.accepted is not None
+        self._start = Admission(
+            self.rules, self._numbering, accepted, fallback, is_reload=is_reload
+        )
+        self._is_fresh, self._sleep_until = False, 0.0
 
     def reload(self) -> None:
         """Ask for the ``Start`` of a reload, after the proposal of its data."""
@@ -303,8 +301,8 @@ class Host(Generic[T]):
             status = "applying"
         elif self._has_change:
             waits_for = self._waits_for()
-            is_own = rollback is not None and _is_same(
-                target, rollback.candidate.inputs
+            is_own = rollback is not None and not target.differences(
+                rollback.candidate.inputs
             )
             status = "waiting"
             if waits_for == "failure":
@@ -344,7 +342,7 @@ class Host(Generic[T]):
         if (reported := self._reported()) != self.shared:
             return Write(reported)
         self._failed = self._finished = None
-        if request := self._number() or self._admit(now):
+        if request := self._number() or self._admit():
             return request
         if not self.session:
             return Watch() if self._start else None
@@ -427,25 +425,17 @@ class Host(Generic[T]):
         if (start := self._start) is None:
             return
         if is_denied_write and self._decide().may_run:
-            self._begin_with(self.wanted, "")
-        elif fallback := self._usable(start.fallback):
-            self._begin_with(fallback, f"{problem}; {self._using_fallback}")
-        elif self.rules.starts_unproven:
-            self._begin_with(self.wanted, f"{problem}; starting with it anyway")
-        elif self.rules.is_brief:
-            self._end(problem)
+            self._conclude(Start(self.wanted))
+        else:
+            self._conclude(start.otherwise(self.shared, self.wanted, problem))
 
     def parting(self, shared: Shared) -> Shared:
         """Return ``shared`` as this host leaves it when the tool stops."""
         self.shared, turn = shared, self.turn
         shared = self._reported()
         trial = shared.ledger.trial
-        if trial is not None and (member := trial.members.get(self._id)):
-            if member.is_retry:
-                shared = shared.trial_failed(self.name, _STOPPED_TWICE)
-            is_over = trial.is_over or member.is_retry
-            stopped = None if is_over else replace(member, is_interrupted=True)
-            shared = shared.with_member(self._id, stopped)
+        if trial is not None and self._id in trial.members:
+            shared = with_stopped(shared, self._id)
         elif turn and turn.kind == "change" and turn.failed_probes:
             # A supervisor that restarts unhealthy hosts would hide every failure.
             shared = shared.with_ledger(stops=shared.ledger.stops + 1)
@@ -458,7 +448,9 @@ class Host(Generic[T]):
 
     @property
     def _has_change(self) -> bool:
-        return self.accepted is None or not _is_same(self.wanted, self.accepted.inputs)
+        return self.accepted is None or bool(
+            self.wanted.differences(self.accepted.inputs)
+        )
 
     @property
     def _is_involved(self) -> bool:
@@ -482,26 +474,10 @@ class Host(Generic[T]):
         state = self.shared.state
         return max((state.hosts or self._counted) - state.done, 1)
 
-    def _decide(
-        self, shared: Shared | None = None, candidate: Candidate[T] | None = None
-    ) -> Decision:
-        candidate, start = candidate or self.wanted, self._start
+    def _decide(self, shared: Shared | None = None) -> Decision:
+        start, shared = self._start, shared or self.shared
         inputs = start.accepted if start else self.accepted and self.accepted.inputs
-        marks = candidate.marks
-        accepted = None
-        if inputs is not None:
-            # What counts is the content, which an undone change restores.
-            accepted = {n: m for n, m in marks.items() if _has(candidate, inputs, n)}
-            marks |= dict.fromkeys(
-                _different(candidate, inputs) - {*marks}, _UNNUMBERED
-            )
-        return decide(
-            shared or self.shared,
-            marks,
-            accepted,
-            candidate.version or 0,
-            is_start=start is not None,
-        )
+        return decide_about(shared, self.wanted, inputs, is_start=start is not None)
 
     def _waits_for(self) -> WaitsFor:
         waits_for = self._decide().waits_for
@@ -551,74 +527,21 @@ class Host(Generic[T]):
 
     # A start or a reload
 
-    @property
-    def _using_fallback(self) -> str:
-        is_reload = self.accepted is not None
-        return "keeping the previous keys" if is_reload else _CACHED
-
-    def _admit(self, now: float) -> Request | None:
+    def _admit(self) -> Request | None:
         """Decide a start or a reload, unless the host must wait or needs a trial."""
-        if (start := self._start) is None:
-            return None
-        start.has_read = True
-        decision, rules, shared = self._decide(), self.rules, self.shared
-        fallback = self._usable(start.fallback)
-        is_frozen = shared.state.paused and decision.action != "keep"
-        if decision.may_run and not (is_frozen and fallback):
-            if (
-                first := _usable_marks(self.wanted, decision.unproven)
-            ) and not rules.is_brief:
-                return Write(shared.released(first))
-            self._begin_with(self.wanted, "")
-            return None
-        verdict = "has failed" if decision.failure else "is not released yet"
-        problem = f"version {self.wanted.version} {verdict}"
-        if rules.is_brief and decision.action == "try":
-            if self._live is None:
-                return Fetch(with_sessions=True)
-            if not self._live:
-                warning = f"{problem}, and no host is running; starting with it"
-                self._begin_with(self.wanted, warning)
-                return None
-        if fallback is not None:
-            self._begin_with(fallback, f"{problem}; {self._using_fallback}")
-        elif (recall := self._recall(decision)) and recall != start.recall:
-            start.recall, start.recalled = recall, None
-            return recall
-        elif recalled := self._usable(start.recalled):
-            self._begin_with(recalled, f"{problem}; {_RECALLED}")
-        elif rules.starts_unproven:
-            self._begin_with(self.wanted, f"{problem}; starting with it anyway")
-        elif rules.is_brief:
-            self._end(problem)
-        start.is_waiting = True
+        result = self._start and self._start.next(self.shared, self.wanted, self._live)
+        if isinstance(result, Write | Fetch | Recall):
+            return result
+        self._conclude(result)
         return None
 
-    def _usable(self, candidate: Candidate[T] | None) -> Candidate[T] | None:
-        """Return earlier keys if the host may run them with its newest secrets."""
-        if candidate is None:
-            return None
-        self._numbering.label(candidate.inputs)
-        decision = self._decide(candidate=replace(candidate, version=_NO_VERSION))
-        return candidate if decision.may_run else None
-
-    def _recall(self, decision: Decision) -> Recall | None:
-        """Return the request for the released states, if all of them are of keys."""
-        ledger = self.shared.ledger
-        marks: dict[str, Mark] = {}
-        for name in filter(ledger.knows, decision.unproven):
-            if not (key_source(name) and (mark := ledger.newest(name))):
-                return None
-            marks[name] = mark
-        return Recall(marks) if marks else None
-
-    def _begin_with(self, candidate: Candidate[T], warning: str) -> None:
-        self.accepted, self._start, self._must_read = candidate, None, True
-        self.actions += Accept(candidate), Start(candidate, warning)
-
-    def _end(self, reason: str) -> None:
-        self._start, self._stop = None, Stop(reason)
-        self.actions.append(self._stop)
+    def _conclude(self, result: Start[T] | Stop | None) -> None:
+        if isinstance(result, Stop):
+            self._start, self._stop = None, result
+            self.actions.append(result)
+        elif result is not None:
+            self.accepted, self._start, self._must_read = result.candidate, None, True
+            self.actions += Accept(result.candidate), result
 
     # The host's turn
 
@@ -657,7 +580,9 @@ class Host(Generic[T]):
         if self.accepted is None:
             self.turn = None
             version = f"version {turn.candidate.version}"
-            self._end(f"stopping {version}: {reason}; the host has no earlier version")
+            self._conclude(
+                Stop(f"stopping {version}: {reason}; the host has no earlier version")
+            )
         else:
             self._begin(now, Turn("rollback", self.accepted, turn.session))
 
@@ -683,8 +608,11 @@ class Host(Generic[T]):
             if not (is_ended and shared.failure_of(changed, changed, failure.version)):
                 shared = shared.failed(failure)
         trial = shared.ledger.trial
-        if trial is not None and (member := trial.members.get(self._id)):
-            shared = self._as_member(shared, trial, member)
+        if trial is not None and self._id in trial.members:
+            key, has_finished = self._id, finished is not None
+            shared = with_progress(
+                shared, key, self.session, turn, has_finished=has_finished
+            )
         elif finished is not None and finished.session in shared.state.slots:
             done = shared.state.done + 1
             shared = shared.with_state(replace(shared.state, done=done))
@@ -694,29 +622,6 @@ class Host(Generic[T]):
             turn.session = ""
         unused = {self.session, *self._sessions} - {turn.session if turn else ""}
         return shared.with_state(shared.state.without(unused))
-
-    def _as_member(self, shared: Shared, trial: Trial, member: Member) -> Shared:
-        turn, finished = self.turn, self._finished
-        if turn is None or (turn.kind != "rollback" and turn.trial != trial.id):
-            if trial.is_over or (finished is None and not member.is_retry):
-                return shared.with_member(self._id, None)
-            if finished is None:  # The claim of a retry was confirmed too late.
-                shared = shared.trial_failed(self.name, _STOPPED_TWICE)
-                return shared.with_member(self._id, None)
-            # A host on which the change has no effect proves nothing.
-            count = trial.unaffected + 1
-            shared = shared.with_trial(unaffected=count).with_member(self._id, None)
-            is_harmless = count >= trial.hosts and len(trial.members) == 1
-            return shared.passed() if is_harmless else shared
-        if turn.kind == "rollback" or trial.is_over:
-            return shared
-        if turn.has_passed and not trial.steps:
-            return shared.passed()
-        if self.session not in ("", member.session):
-            member = replace(member, session=self.session, is_interrupted=False)
-        member = replace(member, has_passed=turn.has_passed)
-        is_known = member == trial.members[self._id]
-        return shared if is_known else shared.with_member(self._id, member)
 
     # The next write
 
@@ -775,38 +680,12 @@ class Host(Generic[T]):
         shared, live = self.shared, self._live
         if live is not None:
             shared = shared.with_state(shared.state.without(self._overdue(now) - live))
-        trial = shared.ledger.trial
-        for key, member in trial.members.items() if trial else ():
-            if not member.is_interrupted:
-                if live is not None and member.session not in live and key != self._id:
-                    shared = shared.with_member(
-                        key, replace(member, is_interrupted=True)
-                    )
-                continue
-            is_own = key in (self._predecessors or ())
-            if member.is_retry and is_own:
-                shared = shared.trial_failed(member.host, _STOPPED_TWICE)
-            elif now >= self._first_seen[key] + self.rules.return_s:
-                shared = shared.trial_failed(member.host, _NOT_RETURNED)
-            elif not (is_own and trial and trial.is_over):
-                continue
-            shared = shared.with_member(key, None)
-        if (accepted := self.accepted) is None:
-            return shared
-        ledger, marks, newest = shared.ledger, accepted.marks, self.wanted.marks
-        unreleased = ledger.unreleased(marks)
-        # The ledger is new, or a template has begun to read another key.
-        unknown = {n: mark for n, mark in unreleased.items() if not ledger.knows(n)}
-        if (unknown := _usable_marks(accepted, unknown)) and are_new(shared, unknown):
-            shared = shared.released(unknown)
-        # A write that restores released content needs no trial.
-        restored = {
-            name: mark
-            for name, mark in ledger.unreleased(changes(newest, marks)).items()
-            if name in marks and name not in unreleased
-            if _has(self.wanted, accepted.inputs, name)
-        }
-        return shared.released(restored, is_change=False) if restored else shared
+            live = {*live, self.session}
+        since = now - self.rules.return_s
+        overdue = {key for key, seen_at in self._first_seen.items() if seen_at <= since}
+        shared = without_dead(shared, live, overdue, self._predecessors or set())
+        accepted = self.accepted
+        return shared if accepted is None else vouched(shared, accepted, self.wanted)
 
     def _led(self, now: float) -> _Plan[T]:
         """Plan the next step of the trial, or its end if a later change replaces it."""
@@ -817,7 +696,7 @@ class Host(Generic[T]):
         unproven = self._decide().unproven
         if not is_same_change(trial, unproven):
             self._steps.stop()
-            is_final = self._is_quiet and _UNNUMBERED not in unproven.values()
+            is_final = self._is_quiet and UNNUMBERED not in unproven.values()
             ended = shared.with_trial(is_over=True, awaits="")
             return _Plan(ended if is_final else shared)
         is_healthy = turn.healthy_since is not None
@@ -856,7 +735,7 @@ class Host(Generic[T]):
                 self.accepted, self._rollback = wanted, None
                 self.actions.append(Accept(wanted))
             return None
-        names = _different(wanted, self.accepted.inputs)
+        names = wanted.differences(self.accepted.inputs)
         changed = {name: mark for name, mark in wanted.marks.items() if name in names}
         claim = Turn("change", wanted, changed=changed, has_effect=bool(turn))
         return self._claimed(shared, claim)
@@ -987,32 +866,3 @@ class Host(Generic[T]):
     def _sleep(self, now: float, longest: float) -> None:
         self._sleep_until = now + (1.0 - self._random.random()) * max(longest, SPREAD_S)
         self._is_fresh = False
-
-
-_UNNUMBERED = Mark("#")
-_NO_VERSION = 2**63
-"""The version of data that is older than a halt, which older hosts cannot express."""
-_CACHED = "starting with the cached keys"
-_RECALLED = "starting with the released keys from KV history"
-_STOPPED_TWICE = "the host stopped twice during its trial"
-_NOT_RETURNED = "the host stopped during its trial, and did not return"
-
-
-def _usable_marks(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:
-    """Return ``marks`` without absent sources for which the tool might be waiting."""
-    if not candidate.is_incomplete:
-        return marks
-    return {name: mark for name, mark in marks.items() if mark.stamp != ABSENT}
-
-
-def _has(candidate: Candidate[T], inputs: Inputs, name: str) -> bool:
-    """Return whether a source has the same content in ``candidate`` and ``inputs``."""
-    return name in inputs and inputs[name].digest == candidate.inputs[name].digest
-
-
-def _different(candidate: Candidate[T], inputs: Inputs) -> set[str]:
-    return {name for name in candidate.inputs if not _has(candidate, inputs, name)}
-
-
-def _is_same(candidate: Candidate[T], inputs: Inputs) -> bool:
-    return candidate.inputs is inputs or not _different(candidate, inputs)

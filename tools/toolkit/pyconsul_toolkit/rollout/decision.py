@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, TypeVar
 
 from msgspec import Struct
 
 from .ledger import Failure, Shared, Trial, differ
 from .records import WaitsFor
-from .stamps import Mark, Marks
+from .stamps import ABSENT, Candidate, Inputs, Mark, Marks
+
+T = TypeVar("T")
+
+UNNUMBERED = Mark("#")
+"""Stands for a new value of a secret without a version, until it has its number."""
 
 
 class Decision(Struct, frozen=True):
@@ -55,6 +60,50 @@ def decide(
     if waits_for := _trial_in_the_way(shared, unproven):
         return Decision("wait", unproven, waits_for)
     return Decision("try", unproven)
+
+
+def decide_about(
+    shared: Shared,
+    candidate: Candidate[T],
+    inputs: Inputs | None,
+    *,
+    is_start: bool = False,
+) -> Decision:
+    """Call ``decide`` for a candidate, given the ``inputs`` that were last accepted."""
+    marks, accepted = candidate.marks, None
+    if inputs is not None:
+        # What counts is the content, which an undone change restores.
+        different = candidate.differences(inputs)
+        accepted = {name: mark for name, mark in marks.items() if name not in different}
+        marks = dict.fromkeys(sorted(different), UNNUMBERED) | marks
+    return decide(shared, marks, accepted, candidate.version or 0, is_start=is_start)
+
+
+def first_readings(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:
+    """Return the marks of new sources, except absent ones that the tool waits for."""
+    if not candidate.is_incomplete:
+        return marks
+    return {name: mark for name, mark in marks.items() if mark.stamp != ABSENT}
+
+
+def vouched(shared: Shared, accepted: Candidate[T], wanted: Candidate[T]) -> Shared:
+    """Return the record with what a running host releases without a trial."""
+    ledger, marks = shared.ledger, accepted.marks
+    unreleased = ledger.unreleased(marks)
+    # The ledger is new, or a template has begun to read another key.
+    unknown = {
+        name: mark for name, mark in unreleased.items() if not ledger.knows(name)
+    }
+    if (unknown := first_readings(accepted, unknown)) and are_new(shared, unknown):
+        shared = shared.released(unknown)
+    # A write has restored released content.
+    different = wanted.differences(accepted.inputs)
+    restored = {
+        name: mark
+        for name, mark in ledger.unreleased(changes(wanted.marks, marks)).items()
+        if name in marks and name not in unreleased and name not in different
+    }
+    return shared.released(restored, is_change=False) if restored else shared
 
 
 def changes(marks: Marks, before: Marks) -> dict[str, Mark]:

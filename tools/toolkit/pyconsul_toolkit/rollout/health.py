@@ -97,6 +97,8 @@ class Health:
     async def measure(self) -> bool | None:
         """Return whether the host is healthy, or ``None`` if the agent cannot tell."""
         block, registration = self._block, self._registration
+        if registration is not None and registration.is_draining:
+            return None  # A stop or a reload says nothing about the change.
         self.problem = (registration and registration.problem) or await probe(block)
         if self.problem:
             return False

@@ -40,7 +40,7 @@ _REASONS: dict[WaitsFor, str] = {
     "trial": "the trial on another host",
     "step": "the next step",
     "pause": "the end of the pause",
-    "failure": "a fix, or for resume",
+    "failure": "a fix or a resume",
     "inputs": "up-to-date keys and secrets",
     "promotion": "promotion",
 }

@@ -64,6 +64,16 @@ class Candidate(Struct, Generic[T], eq=False):
         """The marks of the sources that have one."""
         return {name: each.mark for name, each in self.inputs.items() if each.mark}
 
+    def differences(self, others: Inputs) -> set[str]:
+        """Return the sources whose content is not the same in ``others``."""
+        if others is self.inputs:
+            return set()
+        return {
+            name
+            for name, each in self.inputs.items()
+            if name not in others or others[name].digest != each.digest
+        }
+
 
 class Memory(Struct):
     """What a host keeps in its private cache, next to the accepted data."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from .ledger import Shared
+from .ledger import Shared, Trial
 from .records import HostRecord
 from .rules import Rules
 
@@ -71,8 +71,7 @@ class Steps:
         is_live = all(member.session in records for member in members)
         # A step is not full if the other hosts read other keys.
         is_filling = len(members) < trial.limit and any(
-            record.status == "waiting" and record.waits_for != "trial"
-            for record in records.values()
+            _can_join(record, trial) for record in records.values()
         )
         if is_filling or not is_live:
             self.due_at = now + CENSUS_S
@@ -81,3 +80,15 @@ class Steps:
             return shared.passed()
         limit = max(rules.step(step).hosts(trial.hosts), trial.limit)
         return shared.with_trial(step=step, limit=limit, awaits="")
+
+
+def _can_join(record: HostRecord, trial: Trial) -> bool:
+    """Return whether a host waits for the change, or is still to read it."""
+    if record.status != "current":
+        return record.status == "waiting" and record.waits_for != "trial"
+    return any(
+        (own := record.sources.get(name))
+        and own.stamp != mark.stamp
+        and own.index < mark.index
+        for name, mark in trial.changed.items()
+    )

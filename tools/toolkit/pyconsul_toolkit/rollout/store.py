@@ -12,7 +12,7 @@ from pyconsul_client.records import KVPair
 
 from ..agent_link import AgentLink
 from .ledger import Shared, shared_keys
-from .records import HostRecord, decode_host
+from .records import HostRecord, decode_host, state_key
 from .stamps import Inputs, KeySource, Marks, key_source, stamp_of_pairs
 
 CONCURRENT_READS = 16
@@ -30,6 +30,8 @@ class Store:
         """Return the shared keys and their index, once it is above ``index``."""
         how = Read(consistent=True, index=index)
         found = await self._link.client.kv.list(shared_keys(self._prefix), how)
+        if not found.value:  # ACLs empty a listing, but deny the read of a key.
+            await self._link.client.kv.get(state_key(self._prefix), CONSISTENT)
         return Shared.of(self._prefix, found.value), max(found.index, 1)
 
     async def write(self, shared: Shared) -> bool:

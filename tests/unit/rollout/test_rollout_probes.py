@@ -1,0 +1,132 @@
+"""What counts as evidence: the agent's checks, and the fleet-wide probe."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from running_agent import free_port
+from template_process import until
+
+from pyconsul_client.records import AgentService
+from pyconsul_toolkit.rollout.fleet_probe import NoResultError, fleet_problem
+from pyconsul_toolkit.rollout.health import AgentCheck, AgentChecks
+from pyconsul_toolkit.workload_settings import FleetProbeBlock, RolloutHealthBlock
+
+SERVICES = {"web-1": AgentService(id="web-1", service="web")}
+
+
+def verdicts(results, own_check="", **check):
+    """Return the verdict for each (time, status) of a check, after a change at 0."""
+    checks = AgentChecks(RolloutHealthBlock({"service": "web"}), 0, own_check)
+    node = AgentCheck(status="passing", interval="1h")
+    return [
+        checks.verdict(
+            now,
+            SERVICES,
+            {"c": AgentCheck(service_id="web-1", status=status, **check), "disk": node},
+        )
+        for now, status in results
+    ]
+
+
+@pytest.mark.parametrize(
+    ("check", "seconds"),
+    [({"interval": "1m30s", "timeout": "2s"}, 92), ({"interval": "5s"}, 15), ({}, 40)],
+)
+@pytest.mark.parametrize("status", ["passing", "critical"])
+def test_a_result_is_unknown_until_the_check_has_run_again(check, seconds, status):
+    results = [(seconds - 0.1, status), (seconds, status)]
+    assert verdicts(results, **check) == [None, status == "passing"]
+
+
+def test_a_recovery_and_the_tools_own_check_count_immediately():
+    assert verdicts([(1, "critical"), (2, "passing")], interval="1h") == [None, True]
+    assert verdicts([(1, "passing")], own_check="c") == [True]
+
+
+def outcome(**keys):
+    try:
+        return asyncio.run(fleet_problem(FleetProbeBlock(keys))) or "passed"
+    except NoResultError as error:
+        return f"holds: {error}"
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("true", "passed"),
+        ("exit 1", "the fleet-wide probe's command exited with status 1"),
+        (["sh", "-c", "exit 2"], "holds: the command failed"),
+        (["/no/such/program"], "holds: the command cannot start"),
+    ],
+)
+def test_only_status_1_of_the_command_is_a_failure(command, expected):
+    command = ["sh", "-c", command] if isinstance(command, str) else command
+    assert outcome(command=command).startswith(expected)
+
+
+def vector(*values):
+    result = [{"metric": {}, "value": [1.5, value]} for value in values]
+    return {"status": "success", "data": {"resultType": "vector", "result": result}}
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "expected"),
+    [
+        (200, vector("0", "0.5"), "passed"),
+        (200, vector("NaN", "+Inf"), "the fleet-wide query returned inf, above 0.5"),
+        (200, vector("0", "NaN"), "holds: the query returned no data, or NaN"),
+        (200, vector("x"), "holds: the query returned no instant vector or scalar"),
+        (200, "<html>", "holds: the query returned no instant vector or scalar"),
+        (503, vector("0"), "holds: Prometheus returned status 503"),
+    ],
+)
+def test_responses_to_the_query(status, body, expected):
+    targets = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            targets.append(urlsplit(self.path))
+            content = json.dumps(body).encode()
+            self.send_response_only(status)
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/thanos/"
+        assert outcome(prometheus=url, query='a{b="&"} + 1', max=0.5) == expected
+    assert targets[0].path == "/thanos/api/v1/query"
+    assert parse_qs(targets[0].query) == {"query": ['a{b="&"} + 1']}
+
+
+@pytest.mark.skipif(
+    not shutil.which("prometheus"), reason="prometheus is not installed"
+)
+def test_a_real_prometheus(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+
+    def ask(query):
+        return outcome(prometheus=f"http://{address}", query=query, max=0.5)
+
+    assert ask("1") == "holds: Prometheus is unreachable"
+    (tmp_path / "prometheus.yml").write_text("{}")
+    argv = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    argv.append(f"--web.listen-address={address}")
+    with subprocess.Popen(argv, cwd=tmp_path, stderr=subprocess.DEVNULL) as server:
+        try:
+            until("Prometheus", lambda: ask("vector(0.5)") == "passed", 90)
+            assert ask("1") == "the fleet-wide query returned 1, above 0.5"
+            assert ask("no_such_metric") == "holds: the query returned no data, or NaN"
+            assert ask("vector(0) / 0") == "holds: the query returned no data, or NaN"
+            assert ask("sum(") == "holds: Prometheus returned status 400"
+        finally:
+            server.kill()

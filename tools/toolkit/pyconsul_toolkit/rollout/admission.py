@@ -1,0 +1,115 @@
+"""Choose what a start or a reload runs. Neither takes a slot."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Generic, TypeVar
+
+from msgspec.structs import replace
+
+from .decision import Decision, decide_about, first_readings
+from .ledger import Shared
+from .messages import Fetch, Recall, Start, Stop, Write
+from .numbering import Numbering
+from .rules import Rules
+from .stamps import Candidate, Inputs, Mark, key_source
+
+T = TypeVar("T")
+
+_NO_VERSION = 2**63
+"""The version of data from before a halt, which older hosts cannot express."""
+
+
+class Admission(Generic[T]):
+    """A start or a reload that is not decided yet."""
+
+    def __init__(
+        self,
+        rules: Rules,
+        numbering: Numbering,
+        accepted: Inputs | None,
+        fallback: Candidate[T] | None,
+        *,
+        is_reload: bool,
+    ) -> None:
+        self.accepted = accepted
+        """The inputs that the host last accepted, if it knows them."""
+        self.fallback = fallback
+        self.recalled: Candidate[T] | None = None
+        """What KV history has returned for the last ``Recall``."""
+        self.has_read = False
+        self.is_waiting = False
+        """Whether the host has found nothing to run, except for a trial."""
+        self._rules = rules
+        self._numbering = numbering
+        self._recall: Recall | None = None
+        self._with_fallback = (
+            "keeping the previous keys"
+            if is_reload
+            else "starting with the cached keys"
+        )
+
+    def next(
+        self, shared: Shared, wanted: Candidate[T], live: Set[str] | None
+    ) -> Start[T] | Stop | Write | Fetch | Recall | None:
+        """Return the result, a request that it depends on, or ``None`` to wait."""
+        self.has_read = True
+        decision, is_brief = self._decide(shared, wanted), self._rules.is_brief
+        fallback = self._usable(shared, self.fallback)
+        is_frozen = shared.state.paused and decision.action != "keep"
+        if decision.may_run and not (is_frozen and fallback):
+            first = first_readings(wanted, decision.unproven)
+            return (
+                Start(wanted)
+                if is_brief or not first
+                else Write(shared.released(first))
+            )
+        verdict = "has failed" if decision.failure else "is not released yet"
+        problem = f"version {wanted.version} {verdict}"
+        if is_brief and decision.action == "try" and not live:
+            # Otherwise a fleet that only runs jobs could never change.
+            warning = f"{problem}, and no host is running; starting with it"
+            return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
+        if fallback is None:
+            if (recall := _recall(shared, decision)) and recall != self._recall:
+                self._recall, self.recalled = recall, None
+                return recall
+            if recalled := self._usable(shared, self.recalled):
+                how = "starting with the released keys from KV history"
+                return Start(recalled, f"{problem}; {how}")
+        self.is_waiting = True
+        return self.otherwise(shared, wanted, problem)
+
+    def otherwise(
+        self, shared: Shared, wanted: Candidate[T], problem: str
+    ) -> Start[T] | Stop | None:
+        """Return what the host does if ``problem`` keeps it from its newest data."""
+        if fallback := self._usable(shared, self.fallback):
+            return Start(fallback, f"{problem}; {self._with_fallback}")
+        if self._rules.starts_unproven:
+            return Start(wanted, f"{problem}; starting with it anyway")
+        return Stop(problem) if self._rules.is_brief else None
+
+    def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
+        return decide_about(shared, candidate, self.accepted, is_start=True)
+
+    def _usable(
+        self, shared: Shared, earlier: Candidate[T] | None
+    ) -> Candidate[T] | None:
+        """Return earlier keys if the host may run them with its newest secrets."""
+        if earlier is None:
+            return None
+        self._numbering.label(earlier.inputs)
+        decision = self._decide(shared, replace(earlier, version=_NO_VERSION))
+        return earlier if decision.may_run else None
+
+
+def _recall(shared: Shared, decision: Decision) -> Recall | None:
+    """Return the request for the released states, if all of them are of keys."""
+    ledger = shared.ledger
+    marks: dict[str, Mark] = {}
+    for name in filter(ledger.knows, decision.unproven):
+        if not (key_source(name) and (mark := ledger.newest(name))):
+            return None
+        marks[name] = mark
+    return Recall(marks) if marks else None
