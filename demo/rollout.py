@@ -99,13 +99,15 @@ class Demo:
             check=False,
         )
 
-    def edit(self, text: str) -> None:
+    def edit(self, text: str, *flags: str, status: int = 0) -> None:
         """Write the application's configuration file, and sync it to the KV store."""
         directory = self.scene.folder / "config"
         directory.mkdir(exist_ok=True)
         (directory / "web.yaml").write_text(text)
         print(f"$ cat config/web.yaml\n{text}", end="")
-        self.pyconsul("kv", "sync", "-expand", "config", "config")
+        self.pyconsul(
+            "kv", "sync", "-expand", *flags, "config", "config", status=status
+        )
 
     def start(self) -> None:
         """Start the instances and HAProxy; wait until HAProxy has all instances."""
@@ -164,10 +166,8 @@ class Demo:
 
     def roll_out(self, text: str, *, status: int) -> None:
         """Make an edit under traffic, and follow its rollout to the exit ``status``."""
-        before = self.status()["Version"]
         with self.traffic():
-            self.edit(text)
-            self.scene.until("the rollout", lambda: self.status()["Version"] > before)
+            self.edit(text, f"-wait-rollout={LOCK}", status=status)
             self.pyconsul("rollout", "status", "-watch", LOCK, status=status)
 
     def play(self) -> None:

@@ -189,6 +189,32 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=1,
         ),
         Step(
+            "rollout promote rollouts/web",
+            err=("The rollout rollouts/web has no canary that waits for promotion",),
+            status=1,
+        ),
+        Step(
+            "rollout revert -dry-run -previous -undo-file=none rollouts/web",
+            err=("The rollout rollouts/web has no previous version",),
+            status=1,
+        ),
+        Step(
+            "rollout wait -timeout=1m rollouts/web",
+            err=(
+                "The rollout rollouts/web has no live host, or the token cannot<any>",
+            ),
+            status=4,
+        ),
+        Step(
+            "kv sync -undo-file= -wait-rollout=rollouts/web -wait-timeout=1m waited w",
+            ("<any>Applied 1 change.",),
+            files={"waited/a": "1"},
+            err=(
+                "The rollout rollouts/web has no live host, or the token cannot<any>",
+            ),
+            status=4,
+        ),
+        Step(
             "rollout status -watch",
             err=("-watch needs the PREFIX of a rollout",),
             status=1,

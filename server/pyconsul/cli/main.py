@@ -201,8 +201,11 @@ _MODULES = {
     ".commands.rollout": {
         "rollout abort": "Marks the version of a rollout as failed",
         "rollout pause": "Stops hosts from applying changes",
+        "rollout promote": "Ends a canary that waits for promotion",
         "rollout resume": "Continues a paused rollout, or retries a failed one",
+        "rollout revert": "Restores the keys of the last released version",
         "rollout status": "Prints which host has which version",
+        "rollout wait": "Waits until the hosts run a change",
     },
     ".commands.rtt": {"rtt": "Estimates the round-trip time between two nodes"},
     ".commands.services": {

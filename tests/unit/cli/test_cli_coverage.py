@@ -26,6 +26,10 @@ CASES = TESTS / "conformance" / "cases"
 TLS = TESTS / "e2e" / "cli" / "test_cli_every_command.py"
 GROUPS = {name.rpartition(" ")[0] for name in COMMANDS} - {"", *COMMANDS}
 GROUPS |= {"operator", "tls"}
+_PROMOTION = (
+    "test_rollout_control.py::"
+    "test_a_canary_waits_for_promotion_and_a_revert_supersedes_it"
+)
 CLUSTER = {
     "debug": "test_cli_cluster.py::test_debug",
     "force-leave": "test_cli_cluster.py::test_force_leave",
@@ -48,6 +52,9 @@ CLUSTER = {
         "test_cluster_snapshot.py::test_the_leadership_is_transferred"
     ),
     "rollout abort": "test_rollout_envconsul.py::test_pause_resume_and_abort",
+    "rollout promote": _PROMOTION,
+    "rollout revert": _PROMOTION,
+    "rollout wait": _PROMOTION,
     "snapshot restore": (
         "test_cluster_snapshot.py::"
         "test_a_state_saved_through_a_client_is_restored_through_a_follower"

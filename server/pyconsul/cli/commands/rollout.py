@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -22,19 +25,37 @@ from pyconsul.cli.output import (
     table,
     use_colour,
 )
-from pyconsul_client.commandline import BOOL, KEY, Flag, Flags
+from pyconsul_client.client import Client
+from pyconsul_client.commandline import (
+    BOOL,
+    DURATION,
+    FILE,
+    KEY,
+    Flag,
+    Flags,
+    WrongUsageError,
+)
+from pyconsul_client.errors import ApiError
+from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
+from pyconsul_replicate.sync.cli import WAIT_TIMEOUT_S
+from pyconsul_replicate.sync.rollouts import apply_revert, report, undone_states
 from pyconsul_support.system.terminal import printable
+from pyconsul_toolkit.rollout.changed_keys import ChangedKey, changed_keys
+from pyconsul_toolkit.rollout.keys import ClientKeys
 from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.revert import RevertError, plan_revert
+from pyconsul_toolkit.rollout.waiting import Result, wait_for_change
 
-HALTED = 2
-"""The exit status of ``rollout status`` for a failed or aborted rollout."""
+T = TypeVar("T")
+
 POLL_S = 0.5
 SETTLE_S = 3.0
 """Seconds for which ``-watch`` waits for a change that the hosts are still reading."""
 BAR_WIDTH = 30
+KEYS_SHOWN = 20
 _COLOURS = {
     **dict.fromkeys(("current", "complete"), GREEN),
     **dict.fromkeys(("applying", "canary", "running", "paused", "held"), YELLOW),
@@ -45,9 +66,10 @@ _FAILING = "Error reading the rollout"
 
 @command(
     "Usage: pyconsul rollout status [options] [PREFIX]\n\n"
-    "  Prints which host has which version. PREFIX is the lock of the tools' rollout\n"
-    "  block; without it, the command lists all rollouts that have hosts. It exits\n"
-    "  with status 2 if the rollout at PREFIX has failed or was aborted.\n\n"
+    "  Prints which host has which version, and which keys have changed. PREFIX is\n"
+    "  the lock of the tools' rollout block; without it, the command lists all\n"
+    "  rollouts that have hosts. It exits with status 2 if the rollout at PREFIX has\n"
+    "  failed or was aborted. In a pipeline, use 'pyconsul rollout wait'.\n\n"
     "      $ pyconsul rollout status -watch rollouts/web",
     Flag("watch", "Show the progress until the rollout completes or halts.", BOOL),
     operand=KEY,
@@ -65,11 +87,54 @@ def _rollout_status(flags: Flags) -> int:
         overview = _watch(client, prefix, is_quiet=as_json)
     else:
         overview = _read(client, prefix)
+    changes: list[ChangedKey] = []
+    if overview.change:
+        changes = _run(
+            flags, lambda c: changed_keys(ClientKeys(c), overview, _is_denial)
+        )
     if as_json:
-        print_json(_as_json(overview))
+        print_json(_as_json(overview) | {"Changes": msgspec.to_builtins(changes)})
     else:
         _show(overview)
-    return HALTED if overview.halt else 0
+        _show_changes(client, changes)
+    if overview.warning:
+        _warn(overview.warning)
+    return Result.HALTED.value if overview.halt else 0
+
+
+@command(
+    "Usage: pyconsul rollout wait [options] PREFIX [KEY...]\n\n"
+    "  Waits until every live host that reads the KEYs runs their present values. A\n"
+    "  KEY that ends with a slash is a prefix. The default is all keys that the hosts\n"
+    "  read. The exit status is 0 for success, 1 for an error, 2 for a halt, 3 for a\n"
+    "  timeout, 4 if no host reads the keys, and 5 if they are changed again.\n\n"
+    "      $ pyconsul kv put config/web/mode fast\n"
+    "      $ pyconsul rollout wait rollouts/web config/web/mode",
+    Flag(
+        "timeout", "Maximum time to wait, or 0 for no limit.", DURATION, WAIT_TIMEOUT_S
+    ),
+    operand=KEY,
+    server=True,
+)
+def _rollout_wait(flags: Flags) -> int:
+    if not flags.operands or not flags.operands[0].strip("/"):
+        raise CommandError("Missing PREFIX argument")
+    prefix, *paths = flags.operands
+    if any(path[:1] in ("", "-") for path in paths):
+        raise WrongUsageError("A KEY cannot be empty, and flags must precede PREFIX")
+    if flags.seconds("timeout") < 0:
+        raise WrongUsageError("-timeout cannot be negative")
+    outcome = _run(
+        flags,
+        lambda client: wait_for_change(
+            client,
+            [prefix.strip("/")],
+            lambda text: print(printable(text), flush=True),
+            paths=[path.removeprefix("/") for path in paths],
+            timeout_s=flags.seconds("timeout"),
+        ),
+    )
+    return report(outcome)
 
 
 @command(
@@ -105,10 +170,94 @@ def _rollout_abort(flags: Flags) -> int:
     return _control(flags, Overview.aborted, "Aborted")
 
 
+@command(
+    "Usage: pyconsul rollout promote [options] PREFIX\n\n"
+    '  Ends a canary that waits for a person, as it does with promote = "manual".',
+    operand=KEY,
+    server=True,
+)
+def _rollout_promote(flags: Flags) -> int:
+    return _control(flags, Overview.promoted, "Promoted")
+
+
+@command(
+    "Usage: pyconsul rollout revert [options] PREFIX\n\n"
+    "  Restores the keys of the last released version with check-and-set, which ends\n"
+    "  a trial or a halt. The values come from KV history, or from the undo record\n"
+    "  that 'pyconsul kv sync' has left on this machine.",
+    Flag("dry-run", "Print the keys without changing them.", BOOL),
+    Flag("previous", "Undo the last released change, with a new rollout.", BOOL),
+    Flag("undo-file", "The -undo-file of 'kv sync', if it was not the default.", FILE),
+    operand=KEY,
+    server=True,
+)
+def _rollout_revert(flags: Flags) -> int:
+    overview = _read(AgentClient(flags), _prefix(flags))
+    try:
+        _run(flags, lambda client: _revert(client, overview, flags))
+    except RevertError as error:
+        raise CommandError(
+            f"Cannot revert {overview.prefix}: {error}",
+            "Write the earlier values yourself. 'pyconsul kv history -enable PREFIX' "
+            "keeps the values of later changes.",
+        ) from None
+    return 0
+
+
+async def _revert(client: Client, overview: Overview, flags: Flags) -> None:
+    previous, undo_file = flags.switch("previous"), flags.text("undo-file")
+    if previous and not overview.before_release:
+        raise CommandError(f"The rollout {overview.prefix} has no previous version")
+    recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
+    revert = await plan_revert(
+        ClientKeys(client), overview, previous=previous, recorded=recorded
+    )
+    if revert.others:
+        problem = f"Only keys can be reverted, not {', '.join(revert.others)}"
+        if not revert.restores:
+            raise CommandError(problem)
+        _warn(f"{problem}.")
+    if not revert.restores:
+        if previous or overview.unreleased:
+            line("Nothing to revert: the keys already have those values")
+            return
+        # Someone who reverts after a release must not believe that it was undone.
+        raise CommandError(
+            f"Nothing to revert: {overview.prefix} has no unreleased change. "
+            "To undo the last released change, add -previous."
+        )
+    for restore in revert.restores:
+        line(f"{restore.verb} {restore.key}")
+    if not flags.switch("dry-run"):
+        await apply_revert(client, revert.restores)
+        line(f"Reverted the rollout {overview.prefix}")
+
+
+def _prefix(flags: Flags) -> str:
+    return require_arguments(flags, 1, "Missing PREFIX argument")[0].strip("/")
+
+
+def _run(flags: Flags, use: Callable[[Client], Awaitable[T]]) -> T:
+    async def run() -> T:
+        async with Client(options=from_flags(flags)) as client:
+            return await use(client)
+
+    return asyncio.run(run())
+
+
+def _is_denial(error: Exception) -> bool:
+    return isinstance(error, ApiError) and error.status == 403
+
+
+def _warn(text: str) -> None:
+    sys.stdout.flush()
+    print(printable(f"Warning: {text}"), file=sys.stderr)
+
+
 def _control(flags: Flags, change: Callable[[Overview], Shared], done: str) -> int:
-    prefix = require_arguments(flags, 1, "Missing PREFIX argument")[0].strip("/")
-    client = AgentClient(flags)
+    prefix, client = _prefix(flags), AgentClient(flags)
     overview = _read(client, prefix)
+    trial = overview.trial
     while True:
         try:
             shared = change(overview)
@@ -128,6 +277,9 @@ def _control(flags: Flags, change: Callable[[Overview], Shared], done: str) -> i
         # Hosts write often, and reading all of their records would lose every race.
         pairs = _pairs(client, shared_keys(prefix), {"recurse": ""})
         overview = msgspec.structs.replace(overview, shared=Shared.of(prefix, pairs))
+        is_other = trial and overview.trial and overview.trial.id != trial.id
+        if is_other and change is Overview.promoted:
+            raise CommandError("Another change is now on trial. Nothing was promoted")
 
 
 def _pairs(client: AgentClient, key: str, query: dict[str, str]) -> list[KVPair]:
@@ -161,7 +313,7 @@ def _list(client: AgentClient, *, as_json: bool) -> int:
         return 0
     rows = [("Rollout", "Status", "Version", "Updated hosts")]
     rows += [
-        (row.prefix, row.phase, str(row.version), f"{row.current} of {len(row.hosts)}")
+        (row.prefix, row.phase, str(row.version), f"{row.current} of {row.total}")
         for row in overviews
     ]
     table(rows, {1: _COLOURS})
@@ -175,7 +327,11 @@ def _watch(client: AgentClient, prefix: str, *, is_quiet: bool) -> Overview:
     first = overview = _read(client, prefix)
     shown, height, has_begun = "", 0, False
     while True:
-        has_ended = overview.phase not in ("running", "paused") and not overview.is_busy
+        # The halt of an earlier change lasts until a host tries the next one.
+        is_pending = overview.is_busy or any(
+            host.status == "waiting" and host.next_sources for host in overview.hosts
+        )
+        has_ended = overview.phase not in ("running", "paused") and not is_pending
         has_begun |= not has_ended or overview.state.number != first.state.number
         if is_live:
             # Move the cursor back over the previous frame, and erase it.
@@ -195,9 +351,9 @@ def _watch(client: AgentClient, prefix: str, *, is_quiet: bool) -> Overview:
 
 def _show(overview: Overview, screen: tuple[int, int] | None = None) -> int:
     """Print the overview, cut to fit ``screen``; return the number of lines."""
-    hosts = overview.hosts
+    hosts = overview.listed
     width, height = screen or (sys.maxsize, sys.maxsize)
-    heading = [overview.progress, overview.explanation]
+    heading = [overview.progress, overview.explanation, overview.stage]
     if sys.stdout.isatty():
         filled = BAR_WIDTH * overview.current // max(len(hosts), 1)
         heading[0] = f"[{'#' * filled:.<{BAR_WIDTH}}] {heading[0]}"
@@ -205,27 +361,67 @@ def _show(overview: Overview, screen: tuple[int, int] | None = None) -> int:
     heading = [printable(text)[: width - 1] for text in heading if text]
     for text in heading:
         sys.stdout.buffer.write(colourize(text, colour).encode() + b"\n")
-    rows = [("Host", "Status", "Version", "Next")]
-    rows += [
-        (
-            printable(host.host)[: max(width - 40, 10)],
-            host.status,
-            "-" if host.version is None else str(host.version),
-            "" if host.next_version is None else str(host.next_version),
+    rows = [["Host", "Status", "Version", "Next", "Detail"]]
+    shown = hosts[: max(height - len(heading) - 3, 1)]
+    for host, detail in ((each.record, each.detail) for each in shown):
+        rows.append(
+            [
+                printable(host.host)[: max(width - 40, 10)],
+                host.status,
+                "-" if host.version is None else str(host.version),
+                "" if host.next_version is None else str(host.next_version),
+                printable(detail),
+            ]
         )
-        for host in hosts[: max(height - 5, 1)]
-    ]
-    table(rows, {1: _COLOURS})
+    # A line that wraps would leave a part of a live frame on the screen.
+    used = sum(max(len(row[column]) for row in rows) + 2 for column in range(4))
+    left = max(width - used - 1, 0) if any(row[4] for row in rows[1:]) else 0
+    table(([*row[:4], row[4][:left]] for row in rows), {1: _COLOURS})
     return len(heading) + len(rows)
 
 
+def _show_changes(client: AgentClient, changes: Sequence[ChangedKey]) -> None:
+    if not changes:
+        return
+    shown = changes[:KEYS_SHOWN]
+    tokens = {id: _token(client, id) for id in {each.accessor_id for each in shown}}
+    rows = [("Changed key", "Operation", "Time", "Token")]
+    rows += [
+        (
+            printable(each.key),
+            each.operation,
+            f"{each.time[:19]}Z" if each.time else "-",
+            tokens[each.accessor_id],
+        )
+        for each in shown
+    ]
+    line("")
+    table(rows)
+    if more := len(changes) - len(shown):
+        line(f"{more} more; -format=json lists all keys")
+
+
+def _token(client: AgentClient, accessor: str) -> str:
+    """Return a token's accessor ID, with its description if the caller can read it."""
+    if not accessor:
+        return "-"
+    try:
+        token = client.get(f"/v1/acl/token/{accessor}", failing=_FAILING).record()
+    except CommandError:
+        return accessor
+    description = (token or {}).get("Description")
+    return printable(f"{accessor} ({description})") if description else accessor
+
+
 def _as_json(overview: Overview) -> dict[str, object]:
+    cause, trial = overview.cause, overview.trial
     return {
         "Prefix": overview.prefix,
         "Status": overview.phase,
         "Paused": overview.state.paused,
         "Version": overview.version,
-        "FailedHost": overview.state.failed_host,
-        "Reason": overview.state.reason,
-        "Hosts": msgspec.to_builtins(overview.hosts),
+        "FailedHost": cause.host if cause else "",
+        "Reason": cause.reason if cause else "",
+        "Awaits": trial.awaits if trial else "",
+        "Hosts": msgspec.to_builtins([each.record for each in overview.listed]),
     }

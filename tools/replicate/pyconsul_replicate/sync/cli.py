@@ -46,6 +46,8 @@ BUSY_WAIT_S = 10.0
 """How long a single run waits for Git to finish changing the files."""
 DRIFT = 2
 """The exit status of ``-check`` if the prefix differs from the directory."""
+WAIT_TIMEOUT_S = 1800.0
+"""The default time for which a command waits for a rollout."""
 _CONFLICTS = (("watch", "check"), ("watch", "undo"))
 _FLAGS = (
     Flag(
@@ -110,6 +112,19 @@ _FLAGS = (
         "~/.local/state/pyconsul/kv-sync.",
         FILE,
     ),
+    Flag(
+        "wait-rollout",
+        "KV prefix of a rollout. Wait until its hosts run the synced keys, with the "
+        "exit statuses of 'pyconsul rollout wait'.",
+        KEY,
+        multiple=True,
+    ),
+    Flag(
+        "wait-timeout",
+        "Maximum time for -wait-rollout, or 0 for no limit.",
+        DURATION,
+        WAIT_TIMEOUT_S,
+    ),
     Flag("watch", "Keep running, and sync whenever a file or a key changes.", BOOL),
     Flag(
         "commit-key",
@@ -150,6 +165,7 @@ def _run(flags: Flags) -> int:
         # An unset shell variable must not select everything.
         raise WrongUsageError("DIR and PREFIX cannot be empty; / is the whole KV store")
     _check_git_flags(flags)
+    _check_wait_flags(flags)
     import asyncio
 
     try:
@@ -184,6 +200,43 @@ def _check_git_flags(flags: Flags) -> None:
         raise WrongUsageError("-path cannot be empty; . is the whole repository")
 
 
+def _check_wait_flags(flags: Flags) -> None:
+    prefixes = flags.many("wait-rollout")
+    if not all(prefix.strip("/") for prefix in prefixes):
+        raise WrongUsageError("-wait-rollout cannot be empty")
+    for name in ("check", "watch"):
+        if prefixes and flags.switch(name):
+            raise WrongUsageError(f"-wait-rollout cannot be combined with -{name}")
+    if "wait-timeout" in flags.given and not prefixes:
+        raise WrongUsageError("-wait-timeout needs -wait-rollout")
+    if flags.seconds("wait-timeout") < 0:
+        raise WrongUsageError("-wait-timeout cannot be negative")
+
+
+async def _wait_for_rollouts(flags: Flags, job: SyncJob) -> int:
+    from base64 import b64decode
+
+    from pyconsul_client.client import Client
+    from pyconsul_toolkit.rollout.waiting import wait_for_change
+
+    from .rollouts import report
+
+    async with Client(options=from_flags(flags)) as client:
+        # A run without changes can be the retry of one whose rollout has failed.
+        outcome = await wait_for_change(
+            client,
+            [prefix.strip("/") for prefix in flags.many("wait-rollout")],
+            lambda text: print(printable(text), flush=True),
+            paths=[job.settings.prefix],
+            written={
+                key: None if value is None else b64decode(value)
+                for key, value in job.written.items()
+            },
+            timeout_s=flags.seconds("wait-timeout"),
+        )
+    return report(outcome)
+
+
 async def _run_job(flags: Flags) -> int:
     job = _job(flags)
     try:
@@ -200,7 +253,7 @@ async def _run_job(flags: Flags) -> int:
     finally:
         job.store.agent.close()
     if is_equal:
-        return 0
+        return await _wait_for_rollouts(flags, job) if flags.many("wait-rollout") else 0
     if flags.switch("check"):
         return DRIFT
     raise ClientError("the keys marked with ! are locked and were not changed")

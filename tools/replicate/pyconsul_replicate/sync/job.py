@@ -58,6 +58,8 @@ class SyncJob:
         """The number of keys that the current run has written or deleted."""
         self.is_writing = False
         """Whether a run is in progress and has started to write."""
+        self.written: dict[str, str | None] = {}
+        """The base64 value of each key that a single run changes, or ``None``."""
         self._terminal = terminal
         self._show = terminal.show
         self._recent = RecentDeletes()
@@ -234,6 +236,9 @@ class SyncJob:
     ) -> bool:
         """Record and commit a plan; return ``False`` if a check-and-set failed."""
         self.is_writing = True
+        if not self.settings.watch:
+            self.written |= {delete.key: None for delete in planned.deletes}
+            self.written |= {write.key: write.value for write in planned.writes}
         if undo_file is None:
             return await self._commit(planned)
         previous = None

@@ -33,6 +33,8 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     flags: int
     after: str | None
     """The SHA-256 hash of the new value's base64 text."""
+    index: int = 0
+    """The previous modify index, by which ``rollout revert`` recognizes a version."""
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -56,7 +58,7 @@ def changes_of(planned: Plan, stored: Mapping[str, Entry]) -> dict[str, Change]:
     after: dict[str, str | None] = {delete.key: None for delete in planned.deletes}
     after |= {write.key: _digest(write.value) for write in planned.writes}
     return {
-        key: Change(entry.value or "", entry.flags, digest)
+        key: Change(entry.value or "", entry.flags, digest, entry.modify_index)
         if (entry := stored.get(key))
         else Change(None, 0, digest)
         for key, digest in after.items()
@@ -94,10 +96,10 @@ def plan_undo(record: Record, stored: Mapping[str, Entry], *, force: bool) -> Pl
     return planned
 
 
-def load(path: Path, prefix: str) -> Record:
-    """Read the record of the last run for ``prefix``; raise UndoError."""
+def read(path: Path) -> Record:
+    """Read an undo file; raise UndoError."""
     try:
-        record = msgspec.json.decode(path.read_bytes(), type=Record)
+        return msgspec.json.decode(path.read_bytes(), type=Record)
     except FileNotFoundError:
         raise UndoError(
             f"no run is recorded in {path}; use the same -http-addr, -datacenter and "
@@ -107,6 +109,11 @@ def load(path: Path, prefix: str) -> Record:
         raise UndoError(f"{path}: {reason_of(error)}") from error
     except msgspec.MsgspecError as error:
         raise UndoError(f"{path} is not an undo file: {error}") from error
+
+
+def load(path: Path, prefix: str) -> Record:
+    """Read the record of the last run for ``prefix``; raise UndoError."""
+    record = read(path)
     if record.prefix != prefix:
         raise UndoError(f'{path} records a run for "{record.prefix}", not "{prefix}"')
     return record

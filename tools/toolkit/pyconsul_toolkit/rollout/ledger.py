@@ -102,6 +102,8 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     """The released states of each source; the last is the newest."""
     previous: dict[str, Mark] = {}
     """The state that was released before, and is again if the newest one fails."""
+    latest: tuple[str, ...] = ()
+    """The sources of the last trial that has passed."""
     trial: Trial | None = None
     passed: int = 0
     """The ID of the last trial that has passed."""
@@ -241,7 +243,9 @@ class Shared(Struct, frozen=True):
         """Return the record in which the trial has passed."""
         trial = self.ledger.trial
         assert trial is not None
-        shared = self.released(trial.changed).with_ledger(trial=None, passed=trial.id)
+        shared = self.released(trial.changed).with_ledger(
+            trial=None, passed=trial.id, latest=(*trial.changed,)
+        )
         done = self.state.done + len(trial.members)
         return shared.with_state(replace(self.state, proven=True, done=done))
 
@@ -369,7 +373,7 @@ def _bounded(ledger: Ledger) -> bytes:
             trial = trial and replace(trial, context={})
             ledger = replace(ledger, failures=failures, trial=trial)
         elif ledger.previous:
-            ledger = replace(ledger, previous={})
+            ledger = replace(ledger, previous={}, latest=())
         elif len(failures) > 1:
             ledger = replace(ledger, failures=failures[1:])
         elif ledger.released:

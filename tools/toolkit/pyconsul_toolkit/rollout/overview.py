@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable
 
 from msgspec import Struct
 
@@ -13,6 +14,14 @@ from .records import HostRecord, State, decode_host
 from .stamps import TEMPLATES, Mark
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
+_NAMES_SHOWN = 5
+
+
+class ListedHost(Struct, frozen=True):
+    """One line of the status: the least advanced record of a name."""
+
+    record: HostRecord
+    detail: str
 
 
 class Overview(Struct, frozen=True):
@@ -83,7 +92,89 @@ class Overview(Struct, frozen=True):
     @property
     def current(self) -> int:
         """The number of hosts that have no change to apply."""
-        return sum(map(self.is_current, self.hosts))
+        behind = {host.host for host in self.hosts if not self.is_current(host)}
+        return self.total - len(behind)
+
+    @property
+    def total(self) -> int:
+        """The number of hosts. A killed host has two sessions after its restart."""
+        return len({host.host for host in self.hosts})
+
+    @property
+    def listed(self) -> list[ListedHost]:
+        """Each host once, with what it waits for."""
+        sessions = Counter(host.host for host in self.hosts)
+        listed: dict[str, ListedHost] = {}
+        for host in self.hosts:
+            is_unaware = host.status == "current" and not self.is_current(host)
+            details = (
+                host.reason or host.waiting,
+                "has not read the released version" * is_unaware,
+                "older release" * host.is_older,
+                f"{sessions[host.host]} sessions" * (sessions[host.host] > 1),
+            )
+            detail = "; ".join(filter(None, details))
+            listed.setdefault(host.host, ListedHost(host, detail))
+        return [*listed.values()]
+
+    @property
+    def blocked_starts(self) -> list[str]:
+        """The hosts that run nothing, because they wait to start."""
+        return sorted({h.host for h in self.hosts if h.is_starting and h.waits_for})
+
+    @property
+    def warning(self) -> str:
+        """A sentence about the hosts that do not keep the guarantee, or ``""``."""
+        names = sorted({host.host for host in self.hosts if host.is_older})
+        more = f" and {len(names) - _NAMES_SHOWN} more" if names[_NAMES_SHOWN:] else ""
+        return (
+            "Hosts with an older release of the tool can run a change before it is "
+            f"proven: {', '.join(names[:_NAMES_SHOWN])}{more}."
+        ) * bool(names)
+
+    @property
+    def obstacle(self) -> str:
+        """A clause that says what keeps the rollout from advancing, or ``""``."""
+        if self.state.paused:
+            return "the rollout is paused"
+        return {
+            "promotion": "the canary waits for promotion",
+            "probe": "the fleet-wide probe has no passing result",
+            "": "",
+        }[self.trial.awaits if self.trial else ""]
+
+    @property
+    def stage(self) -> str:
+        """A sentence about the running trial, or ``""``."""
+        if (trial := self.trial) is None:
+            return ""
+        step = f", in step {trial.step + 1} of {trial.steps}" * (trial.steps > 1)
+        count = len(trial.members)
+        obstacle = self.obstacle and f"; {self.obstacle}"
+        hosts = f"{count} host{'s' * (count > 1)}"
+        return f"The change is on trial on {hosts}{step}{obstacle}."
+
+    @property
+    def unreleased(self) -> dict[str, Mark | None]:
+        """The sources that have an unreleased change, and their released marks."""
+        ledger = self.shared.ledger
+        names = {
+            name for each in (self.trial, self.failure) if each for name in each.changed
+        }
+        for host in self.hosts:
+            names.update(ledger.unreleased(host.next_sources))
+        return {name: ledger.newest(name) for name in sorted(names)}
+
+    @property
+    def before_release(self) -> dict[str, Mark | None]:
+        """The sources of the last released change, and their marks before it."""
+        ledger = self.shared.ledger
+        return {n: ledger.previous[n] for n in ledger.latest if n in ledger.previous}
+
+    @property
+    def change(self) -> dict[str, Mark | None]:
+        """The sources of the newest change, and their marks before it."""
+        return self.unreleased or self.before_release
 
     def is_current(self, host: HostRecord) -> bool:
         """Return whether a host has no change to apply, and has missed none."""
@@ -94,45 +185,38 @@ class Overview(Struct, frozen=True):
             if name != TEMPLATES
         )
 
-    def lagging(self, stamps: Mapping[str, str]) -> list[HostRecord]:
-        """Return the hosts that read a source in ``stamps``, but run another stamp."""
-        return [
-            host
-            for host in self.hosts
-            if any(
-                name in host.next_sources
-                or (name in host.sources and host.sources[name].stamp != stamp)
-                for name, stamp in stamps.items()
-            )
-        ]
-
     @property
     def phase(self) -> str:
         """``failed``, ``aborted``, ``paused``, ``running`` or ``complete``."""
         if self.halt or self.state.paused:
             return self.halt or "paused"
         is_idle = not (self.is_busy or self.trial)
-        return "complete" if is_idle and self.current == len(self.hosts) else "running"
+        return "complete" if is_idle and self.current == self.total else "running"
 
     @property
     def progress(self) -> str:
         """One line with the phase and the number of updated hosts."""
-        hosts = f"{self.current} of {len(self.hosts)} hosts updated"
+        hosts = f"{self.current} of {self.total} hosts updated"
         return f"{self.prefix}: version {self.version}, {self.phase}, {hosts}"
 
     @property
     def explanation(self) -> str:
         """A sentence that says why the rollout has stopped, or ``""``."""
+        cause = self.cause
+        return explanation_of(cause) if cause else ""
+
+    @property
+    def cause(self) -> Failure | None:
+        """The version, host and reason of the halt."""
         state = self.state
-        if state.halt:
-            version, host, reason = state.version, state.failed_host, state.reason
-        elif failure := self.failure:
-            version, host, reason = failure.version, failure.host, failure.reason
-        else:
-            return ""
-        if self.halt == "failed":
-            return f"Version {version} failed on {host}: {reason}."
-        return f"Version {version} was aborted."
+        if not state.halt:
+            return self.failure
+        return Failure(
+            version=state.version,
+            host=state.failed_host,
+            reason=state.reason,
+            is_aborted=state.halt == "aborted",
+        )
 
     @property
     def can_retry(self) -> bool:
@@ -197,6 +281,18 @@ class Overview(Struct, frozen=True):
                 if name not in pending or _is_behind(pending[name], mark):
                     pending[name] = mark
         return pending
+
+
+def explanation_of(failure: Failure) -> str:
+    """Return a sentence that describes a failure."""
+    if failure.is_aborted:
+        return f"Version {failure.version} was aborted."
+    return f"Version {failure.version} failed on {failure.host}: {failure.reason}."
+
+
+def may_be_halted(shared: Shared) -> bool:
+    """Return whether a monitor must also read the hosts' records, which are many."""
+    return bool(shared.state.halt or shared.ledger.failures)
 
 
 def _is_behind(mark: Mark, other: Mark) -> bool:

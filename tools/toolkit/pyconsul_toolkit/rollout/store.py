@@ -11,6 +11,7 @@ from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
 
 from ..agent_link import AgentLink
+from .keys import ClientKeys, earlier_keys
 from .ledger import Shared, shared_keys
 from .records import HostRecord, decode_host, state_key
 from .stamps import Inputs, KeySource, Marks, key_source, stamp_of_pairs
@@ -76,11 +77,7 @@ class Store:
         return True
 
     async def _stamp(self, source: KeySource) -> str:
-        kv, how = self._link.client.kv, Read(consistent=True, dc=source.datacenter)
-        if source.is_prefix:
-            pairs = (await kv.list(source.path, how)).value
-        else:
-            pairs = [*filter(None, [(await kv.get(source.path, how)).value])]
+        pairs = (await ClientKeys(self._link.client).current(source)).value
         return stamp_of_pairs(source.without_records(pairs, self._prefix))
 
     async def recall(self, marks: Marks) -> Mapping[str, list[KVPair]] | None:
@@ -89,23 +86,12 @@ class Store:
         for name, mark in marks.items():
             source = key_source(name)
             assert source is not None
+            keys = ClientKeys(self._link.client)
             try:
-                pairs = await self._entries(source, mark.index)
-            except ApiError:  # Consul, or a prefix without history.
+                pairs = await earlier_keys(keys, self._prefix, source, mark.index)
+            except ApiError:  # The host can start without the history.
                 return None
-            found[name] = source.without_records(pairs, self._prefix)
-            if stamp_of_pairs(found[name]) != mark.stamp:
+            if pairs is None or stamp_of_pairs(pairs) != mark.stamp:
                 return None
+            found[name] = pairs
         return found
-
-    async def _entries(self, source: KeySource, index: int) -> list[KVPair]:
-        history, recurse = self._link.client.kv.history, source.is_prefix
-        how, at = Read(consistent=True, dc=source.datacenter), index
-        # The history can have started after ``index``, but before the next change.
-        async for change in history.changes(source.path, how, recurse=recurse):
-            if change.index <= index:
-                break
-            if not change.key.startswith(f"{self._prefix}/"):
-                at = change.index - 1
-        entries = history.entries(source.path, at, how, recurse=recurse)
-        return [pair async for pair in entries]

@@ -1,0 +1,95 @@
+"""Read the present and earlier keys of a KV source."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from pyconsul_client.api.kv_history import KVChange
+from pyconsul_client.caller import Found, Read
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ApiError
+from pyconsul_client.records import KVPair
+
+from .stamps import KeySource
+
+
+class Keys(Protocol):
+    """Reads of the KV store and its history. The web UI has its own implementation."""
+
+    async def current(self, source: KeySource) -> Found[list[KVPair]]:
+        """Return the source's keys."""
+        ...
+
+    async def changes(self, source: KeySource, after: int) -> list[KVChange] | None:
+        """Return the changes after an index, newest first; ``None`` without history."""
+        ...
+
+    async def entries(self, source: KeySource, at: int) -> list[KVPair] | None:
+        """Return the keys at an index, or ``None`` if the history lacks them."""
+        ...
+
+
+class ClientKeys:
+    """Implements ``Keys`` with the HTTP API. Raises ClientError."""
+
+    def __init__(self, client: Client) -> None:
+        self._kv = client.kv
+
+    async def current(self, source: KeySource) -> Found[list[KVPair]]:
+        """Return the source's keys."""
+        if source.is_prefix:
+            return await self._kv.list(source.path, _how(source))
+        found = await self._kv.get(source.path, _how(source))
+        return Found([found.value] if found.value else [], found.index)
+
+    async def changes(self, source: KeySource, after: int) -> list[KVChange] | None:
+        """Return the changes after an index, newest first; ``None`` without history."""
+        history, recurse = self._kv.history, source.is_prefix
+        found: list[KVChange] = []
+        try:
+            async for change in history.changes(
+                source.path, _how(source), recurse=recurse
+            ):
+                if change.index <= after:
+                    break
+                found.append(change)
+        except ApiError as error:
+            if not _lacks_history(error):
+                raise
+            return None
+        return found
+
+    async def entries(self, source: KeySource, at: int) -> list[KVPair] | None:
+        """Return the keys at an index, or ``None`` if the history lacks them."""
+        history, recurse = self._kv.history, source.is_prefix
+        pairs = history.entries(source.path, at, _how(source), recurse=recurse)
+        try:
+            return [pair async for pair in pairs]
+        except ApiError as error:
+            if not _lacks_history(error):
+                raise
+            return None
+
+
+async def earlier_keys(
+    keys: Keys, prefix: str, source: KeySource, index: int
+) -> list[KVPair] | None:
+    """Return the keys that a source had at ``index``, if KV history has them.
+
+    The caller must compare their stamp, because ACLs can hide keys.
+    """
+    if (changes := await keys.changes(source, index)) is None:
+        return None
+    # The history can have started after ``index``, but before the next change.
+    later = (each.index for each in changes if not each.key.startswith(f"{prefix}/"))
+    pairs = await keys.entries(source, min(later, default=index + 1) - 1)
+    return None if pairs is None else source.without_records(pairs, prefix)
+
+
+def _how(source: KeySource) -> Read:
+    return Read(consistent=True, dc=source.datacenter)
+
+
+def _lacks_history(error: ApiError) -> bool:
+    # Consul has no such route, and Consul servers behind an agent have no such method.
+    return error.status in (400, 404, 501) or "rpc: can't find " in error.text

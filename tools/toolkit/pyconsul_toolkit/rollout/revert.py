@@ -1,0 +1,134 @@
+"""Plan the writes that restore the keys of a released version.
+
+The earlier keys come from KV history or from another record. They are used only if
+their stamp is in the ledger, so a revert never writes a version that was not released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from hashlib import blake2b
+
+import msgspec
+from msgspec import Struct
+
+from pyconsul_client.errors import ClientError
+from pyconsul_client.records import KVPair
+
+from .keys import Keys, earlier_keys
+from .overview import Overview
+from .stamps import KeySource, Mark, key_source, stamp_of_pairs
+
+Recorded = Callable[[KeySource, list[KVPair]], Iterable[list[KVPair]]]
+"""Yields earlier states of a source, given its present keys."""
+
+
+class RevertError(ClientError):
+    """A revert is not possible; the message says why."""
+
+
+class Restore(Struct, frozen=True):
+    """One check-and-set write. ``None`` means that the key does not exist."""
+
+    key: str
+    datacenter: str
+    current: KVPair | None
+    released: KVPair | None
+
+    @property
+    def index(self) -> int:
+        """The index for check-and-set."""
+        return self.current.modify_index if self.current else 0
+
+    @property
+    def verb(self) -> str:
+        """``delete``, ``re-create`` or ``restore``."""
+        if self.released is None:
+            return "delete"
+        return "restore" if self.current else "re-create"
+
+
+class Revert(Struct, frozen=True):
+    """The writes of a revert, and the changed sources that are not keys."""
+
+    restores: list[Restore]
+    others: list[str]
+
+    @property
+    def fingerprint(self) -> str:
+        """Identifies the writes, without depending on any value."""
+        indexes = [
+            (each.key, each.index, each.released and each.released.modify_index)
+            for each in self.restores
+        ]
+        return blake2b(msgspec.msgpack.encode(indexes), digest_size=12).hexdigest()
+
+
+async def plan_revert(
+    keys: Keys,
+    overview: Overview,
+    *,
+    previous: bool = False,
+    recorded: Recorded | None = None,
+) -> Revert:
+    """Plan to restore the last released version, or the ``previous`` one.
+
+    Raises RevertError unless all of its changed keys can be restored.
+    """
+    prefix, ledger = overview.prefix, overview.shared.ledger
+    targets = overview.before_release if previous else overview.unreleased
+    restores: dict[tuple[str, str], Restore] = {}
+    for name, mark in targets.items():
+        # Hosts that get the released keys stop reading a source that was not released.
+        if (source := key_source(name)) is None or mark is None:
+            continue
+        marks = (mark,) if previous else ledger.released[name]
+        current = source.without_records((await keys.current(source)).value, prefix)
+        released = await _find(keys, prefix, source, marks, current, recorded)
+        for restore in _differences(source, current, released):
+            restores[restore.datacenter, restore.key] = restore
+    for restore in restores.values():
+        if restore.current and restore.current.session:
+            raise RevertError(f'the key "{restore.key}" is locked by a session')
+    others = sorted(name for name in targets if not key_source(name))
+    return Revert([restores[key] for key in sorted(restores)], others)
+
+
+async def _find(
+    keys: Keys,
+    prefix: str,
+    source: KeySource,
+    marks: Sequence[Mark],
+    current: list[KVPair],
+    recorded: Recorded | None,
+) -> list[KVPair]:
+    """Return the keys that have the stamp of one of ``marks``."""
+    stamps = {mark.stamp for mark in marks}
+    if stamp_of_pairs(current) in stamps:
+        return current
+    kept = await earlier_keys(keys, prefix, source, marks[-1].index)
+    if kept is not None and stamp_of_pairs(kept) in stamps:
+        return kept
+    for pairs in recorded(source, current) if recorded else ():
+        if stamp_of_pairs(pairs) in stamps:
+            return pairs
+    if kept is not None:
+        raise RevertError(
+            f'the keys of "{source.path}" in KV history differ from those that the '
+            "hosts ran; use a token that reads the same keys as the hosts' token"
+        )
+    places = "neither KV history nor an undo record of kv sync has"
+    raise RevertError(
+        f"{places if recorded else 'KV history does not have'} the released keys of "
+        f'"{source.path}"'
+    )
+
+
+def _differences(
+    source: KeySource, current: list[KVPair], released: list[KVPair]
+) -> Iterator[Restore]:
+    now, then = ({pair.key: pair for pair in pairs} for pairs in (current, released))
+    for key in now.keys() | then.keys():
+        new, old = now.get(key), then.get(key)
+        if not (new and old) or (new.raw, new.flags) != (old.raw, old.flags):
+            yield Restore(key, source.datacenter, new, old)

@@ -1,0 +1,100 @@
+"""Judge whether the hosts of a rollout run a change. This module does no I/O.
+
+A host runs a change only if its record shows the stamps that the keys have now. A host
+that has not yet read the change therefore does not count, although it is ``current``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+from msgspec import Struct
+
+from .ledger import Failure
+from .overview import Overview
+from .records import HostRecord
+from .stamps import Mark, Marks
+
+
+class Verdict(Struct, frozen=True):
+    """The state of one change in one rollout."""
+
+    state: Literal["complete", "running", "halted", "unread"]
+    """``unread`` means that no live host reads the keys."""
+    hosts: int = 0
+    """The number of hosts that read the keys."""
+    lagging: list[str] = []
+    """The names of those that do not run the change."""
+    failure: Failure | None = None
+
+
+def judge(overview: Overview, marks: Marks, index: int) -> Verdict:
+    """Judge the change that gave its sources ``marks``, and was written at ``index``.
+
+    Older hosts report no sources. They are assumed to read the keys, and are judged by
+    their version.
+    """
+    readers = [
+        host
+        for host in overview.hosts
+        if host.is_older or not marks.keys().isdisjoint(_newest(host))
+    ]
+    lagging = [host for host in readers if not _runs(overview, host, marks, index)]
+    failures = [_held_by(overview, host, marks, index) for host in lagging]
+    if not lagging and overview.state.halt:
+        # The host on which the change has failed might no longer be running.
+        failure = overview.failure
+        failures = [failure if failure and _is_about(failure.changed, marks) else None]
+    hosts, names = len({h.host for h in readers}), sorted({h.host for h in lagging})
+    if failure := next(filter(None, failures), None):
+        return Verdict("halted", hosts, names, failure)
+    if not readers:
+        return Verdict("unread")
+    return Verdict("running" if lagging else "complete", hosts, names)
+
+
+def _newest(host: HostRecord) -> dict[str, Mark]:
+    return host.sources | host.next_sources
+
+
+def _is_about(own: Mapping[str, Mark], marks: Marks) -> bool:
+    """Return whether ``own`` has some of ``marks``, and differs from none of them."""
+    # ACLs can show a host other keys, and so another stamp, but the index is the same.
+    shared = [(own[name], mark) for name, mark in marks.items() if name in own]
+    return bool(shared) and all(
+        one.stamp == other.stamp or one.index == other.index for one, other in shared
+    )
+
+
+def _runs(overview: Overview, host: HostRecord, marks: Marks, index: int) -> bool:
+    if host.is_older:
+        return host.status == "current" and (host.version or 0) >= index
+    if host.status == "applying" or host.is_rolling_back:
+        return False
+    trial = overview.shared.ledger.trial
+    # After a new key is deleted again, a canary still runs it under the earlier stamp.
+    if host.status == "canary" and not (
+        trial and marks.keys().isdisjoint(trial.changed)
+    ):
+        return False
+    return marks.keys().isdisjoint(host.next_sources) and _is_about(host.sources, marks)
+
+
+def _held_by(
+    overview: Overview, host: HostRecord, marks: Marks, index: int
+) -> Failure | None:
+    """Return the failure that keeps a host from this very change, if any."""
+    if host.status not in ("held", "failed"):
+        return None
+    newest, version = _newest(host), host.next_version or 0
+    if host.is_older:
+        is_blocked = version >= index and overview.state.blocks(version)
+        return overview.failure if is_blocked else None
+    if marks.keys().isdisjoint(host.next_sources) or not _is_about(newest, marks):
+        return None
+    # The host's record can be older than an operator's resume.
+    shared = overview.shared
+    return shared.failure_of(
+        shared.ledger.unreleased(host.next_sources), newest, version
+    )
