@@ -202,6 +202,24 @@ groups:
           summary: No snapshot agent is taking backups.
           description: Start a snapshot agent, and check that it can acquire its lock.
 
+  # These need the status_addr of envconsul or pyconsul-template, scraped as any job.
+  - name: consul-rollouts
+    rules:
+      - alert: ConsulRolloutHalted
+        expr: max by (prefix) (envconsul_rollout_halted or pyconsul_template_rollout_halted) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rollout {{ $labels.prefix }} has halted."
+          description: "Run 'pyconsul rollout status {{ $labels.prefix }}', then fix or revert the change."
+      - alert: ConsulRolloutHostsCannotStart
+        expr: sum by (prefix) (envconsul_rollout_waiting_to_start or pyconsul_template_rollout_waiting_to_start) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Hosts of the rollout {{ $labels.prefix }} have no version that they can start with."
+          description: Finish or revert the rollout. With a cache or KV history, hosts start with the released keys.
+
   - name: consul-audit
     rules:
       # The first term finds events that were dropped before the first scrape.

@@ -1,4 +1,4 @@
-"""The alerts for backups and the audit log, evaluated by promtool in virtual time."""
+"""The alerts for backups, the audit log and rollouts, evaluated by promtool."""
 
 import json
 import subprocess
@@ -37,6 +37,19 @@ CASES = {
     "dropped from the start": ({DROPPED: "_x56 3x4"}, "ConsulAuditEventsDropped"),
     "dropped long ago": ({DROPPED: "0x5 3x55", FAILING: "0x60"}, ""),
     "a sink fails": ({FAILING: "0x50 1x10"}, "ConsulAuditSinkFailing"),
+    **{
+        f"{tool} {gauge} {values}": (
+            {f'{tool}_rollout_{gauge}{{prefix="rollouts/web"}}': values},
+            alert,
+        )
+        for tool in ("envconsul", "pyconsul_template")
+        for gauge, values, alert in [
+            ("halted", "0x50 1x10", "ConsulRolloutHalted"),
+            ("halted", "1x50 0x10", ""),
+            ("waiting_to_start", "0x40 1x20", "ConsulRolloutHostsCannotStart"),
+            ("waiting_to_start", "0x55 1x5", ""),
+        ]
+    },
 }
 
 

@@ -12,6 +12,7 @@ from pyconsul.doctor import (
     network,
     operations,
     peerings,
+    rollouts,
     self_tests,
     servers,
 )
@@ -282,6 +283,7 @@ CHECKS: dict[str, Check] = {
     "anti-entropy": anti_entropy.compare,
     "peerings": peerings.check,
     "mesh-guards": guards.check,
+    "rollouts": rollouts.check,
     "wan-gateways": self_tests.wan_gateways,
     "backup": _backup,
     "limits": _limits,

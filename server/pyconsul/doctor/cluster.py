@@ -7,11 +7,13 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property
 from typing import Any, TypeVar
+from urllib.parse import quote
 
 import msgspec
 
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Status
+from pyconsul_client.records import KVPair
 
 T = TypeVar("T")
 TIMEOUT_S = 40.0
@@ -27,6 +29,7 @@ _SYNC_S = 0.5
 """Seconds that an agent gets to sync a registration before the catalog is reread."""
 _NODES = "internal/ui/nodes"
 _MEMBERS = "agent/members?segment=_all"
+_SESSIONS = "session/list"
 _FILTERED = "x-consul-results-filtered-by-acls"
 
 
@@ -144,6 +147,16 @@ class Peering(_Record, frozen=True):
     name: str
     state: str
     stream_status: StreamStatus = StreamStatus()
+
+
+class Session(_Record, frozen=True):
+    """A session, whose name shows whether it belongs to a rollout."""
+
+    name: str = ""
+
+
+def _listing(prefix: str) -> str:
+    return f"kv/{quote(prefix)}?recurse"
 
 
 class Cluster:
@@ -311,6 +324,28 @@ class Cluster:
         entries: list[dict[str, Any]] | None
         entries = self._read(path, list[dict[str, Any]] | None, "service:read")
         return entries or [], _FILTERED in self._get(path)[1]
+
+    @cached_property
+    def sessions(self) -> list[Session]:
+        """The sessions that the token can read."""
+        self._require_leader()
+        return self._read(_SESSIONS, list[Session] | None, "session:read") or []
+
+    @property
+    def hides_sessions(self) -> bool:
+        """Whether ACLs hid any sessions from the token."""
+        return _FILTERED in self._get(_SESSIONS)[1]
+
+    def keys(self, prefix: str) -> list[KVPair]:
+        """Return the KV entries under a prefix that the token can read."""
+        if self._get(_listing(prefix))[0] in (403, 404):
+            return []
+        return self._read(_listing(prefix), list[KVPair], "key:read")
+
+    def hides_keys(self, prefix: str) -> bool:
+        """Return whether ACLs hid any keys under a prefix from the token."""
+        status, headers, _ = self._get(_listing(prefix))
+        return status == 403 or _FILTERED in headers
 
     @cached_property
     def mesh_root(self) -> Root | None:

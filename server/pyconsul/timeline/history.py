@@ -8,6 +8,7 @@ history then has a gap, which ``merge`` fills from another server's history.
 from __future__ import annotations
 
 import heapq
+import re
 from collections.abc import Callable, Sequence
 from itertools import chain, islice, takewhile
 from operator import attrgetter
@@ -31,8 +32,13 @@ from pyconsul.types.records import (
     NodeService,
 )
 from pyconsul.types.timeline.records import FLAP_INTERVAL, KINDS, Change, Gap
+from pyconsul_client.records import SEMAPHORE_FLAGS
 from pyconsul_support.limits import Limit
 
+_ROLLOUT_RECORD = re.compile(
+    rb'\{"(Host"|Released"|Limit":\d+,"Holders":\{[^}]*\},"Slots")'
+)
+"""The start of a host's record, the ledger and the state of a rollout of the tools."""
 RECENT_MAX = 500
 """The number of KV changes, and of other changes, that ``recent`` returns."""
 RETENTION = 25 * 3600 * SECOND
@@ -409,6 +415,8 @@ class ChangeHistory:
         keys[key] = change
         if len(keys) > RECENT_MAX:
             del keys[next(iter(keys))]
+        if entry.flags == SEMAPHORE_FLAGS and _ROLLOUT_RECORD.match(entry.value):
+            return  # Its writes would crowd out the key that has started the rollout.
         if at >= self._batch_ends:
             self._end_batch(at)
         self._batch.add(change)

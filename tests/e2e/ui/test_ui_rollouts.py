@@ -2,7 +2,9 @@
 
 import json
 
-from rollout_hosts import PREFIX, records
+from envconsul_process import Tool, put, write
+from rollout_hosts import PREFIX, app, records, rollout, until_statuses
+from running_agent import free_port
 from ui_browser import browser, inspect, needs_chromium
 
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
@@ -55,3 +57,48 @@ def test_a_rollout_is_shown_and_controlled(browser, agent):
     assert agent.run("rollout", "resume", PREFIX).returncode == 0
     page.get_by_role("button", name="Pause", exact=True).wait_for()  # A live update.
     page.close()
+
+
+def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_path):
+    put(agent, app__MODE="one")
+    port = free_port()
+    block = rollout(port, "web-1", promote="manual")
+    flag = write(tmp_path, prefix={"path": "app"}, wait="10ms", rollout=block)
+    tool = Tool(tmp_path, agent.ports["http"], flag, *app(port))
+    page = browser.new_page()
+    base = f"http://127.0.0.1:{agent.ports['http']}/ui/dc1"
+    try:
+        until_statuses(agent, "current")
+        put(agent, app__MODE="crash")
+        until_statuses(agent, "failed")
+        page.goto(f"{base}/overview")
+        page.get_by_role("heading", name="1 rollout has halted.").wait_for()
+        page.get_by_role("link", name=PREFIX).first.click()
+        page.get_by_role("link", name="Revert…").click()
+        page.get_by_text("KV history does not have the released keys").wait_for()
+
+        assert agent.run("kv", "history", "-enable", "app/").returncode == 0
+        put(agent, app__MODE="two")
+        page.get_by_role("link", name=PREFIX).click()
+        page.get_by_role("button", name="Promote").click()
+        until_statuses(agent, "current")
+        put(agent, **{"app__MODE": "crash", "app__<b>": "x"})
+        assert agent.run("rollout", "wait", PREFIX).returncode == 2
+        page.get_by_text("the child exited with status 3").first.wait_for()
+        page.get_by_role("link", name="app/<b>").wait_for()
+        page.get_by_role("link", name="Revert…").click()
+        page.get_by_role("button", name="Revert 2 keys").wait_for()
+        inspect(browser, preview := page.url)
+        put(agent, app__OTHER="y")
+        page.get_by_role("button", name="Revert 2 keys").click()
+        page.get_by_text("The keys have changed since the preview").wait_for()
+        page.goto(preview)
+        page.get_by_role("button", name="Revert 3 keys").click()
+        page.get_by_text("Reverted 3 keys.").wait_for()
+        assert agent.get("/v1/kv/app/?keys") == ["app/MODE"]
+        assert agent.get("/v1/kv/app/MODE?raw") == "two"
+        page.get_by_role("link", name="Revert to the previous version…").wait_for()
+    finally:
+        page.close()
+        tool.process.kill()
+        tool.wait()

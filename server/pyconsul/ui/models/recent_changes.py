@@ -76,11 +76,17 @@ def _runs(changes: Sequence[Change]) -> list[list[Change]]:
     return runs
 
 
+def _top(key: str) -> str:
+    """Return a key's first prefix. Keys with different ones are unrelated."""
+    return key[: key.find("/") + 1]
+
+
 def _continues_burst(line: Line, change: Change) -> bool:
     last = line.change
     return (
         change.kind in ("key", "service", "node")
         and not (last.is_prefix or change.is_prefix)
         and (last.kind, last.state) == (change.kind, change.state)
+        and (change.kind != "key" or _top(last.name) == _top(change.name))
         and last.at - change.at < line.count * BURST_INTERVAL_NS
     )

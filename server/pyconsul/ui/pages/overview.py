@@ -12,6 +12,7 @@ from pyconsul.types.messages import Row
 from pyconsul.types.operator import AutopilotHealth
 from pyconsul.types.records import HealthCheck, Node
 from pyconsul.ui import diagnoses
+from pyconsul.ui.kv.rollouts import halted_rollouts
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.cluster_problems import finding_rows, lost_servers
 from pyconsul.ui.models.failure_causes import causes
@@ -43,6 +44,7 @@ async def show(visit: PageRequest) -> Outcome:
         no_coordinates, "Coordinate.ListNodes", follow=False
     )
     removed = await lost_servers(visit) if servers else []
+    halted = await halted_rollouts(visit)
     checked = await _cluster_checks(visit)
     timeline = await read_timeline(visit, limit=_FEED_CHANGES)
     recent = known.known.changes if timeline.problem else timeline.data.changes
@@ -61,6 +63,7 @@ async def show(visit: PageRequest) -> Outcome:
             "degraded": by_impact[Impact.DEGRADED],
             "warned": by_impact[Impact.WARNING],
             "removed": removed,
+            "halted": halted,
             "has_checks": checked is not None,
             "findings": diagnosis and finding_rows(diagnosis),
             "causes": causes(failing, by_name),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -15,41 +17,33 @@ from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
 from pyconsul.ui.kv.reads import entries_under, in_thread
+from pyconsul.ui.kv.rollouts import (
+    LISTED,
+    PageKeys,
+    entry_of,
+    is_denial,
+    overview_of,
+    pair_of,
+)
+from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul_client.errors import LockConflictError
-from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
+from pyconsul_client.records import SEMAPHORE_FLAGS
+from pyconsul_toolkit.rollout.changed_keys import changed_keys
 from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.revert import Revert, RevertError, plan_revert
 
-LISTED = 100
-"""The number of rollouts that the list reads."""
+KEYS_SHOWN = 50
 ATTEMPTS = 20
 _BY_SESSION_AND_KEY = filtered_by("session:read key:read")
 _ACTIONS: dict[str, Callable[[Overview], Shared]] = {
     "pause": Overview.paused,
     "resume": Overview.resumed,
     "abort": Overview.aborted,
+    "promote": Overview.promoted,
 }
-
-
-def _pair(entry: DirEntry) -> KVPair:
-    return KVPair(
-        key=entry.key,
-        value=entry.value,
-        flags=entry.flags,
-        session=entry.session,
-        modify_index=entry.modify_index,
-    )
-
-
-def _overview(prefix: str, rows: Iterable[Row]) -> Overview | None:
-    try:
-        overview = Overview.of(prefix, (_pair(row.record) for row in rows))
-    except LockConflictError:
-        return None
-    return overview if overview.exists else None
 
 
 async def show_all(request: PageRequest) -> Outcome:
@@ -65,7 +59,7 @@ async def show_all(request: PageRequest) -> Outcome:
     }
 
     def make() -> Mapping[str, Any]:
-        overviews = (_overview(prefix, rows[prefix]) for prefix in rows)
+        overviews = (overview_of(prefix, rows[prefix]) for prefix in rows)
         return {"rollouts": [*filter(None, overviews)], "others": prefixes[LISTED:]}
 
     return TemplateResponse("rollouts.html", make)
@@ -77,7 +71,7 @@ async def _read(request: PageRequest) -> Overview:
     rows: Sequence[Row] = await request.read(
         "KVS.List", key=public_key(folder), rule=rule(folder, "read")
     )
-    overview = await in_thread(lambda: _overview(prefix, rows))
+    overview = await in_thread(lambda: overview_of(prefix, rows))
     if overview is None:
         raise NotFoundError(
             f"There is no rollout at {prefix}, or you lack permission to see it"
@@ -88,34 +82,98 @@ async def _read(request: PageRequest) -> Overview:
 async def show(request: PageRequest) -> Outcome:
     """Show which host has which version."""
     overview = await _read(request)
+    if request.query.get("do") == "revert":
+        return await _preview(request, overview)
+    changes = await changed_keys(PageKeys(request), overview, is_denial)
+    done = UNDO_STORE.get(request, request.query.get("done"))
 
     def make() -> Mapping[str, Any]:
-        places = {id(host): place for place, host in enumerate(overview.hosts)}
+        listed = overview.listed
+        places = {id(host): place for place, host in enumerate(listed)}
         hosts = table(
-            overview.hosts,
+            listed,
             request.query,
-            names=lambda host: (host.host, host.status),
+            names=lambda host: (host.record.host, host.record.status),
             sorts={
                 "status": lambda host: places[id(host)],
-                "name": lambda host: host.host,
+                "name": lambda host: host.record.host,
             },
         )
-        return {"rollout": overview, "table": hosts}
+        return {
+            "rollout": overview,
+            "table": hosts,
+            "changes": [
+                (each, each.time and datetime.fromisoformat(each.time).timestamp())
+                for each in changes[:KEYS_SHOWN]
+            ],
+            "more_changes": len(changes[KEYS_SHOWN:]),
+            "done": done,
+        }
 
     return TemplateResponse("rollout.html", make)
 
 
+async def _plan(request: PageRequest, overview: Overview) -> Revert:
+    previous = bool(request.query.get("previous"))
+    revert = await plan_revert(PageKeys(request), overview, previous=previous)
+    if any(restore.datacenter for restore in revert.restores):
+        raise RevertError("some of the keys are in another datacenter")
+    return revert
+
+
+async def _preview(request: PageRequest, overview: Overview) -> Outcome:
+    """Show which keys a revert would write, or why there can be none."""
+    revert, problem = None, ""
+    try:
+        revert = await _plan(request, overview)
+    except RevertError as error:
+        problem = str(error)
+    previous = bool(request.query.get("previous"))
+    words = ("pyconsul", "rollout", "revert", *["-previous"] * previous)
+    context = {
+        "rollout": overview,
+        "revert": revert,
+        "problem": problem,
+        "previous": previous,
+        "command": shlex.join((*words, overview.prefix)),
+        "shown": KEYS_SHOWN,
+        "live": False,
+    }
+    return TemplateResponse("rollout_revert.html", lambda: context)
+
+
+async def _revert(request: PageRequest, overview: Overview, form: Form) -> Outcome:
+    try:
+        revert = await _plan(request, overview)
+    except RevertError as error:
+        raise ConsulError(f"Nothing was reverted, because {error}") from None
+    if revert.fingerprint != form.get("plan"):
+        raise ConsulError(
+            "The keys have changed since the preview. Nothing was reverted"
+        )
+    edits = [
+        Edit(each.key, entry_of(each.current), entry_of(each.released))
+        for each in revert.restores
+    ]
+    await apply_edits(request, edits)
+    count = f"{len(edits):,} key{'s' * (len(edits) != 1)}"
+    done = UNDO_STORE.put(request, f"Reverted {count}.")
+    return Redirect(request.link("rollouts", overview.prefix, done=done))
+
+
 async def control(request: PageRequest, form: Form) -> Outcome:
-    """Pause, resume or abort the rollout."""
+    """Pause, resume, abort, promote or revert the rollout."""
     overview = await _read(request)
+    if form.get("action") == "revert":
+        return await _revert(request, overview, form)
     change = _ACTIONS.get(form.get("action"))
     if change is None:
-        raise ConsulError("The action must be pause, resume or abort")
+        raise ConsulError("The action must be pause, resume, abort, promote or revert")
     prefix = overview.prefix
     for attempts_left in reversed(range(ATTEMPTS)):
         found = await entries_under(request, shared_keys(prefix))
         entries = {entry.key: entry for entry in found}
-        shared = Shared.of(prefix, map(_pair, entries.values()))
+        shared = Shared.of(prefix, map(pair_of, entries.values()))
         number = str(shared.state.number)
         if change is not Overview.paused and number != form.get("number"):
             raise ConsulError("Another rollout has started. Nothing was changed")

@@ -35,10 +35,10 @@ USAGE = """\
 Usage: pyconsul watch alerts [options] [command...]
 
   Sends an alert when a service or node has failing checks, when a service has
-  too few healthy instances, when the cluster is unavailable, and when each of
-  these recovers. Each message goes to all webhooks and Alertmanagers, and as
-  JSON to the command's standard input. If several processes run, they elect
-  one sender.
+  too few healthy instances, when a rollout halts, when the cluster is
+  unavailable, and when each of these recovers. Each message goes to all webhooks
+  and Alertmanagers, and as JSON to the command's standard input. If several
+  processes run, they elect one sender.
 
       $ pyconsul watch alerts -for=1m -webhook=@slack-url.txt
       $ pyconsul watch alerts -alertmanager=http://localhost:9093
@@ -79,6 +79,13 @@ _FLAGS = (
         "2, 50% or web=3. Without a name, it applies to all other services.",
         multiple=True,
         placeholder="[service=]count",
+    ),
+    Flag(
+        "rollout",
+        "KV prefix of a rollout to report. Without -rollout and -service, all rollouts "
+        "are reported.",
+        KEY,
+        multiple=True,
     ),
     Flag(
         "service",
@@ -123,6 +130,8 @@ def _check(flags: Flags) -> None:
             raise WrongUsageError(f"-{name} cannot be negative")
     if not flags.text("kv-prefix").strip("/"):
         raise WrongUsageError("-kv-prefix cannot be empty")
+    if not all(prefix.strip("/") for prefix in flags.many("rollout")):
+        raise WrongUsageError("-rollout cannot be empty")
     for name in flags.mapping("label"):
         if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
             raise WrongUsageError(f'-label: "{name}" is not a Prometheus label name')
@@ -210,6 +219,7 @@ async def _send_alerts(
 
     from .delivery import FileStore
     from .health import HealthSource
+    from .rollouts import RolloutSource
     from .sender import Sender, Settings
 
     options, logger = from_flags(flags), ToolLogger(LEVELS["info"], "alerts")
@@ -222,7 +232,14 @@ async def _send_alerts(
         local_store=lambda target: FileStore(_state_file(flags, options, target)),
     )
     async with Client(options=options) as client:
-        sources = [HealthSource(client, rules, settings.duration, logger.warn)]
+        named = {prefix.strip("/") for prefix in flags.many("rollout")}
+        discovers = not (named or rules.services)
+        sources = [
+            HealthSource(client, rules, settings.duration, logger.warn),
+            RolloutSource(
+                client, named, settings.duration, logger.warn, discovers=discovers
+            ),
+        ]
         sender = Sender(client, settings, sources, logger)
         try:
             await until_stopped(sender.run, flags.text("status-addr"), sender.page)

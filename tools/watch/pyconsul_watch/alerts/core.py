@@ -34,6 +34,12 @@ _RECOVERED = "{kind} {name} has no failing checks"
 KINDS = {
     "service": Kind("ConsulServiceFailing", "service", _FIRING, _RECOVERED),
     "node": Kind("ConsulNodeFailing", "node", _FIRING, _RECOVERED),
+    "rollout": Kind(
+        "ConsulRolloutHalted",
+        "prefix",
+        "rollout {name} has halted: {details}",
+        "rollout {name} is no longer halted",
+    ),
     "cluster": Kind(
         "ConsulClusterUnavailable",
         "instance",

@@ -1,0 +1,46 @@
+"""The check of the rollouts of envconsul and the template tool."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul.doctor.cluster import Cluster
+from pyconsul.doctor.findings import Finding, Thresholds, name_list
+from pyconsul_client.errors import LockConflictError
+from pyconsul_toolkit.rollout.overview import Overview
+from pyconsul_toolkit.rollout.records import prefixes_of
+
+
+def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    """Report the rollouts that have halted, or whose hosts keep no guarantee."""
+    hidden: list[str] = []
+    for prefix in prefixes_of(session.name for session in cluster.sessions):
+        try:
+            overview = Overview.of(prefix, cluster.keys(f"{prefix}/"))
+        except LockConflictError:
+            continue  # Another program has named its session like a rollout's.
+        if overview.exists:
+            yield from _problems(overview)
+        elif cluster.hides_keys(f"{prefix}/"):
+            hidden.append(prefix)
+    if hidden:
+        text = f"Not checked: the token needs key:read on {name_list(hidden)}"
+        yield Finding("unknown", text)
+    if cluster.hides_sessions:
+        # The other checks need no sessions, so this must not change the exit status.
+        text = "ACLs hide sessions from the token, and with them any rollouts."
+        yield Finding("ok", text, "Grant session:read to check them.", is_advice=True)
+
+
+def _problems(overview: Overview) -> Iterator[Finding]:
+    prefix, starting = overview.prefix, overview.blocked_starts
+    if overview.halt:
+        blocked = f" Hosts cannot start: {name_list(starting)}." if starting else ""
+        yield Finding(
+            "critical" if starting else "warning",
+            f"The rollout {prefix} has halted. {overview.explanation}{blocked}",
+            f"Fix the change, or run 'pyconsul rollout revert {prefix}'.",
+        )
+    if overview.warning:
+        text = f"Rollout {prefix}: {overview.warning}"
+        yield Finding("warning", text, "Upgrade the tool on those hosts.")

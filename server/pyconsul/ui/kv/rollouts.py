@@ -1,0 +1,162 @@
+"""Read rollouts, and the keys that their hosts run, with the user's token."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from pyconsul.http.routes.kv import public_key
+from pyconsul.types.durations import format_duration, parse_duration
+from pyconsul.types.errors import (
+    BadRequestError,
+    ConsulError,
+    PermissionDeniedError,
+    is_unknown_method,
+)
+from pyconsul.types.gotime import time_text
+from pyconsul.types.kv.history import Differences, KeyChanges, Point
+from pyconsul.types.messages import Row
+from pyconsul.types.records import DirEntry, Session
+from pyconsul.ui.kv.reads import in_thread
+from pyconsul.ui.page import PageRequest
+from pyconsul_client.api.kv_history import KVChange
+from pyconsul_client.caller import Found
+from pyconsul_client.errors import LockConflictError
+from pyconsul_client.records import KVPair
+from pyconsul_toolkit.rollout.ledger import shared_keys
+from pyconsul_toolkit.rollout.overview import Overview, may_be_halted
+from pyconsul_toolkit.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.stamps import KeySource
+
+LISTED = 100
+"""The number of rollouts that a page reads."""
+_PAGE = 1000
+
+
+def pair_of(entry: DirEntry) -> KVPair:
+    """Convert an entry to the client's record, which the rollout code uses."""
+    return KVPair(
+        key=entry.key,
+        value=entry.value,
+        flags=entry.flags,
+        session=entry.session,
+        modify_index=entry.modify_index,
+        ttl=format_duration(entry.ttl) if entry.ttl else "",
+    )
+
+
+def entry_of(pair: KVPair | None) -> DirEntry | None:
+    """Convert the client's record back to an entry."""
+    return pair and DirEntry(
+        key=pair.key,
+        value=pair.raw,
+        flags=pair.flags,
+        modify_index=pair.modify_index,
+        ttl=parse_duration(pair.ttl) if pair.ttl else 0,
+    )
+
+
+def overview_of(prefix: str, rows: Iterable[Row]) -> Overview | None:
+    """Return the rollout in the keys under ``prefix``, if they hold one."""
+    try:
+        overview = Overview.of(prefix, (pair_of(row.record) for row in rows))
+    except LockConflictError:
+        return None
+    return overview if overview.exists else None
+
+
+async def halted_rollouts(visit: PageRequest) -> list[Overview]:
+    """Return the halted rollouts that the token can read."""
+    no_sessions: Sequence[Session] = ()
+    no_rows: Sequence[Row] = ()
+    sessions = await visit.read_or(no_sessions, "Session.List", follow=False)
+    halted: list[Overview] = []
+    for prefix in prefixes_of(session.name for session in sessions)[:LISTED]:
+        rows = await visit.read_or(no_rows, "KVS.List", key=shared_keys(prefix))
+        overview = await in_thread(partial(overview_of, prefix, rows))
+        if overview is None or not may_be_halted(overview.shared):
+            continue
+        rows = await visit.read_or(rows, "KVS.List", key=f"{prefix}/", follow=False)
+        overview = await in_thread(partial(overview_of, prefix, rows))
+        if overview is not None and overview.halt:
+            halted.append(overview)
+    return halted
+
+
+def is_denial(error: Exception) -> bool:
+    """Return whether ACLs have denied a read."""
+    return isinstance(error, PermissionDeniedError)
+
+
+class PageKeys:
+    """Implements the rollout code's ``Keys`` with RPC calls."""
+
+    def __init__(self, visit: PageRequest) -> None:
+        self._visit = visit
+
+    async def _read(self, method: str, source: KeySource, **fields: Any) -> Any:
+        return await self._visit.read(
+            method,
+            key=public_key(source.path),
+            datacenter=source.datacenter or self._visit.datacenter,
+            follow=False,
+            **fields,
+        )
+
+    async def current(self, source: KeySource) -> Found[list[KVPair]]:
+        """Return the source's keys."""
+        rows: Sequence[Row | None]
+        if source.is_prefix:
+            rows = await self._read("KVS.List", source)
+        else:
+            rows = [await self._read("KVS.Get", source)]
+        pairs = await in_thread(lambda: [pair_of(row.record) for row in rows if row])
+        return Found(pairs, 0)
+
+    async def _page(self, method: str, source: KeySource, **fields: Any) -> Any:
+        """Return a page of KV history, or ``None`` if there is none for the source."""
+        try:
+            return await self._read(
+                method, source, recurse=source.is_prefix, limit=_PAGE, **fields
+            )
+        except ConsulError as error:
+            if isinstance(error, BadRequestError) or is_unknown_method(error):
+                return None
+            raise
+
+    async def changes(self, source: KeySource, after: int) -> list[KVChange] | None:
+        """Return the changes after an index, newest first; ``None`` without history."""
+        found: list[KVChange] = []
+        cursor = ""
+        while True:
+            page: KeyChanges | None
+            if (page := await self._page("KVS.History", source, after=cursor)) is None:
+                return None
+            later = [each for each in page.changes if each.stamp.index > after]
+            found += [
+                KVChange(
+                    key=each.key,
+                    operation=each.operation,
+                    index=each.stamp.index,
+                    time=time_text(each.stamp.time) if each.stamp.time else None,
+                    accessor_id=each.stamp.accessor_id,
+                )
+                for each in later
+            ]
+            if not (cursor := page.next) or len(later) < len(page.changes):
+                return found
+
+    async def entries(self, source: KeySource, at: int) -> list[KVPair] | None:
+        """Return the keys at an index, or ``None`` if the history lacks them."""
+        found: list[KVPair] = []
+        cursor = ""
+        while True:
+            page: Differences | None = await self._page(
+                "KVS.Diff", source, old=Point(index=at), old_only=True, after=cursor
+            )
+            if page is None or any(each.unknown for each in page.differences):
+                return None
+            found += [pair_of(each.old) for each in page.differences if each.old]
+            if not (cursor := page.next):
+                return found
