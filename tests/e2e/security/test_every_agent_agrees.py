@@ -1,0 +1,199 @@
+"""A leader, a follower and a client agent return the same pages and responses.
+
+The requests are the ``GET`` cases of the permission test, which fails if a route or
+page has none. ``DIFFERENT`` and ``MASKS`` list the intended differences.
+"""
+
+import difflib
+import itertools
+import json
+import re
+import time
+from contextlib import ExitStack, closing
+from fnmatch import fnmatchcase
+from http.client import HTTPConnection
+
+import pytest
+from permission_agent import GOSSIP_KEY, ROOT, SeededAgent, Variables
+from permission_cases_http import HTTP_CASES
+from permission_cases_ui import UI_CASES
+from test_declared_permissions import split
+
+from pyconsul.testing import KINDS, run_agent, run_cluster
+from pyconsul.testing.settings import free_ports
+
+WAIT_S = 20
+DIFFERENT = (
+    # These describe the agent itself, or its own services and checks.
+    "/debug/pprof/*",
+    *(f"/v1/agent/{name}*" for name in ("checks", "health/", "host", "metrics")),
+    *(f"/v1/agent/{name}*" for name in ("monitor", "self", "service")),
+    "/v1/operator/diagnostics*",
+    "/ui/dc1/cluster/log",
+    # These are created for each request or agent.
+    "/v1/agent/connect/ca/leaf/*",
+    "/v1/snapshot*",
+)
+"""The paths whose responses are not compared."""
+MASKS = {
+    # A stale response reports its age.
+    "/v1/*stale": [r'"LastContact": \d+'],
+    # Only the leader tracks the progress of the others.
+    "/v1/operator/raft/configuration?stale": [r'"LastIndex": \d+'],
+    # The comparison's own requests are counted.
+    "/v1/acl/advice*": [r'"Uses": \d+'],
+    "/ui/dc1/acls/advice": [r'data-as="uses">[\d,]+'],
+    # Each agent measures its own round-trip times.
+    "/v1/coordinate/datacenters*": [r'"Coord": \{.*?\}'],
+    "/v1/coordinate/round-trip*": [r'"Estimate": [-+.e\d]+'],
+    "/v1/operator/area/*": [r'"RTT": \d+'],
+    "/ui/dc1/nodes": [
+        r"RTT measured from.*?</a>",
+        r'<td class="num">.*?</tr>',
+        r'<section class="beside".*?</section>',
+    ],
+    "/ui/dc1/services/*": [r'data-as="RTT">[^<]*'],
+    "/ui/dc1/cluster/datacenters": [r'<h2 id="map">.*?</section>'],
+    # Each server records the time at which it applied a change.
+    "/v1/internal/ui/*": [r'Time": "[^"]*"'],
+    "/ui/*": [
+        r"<time .*?</time>",
+        r'<svg class="track".*?</svg>',
+        # The CSRF token is random, and the index is a hash of the unmasked page.
+        r'name="form" value="[^"]*"',
+        r'data-index="\w*"',
+    ],
+    "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>'],
+}
+"""The parts of responses that are not compared, by path."""
+UNORDERED = ("/v1/agent/members*", "/ui/dc1/nodes")
+"""The lists in the order in which the agent met the nodes, or by distance from it."""
+MESH = {"connect": {"enabled": True}}
+
+
+def grpc_tls():
+    return {"ports": {"grpc_tls": free_ports(1)[0]}}
+
+
+@pytest.fixture(scope="module")
+def world():
+    settings = MESH | {
+        "encrypt": GOSSIP_KEY,
+        "acl": {"advice": {"enabled": True}},
+        "ui_config": {"enabled": True},
+        "autopilot": {"cleanup_dead_servers": False},
+        # On a loaded machine, the test's short timeouts would report false failures.
+        "gossip_lan": {"probe_timeout": "2s", "probe_interval": "3s"},
+        "gossip_wan": {"probe_timeout": "2s", "probe_interval": "3s"},
+    }
+    with ExitStack() as stack:
+        cluster = stack.enter_context(
+            run_cluster(3, 1, settings=settings, token=ROOT, election_timeout=1.0)
+        )
+        for server in cluster.servers:
+            server.restart(settings=grpc_tls())
+        west = stack.enter_context(
+            run_agent("-datacenter=west", settings=MESH | grpc_tls())
+        )
+        leader = cluster.leader
+        for agent in leader, west:
+            agent.wait_for("/v1/connect/ca/roots", lambda r: r["Roots"], 60)
+        secondary = {"encrypt": GOSSIP_KEY, "primary_datacenter": "dc1"}
+        secondary |= {
+            "acl": {"tokens": {"initial_management": "", "replication": ROOT}}
+        }
+        joins = [
+            f"-retry-join-wan=127.0.0.1:{s.ports['serf_wan']}" for s in cluster.servers
+        ]
+        stack.enter_context(
+            run_agent(
+                "-datacenter=dc2", *joins, settings=settings | secondary, token=ROOT
+            )
+        )
+        seeded = SeededAgent(leader, None, 0)
+        west.request("PUT", "/v1/agent/service/register", {"Name": "imported"})
+        export = {"Name": "imported", "Consumers": [{"Peer": "dc1"}]}
+        entry = {"Kind": "exported-services", "Name": "default", "Services": [export]}
+        west.request("PUT", "/v1/config", entry)
+        token = west.request("POST", "/v1/peering/token", {"PeerName": "dc1"})
+        seeded.put("peering/establish", token | {"PeerName": "west"}, "POST")
+        leader.wait_for("/v1/health/service/imported?peer=west", seconds=60)
+        seeded.put("kv/app/expiring?ttl=1h", b"1")
+        yield cluster, seeded
+
+
+def paths(seeded, cases, base):
+    """Return the paths of the cases, and create the records that they show."""
+    found = {}
+    for case in cases:
+        if case.request.startswith("GET "):
+            variables = Variables(seeded)
+            request, _ = variables.expand([case.request, case.shows])
+            path = split(request, base)[1].replace("node-1", seeded.agent.name)
+            found[path] = None
+    return [*found]
+
+
+def matches(path, patterns):
+    return any(fnmatchcase(path, pattern) for pattern in patterns)
+
+
+def response(agent, path):
+    """Return the lines of a response without its intended differences."""
+    with closing(HTTPConnection(agent.address, timeout=60)) as connection:
+        connection.request("GET", path, headers={"X-Consul-Token": ROOT})
+        reply = connection.getresponse()
+        text = reply.read().decode(errors="replace")
+    if "json" in reply.getheader("Content-Type", "") and text:
+        text = json.dumps(json.loads(text), indent=0)
+    text = f"{reply.status} {reply.getheader('Location', '')}\n{text}"
+    for pattern, masks in MASKS.items():
+        for mask in masks if matches(path, [pattern]) else ():
+            text = re.sub(mask, "*", text, flags=re.DOTALL)
+    lines = [line.rstrip(",") for line in text.replace("<td", "\n<td").splitlines()]
+    return sorted(lines) if matches(path, UNORDERED) else lines
+
+
+def difference(agents, path):
+    lines = {kind: response(agent, path) for kind, agent in agents.items()}
+    diffs = [
+        [*difflib.unified_diff(lines["leader"], lines[kind], path, kind, n=0)]
+        for kind in KINDS[1:]
+    ]
+    return "\n".join(line.rstrip()[:400] for diff in diffs for line in diff[:14])
+
+
+def assert_same(cluster, all_paths):
+    """Fail for the differences that outlast replication and the pages' refresh."""
+    found = {path: "" for path in all_paths if not matches(path, DIFFERENT)}
+    deadline = time.monotonic() + WAIT_S
+    for attempt in itertools.count():
+        agents = {kind: cluster.agent(kind) for kind in KINDS}
+        found = {path: text for path in found if (text := difference(agents, path))}
+        if not found:
+            return
+        if attempt >= 3 and time.monotonic() > deadline:
+            pytest.fail("\n".join(found.values()), pytrace=False)
+        time.sleep(0.3)
+
+
+def test_read_routes(world):
+    cluster, seeded = world
+    found = paths(seeded, HTTP_CASES, "/v1/")
+    found += ["/v1/peering/west", "/v1/health/service/imported?peer=west"]
+    found += ["/v1/catalog/nodes?dc=dc2", "/v1/acl/replication?dc=dc2"]
+    found += [path + ("&" if "?" in path else "?") + "stale" for path in found]
+    assert len(found) > 200
+    assert_same(cluster, found)
+
+
+def test_ui_pages(world):
+    cluster, seeded = world
+    found = [
+        *paths(seeded, UI_CASES, "/ui/dc1/"),
+        "/ui/dc1/peers/west",
+        "/ui/dc2/services",
+    ]
+    assert len(found) > 50
+    assert_same(cluster, found)
+    assert "Active" in "".join(response(cluster.agent("follower"), "/ui/dc1/peers"))
