@@ -52,7 +52,7 @@ MASKS = {
         r'<td class="num">.*?</tr>',
         r'<section class="beside".*?</section>',
     ],
-    "/ui/dc1/services/*": [r'data-as="RTT">[^<]*'],
+    "/ui/dc*": [r'data-as="RTT">[^<]*'],
     "/ui/dc1/cluster/datacenters": [r'<h2 id="map">.*?</section>'],
     # Each server records the time at which it applied a change.
     "/v1/internal/ui/*": [r'Time": "[^"]*"'],
