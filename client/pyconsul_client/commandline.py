@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import click
 
-from pyconsul_support.formats.durations import SECOND, format_duration, parse_seconds
+from pyconsul_support.formats.durations import (
+    SECOND,
+    format_duration,
+    parse_flag_seconds,
+)
 from pyconsul_support.formats.govalues import (
     HELP_WIDTH,
     OutOfRangeError,
@@ -42,7 +46,9 @@ COMMAND_GROUP = "Command Options"
 HTTP_GROUP = "HTTP API Options"
 _SHARED_GROUPS = ("General Options", "Consul Options", HTTP_GROUP)
 """The help sections that many commands share. They come last, in this order."""
-_DURATION_NOTE = "A <duration> is a number with a unit, such as 500ms, 30s, 5m or 1h."
+_DURATION_NOTE = (
+    "A <duration> is a number with a unit, such as 500ms, 30s, 5m, 1h or 7d."
+)
 _HELP = click.Option(
     ["-help", "--help"],
     is_flag=True,
@@ -124,7 +130,7 @@ TEXT = Kind("value", zero="")
 BOOL = Kind("", parse_bool, False, explained=False)
 INT = Kind("int", parse_int, 0, explained=False)
 UINT = Kind("uint", parse_uint, 0, explained=False)
-DURATION = Kind("duration", parse_seconds, 0.0, explained=False)
+DURATION = Kind("duration", parse_flag_seconds, 0.0, explained=False)
 PAIR = Kind("key=value", parse_pair)
 FILE = Kind("value", zero="", offers="files")
 DIRECTORY = Kind("value", zero="", offers="folders")
@@ -193,7 +199,7 @@ class Flag(click.Option):
         default = self.default_value
         if not default or not isinstance(default, str | int | float):
             return ""
-        if isinstance(self.type, Kind) and self.type.read is parse_seconds:
+        if isinstance(self.type, Kind) and self.type.read is parse_flag_seconds:
             return format_duration(round(float(default) * SECOND))
         return "true" if default is True else str(default)
 

@@ -30,6 +30,7 @@ from sim_network import Clock, Network, Weather
 from sim_wire import SimRpc, SimTransport, Waiting
 
 from pyconsul.endpoints import session
+from pyconsul.endpoints.clock_watch import watch_clocks
 from pyconsul.endpoints.context import AclOptions, ServerOptions
 from pyconsul.endpoints.leader import autopilot, reconcile
 from pyconsul.endpoints.server import Server
@@ -220,6 +221,9 @@ class SimServer:
         driver = self.driver
         driver.on_restored.append(self.server.on_restored)
         self.machine.run(lambda: loop.create_task(driver.start()))
+        if not self.older:
+            watch = watch_clocks(self.server)
+            self.machine.run(lambda: loop.create_task(watch))
 
     def kill(self) -> None:
         """Lose power; what was not synced may be gone."""

@@ -7,6 +7,8 @@ A line is one statement; ``#`` begins a comment. Options first::
     sync 5ms                     release current (the default is: older)
     load kv 4 60/s               load locks 3 20/s      load ttl 2 8/s
     load expiry 2 20/s (keys with TTLs; needs the current release)
+    load history 2 10/s (reads KV history by time; needs the current release)
+    load lease 2 10/s (keys with a TTL of an hour, which must stay)
     load narrow 2 20/s (enables ACLs, and writes with a token for one prefix)
 
 Then what happens, at seconds after the cluster serves::
@@ -53,7 +55,9 @@ from sim_clients import (
     Asking,
     Client,
     ExpiryClient,
+    HistoryClient,
     KvClient,
+    LeaseClient,
     LockClient,
     NarrowClient,
     Outcome,
@@ -76,6 +80,8 @@ PROGRESS_S = 15.0
 Action = tuple[float, list[str]]
 CLIENTS: dict[str, type[Client]] = {
     "expiry": ExpiryClient,
+    "history": HistoryClient,
+    "lease": LeaseClient,
     "locks": LockClient,
     "narrow": NarrowClient,
     "ttl": TtlClient,

@@ -23,6 +23,7 @@ from pyconsul.types.errors import (
     NoLeaderError,
     PermissionDeniedError,
 )
+from pyconsul.types.kv.history import DiffQuery, Point, Retention, RetentionRequest
 from pyconsul.types.messages import (
     KeyRequest,
     KVSRequest,
@@ -34,7 +35,7 @@ from pyconsul.types.messages import (
 from pyconsul.types.records import DirEntry, Session
 
 if TYPE_CHECKING:
-    from cluster_sim import SimCluster, SimServer
+    from cluster_sim import EPOCH_NS, SimCluster, SimServer
 
 TIMEOUT_S = 3.0
 POLL_S = 0.2
@@ -437,6 +438,92 @@ class ExpiryClient(Client):
             self._key = ""
             self.done += 1
         self.next()
+
+
+class LeaseClient(Client):
+    """Writes keys whose TTL outlasts the run, and reads them, which must find them."""
+
+    def __init__(self, cluster: SimCluster, name: str, pause_s: float) -> None:
+        super().__init__(cluster, name, pause_s)
+        self._keys: list[str] = []
+
+    def work(self) -> None:
+        is_new = not self._keys or self._rng.random() < 0.3
+        key = (
+            f"{self.name}/{next(self._values)}"
+            if is_new
+            else self._rng.choice(self._keys)
+        )
+
+        def then(outcome: Outcome) -> None:
+            if isinstance(outcome, Reply):
+                self.done += 1
+                if is_new:
+                    self._keys.append(key)
+                elif outcome.value is None:
+                    self.cluster.checks.fail(f"{key} expired early")
+            self.next()
+
+        if is_new:
+            entry = DirEntry(key=key, ttl=3600 * 10**9)
+            self.ask("KVS.Apply", KVSRequest(op="set", dir_ent=entry), then)
+        else:
+            self.ask("KVS.Get", KeyRequest(key=key), then)
+
+
+class HistoryClient(Client):
+    """Reads a key at true times when its value is known; only an error may differ."""
+
+    MARGIN_S = 0.25
+    """A server knows the others' clocks only to within half a round trip."""
+
+    def __init__(self, cluster: SimCluster, name: str, pause_s: float) -> None:
+        super().__init__(cluster, name, pause_s)
+        self._is_enabled = False
+        self._written: tuple[float, bytes] | None = None
+        self._known: list[tuple[float, bytes]] = []
+
+    def work(self) -> None:
+        if not self._is_enabled:
+            retention = Retention(prefix=f"{self.name}/", max_versions=1000)
+            request = RetentionRequest(retention=retention)
+            self.ask("KVS.HistoryConfigure", request, self._on_enabled)
+        elif self._written is None or self.now > self._written[0] + 2 * self.MARGIN_S:
+            self._write()
+        elif self._known:
+            self._read(*self._rng.choice(self._known))
+        else:
+            self.next()
+
+    def _on_enabled(self, outcome: Outcome) -> None:
+        self._is_enabled = isinstance(outcome, Reply)
+        self.next()
+
+    def _write(self) -> None:
+        if self._written is not None:
+            self._known.append((self._written[0] + self.MARGIN_S, self._written[1]))
+        self._written, value = None, b"%d" % next(self._values)
+
+        def then(outcome: Outcome) -> None:
+            self._written = (self.now, value) if isinstance(outcome, Reply) else None
+            self.next()
+
+        entry = DirEntry(key=f"{self.name}/key", value=value)
+        self.ask("KVS.Apply", KVSRequest(op="set", dir_ent=entry), then)
+
+    def _read(self, at: float, value: bytes) -> None:
+        def then(outcome: Outcome) -> None:
+            self.rejected += outcome is INVALID
+            if isinstance(outcome, Reply):
+                self.done += 1
+                found = [d.old and d.old.value for d in outcome.value.differences]
+                if found != [value]:
+                    self.cluster.checks.fail(f"{found} at {at:.3f}, not {value!r}")
+            self.next()
+
+        point = Point(time=EPOCH_NS + round(at * 1e9))
+        query = DiffQuery(key=f"{self.name}/key", old=point, old_only=True, limit=1)
+        self.ask("KVS.Diff", query, then)
 
 
 class NarrowClient(Client):

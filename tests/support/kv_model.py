@@ -79,19 +79,24 @@ class Model:
         return new
 
     def changed_since(self, index: int, prefix: str) -> set[str]:
-        """Return the keys whose value or flags differ from those at a point."""
-        old, new = contents(self.points[index]), contents(self.keys)
+        """Return the keys whose value, flags or TTL differ from those at a point."""
+        old, new = (
+            {key: replace(entry, session="") for key, entry in keys.items()}
+            for keys in (self.points[index], self.keys)
+        )
         return {
             k for k in old | new if k.startswith(prefix) and old.get(k) != new.get(k)
         }
 
-    def rolled_back(self, index: int, prefix: str) -> Model:
-        """Return the state after a rollback that touches no locked key."""
+    def rolled_back(self, index: int, prefix: str, force: bool = False) -> Model:
+        """Return the state after a rollback, which needs ``force`` for held keys."""
         new, old = self.copy(), self.points[index]
         for key in self.changed_since(index, prefix):
-            new.keys.pop(key, None)
-            if key in old:
-                new.keys[key] = replace(old[key], session="")
+            holder = self.keys[key].session if key in self.keys else ""
+            if force or not holder:
+                new.keys.pop(key, None)
+                if key in old:
+                    new.keys[key] = replace(old[key], session=holder)
         return new
 
 

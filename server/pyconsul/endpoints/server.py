@@ -375,11 +375,20 @@ class Server:
             remote = CachingAclResolver(self, datacenter, settings, self._primary)
             if not acl.replicates_tokens:
                 return remote
-            own = TokenResolver(self.state, datacenter, default_allow=acl.default_allow)
+            own = TokenResolver(
+                self.state,
+                datacenter,
+                default_allow=acl.default_allow,
+                now=self.clock.now_s,
+            )
             self.stored_tokens = own
             return acl_secondary.SecondaryAclResolver(self.state, own, remote)
         resolver = TokenResolver(
-            self.state, datacenter, default_allow=acl.default_allow, is_primary=True
+            self.state,
+            datacenter,
+            default_allow=acl.default_allow,
+            is_primary=True,
+            now=self.clock.now_s,
         )
         resolver.lookup_remote = LeaderTokenLookup(
             self.state, resolver, self.call_leader
@@ -701,6 +710,7 @@ class Server:
     def _on_session_invalidated(self, invalidated: Any, keys: Any) -> None:
         self.session_timers.cancel(invalidated.id)
         self.lock_delays.add(invalidated, keys)
+        self.kv_history.wake()
 
     @contextlib.asynccontextmanager
     async def restoring(self) -> AsyncGenerator[None]:

@@ -61,6 +61,7 @@ class ClusterClock:
         self._checked_at, self._correction = self.started_at, 0
         self._is_confirmed = self._is_disputed = self._is_outvoted = False
         self._confirmed_shift: int | None = None
+        self._settled_shift = 0
 
     def now_ns(self) -> int:
         """Return the Unix time."""
@@ -91,6 +92,13 @@ class ClusterClock:
             return True
         skipped = self.shift - (self._confirmed_shift or 0)
         return self.is_settled and now - skipped >= deadline
+
+    def settled_s(self) -> float:
+        """Return the Unix time in seconds, without a jump forward until it settles."""
+        now = self.now_ns()
+        if self.is_settled:
+            self._settled_shift = self.shift
+        return (now - max(self.shift - self._settled_shift, 0)) / SECOND
 
     def steady_ns(self) -> int:
         """Return how long the system clock has been seen to run without a step."""

@@ -20,9 +20,9 @@ class DurationError(BadRequestError):
     """A string is not a valid Go duration."""
 
 
-def parse_duration(text: str) -> int:
+def parse_duration(text: str, *, days: bool = False) -> int:
     """Parse a Go duration into nanoseconds; raises ``DurationError``."""
     try:
-        return durations.parse_duration(text)
+        return durations.parse_duration(text, days=days)
     except ValueError as error:
         raise DurationError(str(error)) from None

@@ -12,6 +12,7 @@ MILLISECOND = 1_000_000
 SECOND = 1_000_000_000
 MINUTE = 60 * SECOND
 HOUR = 60 * MINUTE
+DAY = 24 * HOUR
 
 _UNITS = {
     "ns": 1,
@@ -23,6 +24,7 @@ _UNITS = {
     "m": MINUTE,
     "h": HOUR,
 }
+_UNITS_WITH_DAYS = {**_UNITS, "d": DAY}
 _PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
 _MAX = (1 << 63) - 1
 PARTS_MAX = Limit(1000, "duration_parts")
@@ -34,11 +36,13 @@ _DIGITS_MAX = 19
 """The number of digits in the largest 64-bit nanosecond count."""
 
 
-def parse_duration(text: str) -> int:
+def parse_duration(text: str, *, days: bool = False) -> int:
     """Parse a Go duration into nanoseconds.
 
     Raises ValueError with Go's message if it is invalid. Only ``0`` can omit the unit.
+    With ``days``, the unit ``d`` means 24 hours, although Go lacks it.
     """
+    units = _UNITS_WITH_DAYS if days else _UNITS
     at = 1 if text.startswith(("+", "-")) else 0
     if text[at:] == "0":
         return 0
@@ -57,13 +61,13 @@ def parse_duration(text: str) -> int:
             raise ValueError(f'time: invalid duration "{text}"')
         if not unit:
             raise ValueError(f'time: missing unit in duration "{text}"')
-        if unit not in _UNITS:
+        if unit not in units:
             raise ValueError(f'time: unknown unit "{unit}" in duration "{text}"')
         whole, fraction = whole.lstrip("0"), (fraction or "")[:_DIGITS_MAX]
         if len(whole) > _DIGITS_MAX:
             raise ValueError(f'time: invalid duration "{text}"')
-        total += int(whole or "0") * _UNITS[unit]
-        total += int(fraction or "0") * _UNITS[unit] // 10 ** len(fraction)
+        total += int(whole or "0") * units[unit]
+        total += int(fraction or "0") * units[unit] // 10 ** len(fraction)
         if total > _MAX:
             raise ValueError(f'time: invalid duration "{text}"')
         at = match.end()
@@ -73,6 +77,11 @@ def parse_duration(text: str) -> int:
 def parse_seconds(text: str) -> float:
     """Parse a Go duration into seconds; raise ValueError if it is invalid."""
     return parse_duration(text) / SECOND
+
+
+def parse_flag_seconds(text: str) -> float:
+    """Parse a flag's duration into seconds; unlike a Go duration, it can have days."""
+    return parse_duration(text, days=True) / SECOND
 
 
 def format_duration(ns: int) -> str:

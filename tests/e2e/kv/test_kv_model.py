@@ -6,6 +6,7 @@ three servers and a client agent with ACLs. The guarantees:
 - A confirmed write is never lost, and an interrupted one is atomic.
 - Every kind of agent returns the model's keys, sessions and history.
 - A key or session never expires before its TTL, and does expire after it.
+- One wrong clock changes none of this, and no read by time.
 
 ``MODEL_EXAMPLES`` is the number of clusters, and ``MODEL_SEED`` selects other steps.
 """
@@ -19,6 +20,7 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -36,6 +38,8 @@ from pyconsul.testing import KINDS, Agent, run_cluster
 from pyconsul_client import ApiError, TransportError
 
 PATIENCE_S = 60.0
+CLOCK_MARGIN_S = 1.0
+"""A server knows the others' clocks to within half a round trip."""
 LONG_TTL = "1h0m0s"
 SETTINGS = {
     "session_ttl_min": "100ms",
@@ -299,14 +303,12 @@ class KvMachine(RuleBasedStateMachine):
         retried(self.cluster.agent(kind), "PUT", f"/v1/session/destroy/{session}")
         self.model = self.model.without_session(session)
 
-    @rule(kind=kinds, number=numbers, prefix=prefixes)
-    def roll_back(self, kind: str, number: int, prefix: str) -> None:
+    @rule(kind=kinds, number=numbers, prefix=prefixes, force=st.booleans())
+    def roll_back(self, kind: str, number: int, prefix: str, force: bool) -> None:
         index = pick(self.model.points, -number)
-        locked = {key for key, entry in self.model.keys.items() if entry.session}
-        if not locked & self.model.changed_since(index, prefix):
-            path = f"/v1/kv-history/rollback/{prefix}?recurse&at={index}"
-            retried(self.cluster.agent(kind), "PUT", path)
-            self.model = self.model.rolled_back(index, prefix)
+        path = f"/v1/kv-history/rollback/{prefix}?recurse&at={index}"
+        retried(self.cluster.agent(kind), "PUT", path + "&force" * force)
+        self.model = self.model.rolled_back(index, prefix, force)
 
     # -- TTLs
 
@@ -320,6 +322,13 @@ class KvMachine(RuleBasedStateMachine):
         eventually(lambda: key not in self.observe(self.cluster.agent(kind))[0])
         assert time.monotonic() - begun >= 1.0, "the key expired early"
         self.model.keys.pop(key, None)
+
+    @rule(kind=kinds, key=keys)
+    def change_only_the_ttl(self, kind: str, key: str) -> None:
+        old = self.model.keys.get(key, Entry("new"))
+        op = Op("set", key, replace(old, ttl="" if old.ttl else LONG_TTL))
+        eventually(lambda: self.send(self.cluster.agent(kind), op))
+        self.model = self.model.after(op)
 
     @rule(kind=kinds, key=keys, has_ttl=st.booleans())
     def replace_ttl(self, kind: str, key: str, has_ttl: bool) -> None:
@@ -387,6 +396,8 @@ class KvMachine(RuleBasedStateMachine):
         visible = {k: e for k, e in self.model.keys.items() if k.startswith("m/a")}
         assert parse(retried(agent, "GET", "/v1/kv/?recurse", token=token)) == visible
         path = f"/v1/kv-history/changes/{PREFIX}?recurse"
+        top = retried(agent, "GET", "/v1/kv/?keys&separator=/", token=token)
+        assert top == [PREFIX] * bool(visible) + [MARK]
         assert "m/b" not in {c["Key"] for c in retried(agent, "GET", path, token=token)}
         with pytest.raises(ApiError, match="Permission denied"):
             retried(agent, "DELETE", f"/v1/kv/{PREFIX}?recurse", token=token)
@@ -453,6 +464,36 @@ class KvMachine(RuleBasedStateMachine):
         assert self.observe(old, "") == self.expected(self.model)
         self.settle()
 
+    @rule(
+        kind=st.sampled_from(["leader", "follower"]),
+        hours=st.sampled_from([-2, 2]),
+        restart=st.booleans(),
+    )
+    def step_clock(self, kind: str, hours: int, restart: bool) -> None:
+        """A server with a wrong clock leads. The invariant finds a key that expired."""
+        self.recover()
+        server = self.cluster.agent(kind)
+        # Equal errors of two servers in quick succession would be a majority.
+        seconds = hours * 3600 + 10 * next(self.serial)
+        server.step_clock(seconds)
+        if restart:
+            server.restart()
+            self.settle()
+        own = retried(server, "GET", "/v1/agent/self")["Config"]["NodeID"]
+        path = f"/v1/operator/raft/transfer-leader?id={own}"
+        eventually(
+            lambda: self.cluster.leader is server or not [server.request("POST", path)]
+        )
+        self.change_only_the_ttl("client", "m/b")
+        time.sleep(CLOCK_MARGIN_S)
+        moment, keys_then = datetime.now(UTC), contents(self.model.keys)
+        time.sleep(CLOCK_MARGIN_S)
+        self.write("client", [("set", "m/b", True, True, 0)])
+        path = f"/v1/kv-history/entries/{PREFIX}?recurse&at={moment:%FT%T.%fZ}"
+        for correction in (-seconds, 0):
+            assert contents(parse(retried(server, "GET", path))) == keys_then
+            server.step_clock(correction)
+
     @rule(kind=kinds)
     def save_snapshot(self, kind: str) -> None:
         data = eventually(self.cluster.agent(kind).save_snapshot)
@@ -512,7 +553,11 @@ def test_every_rule_once(machine: KvMachine) -> None:
         lambda: machine.narrow_token("client"),
         lambda: machine.destroy_session("client", 1),
         lambda: machine.key_expires("client", "m/a/1", True),
-        lambda: machine.roll_back("follower", 4, "m/a/"),
+        lambda: machine.roll_back("follower", 4, "m/a/", False),
+        lambda: machine.step_clock("follower", 2, True),
+        lambda: machine.step_clock("leader", -2, False),
+        lambda: machine.roll_back("client", -1, "m/", False),
+        lambda: machine.roll_back("client", 0, "m/", True),
         lambda: machine.restore_snapshot("follower"),
         lambda: machine.kill_during_a_write("follower", put, 1),
         lambda: machine.restart("follower", True),

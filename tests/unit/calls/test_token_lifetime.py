@@ -23,7 +23,9 @@ from pyconsul.calls.watch import await_call
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.acl.expiry import TokenReaper
 from pyconsul.endpoints.acl.resolver import TokenResolver
+from pyconsul.endpoints.acl.tokens import find_token
 from pyconsul.endpoints.context import AclOptions, InitialToken
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types import acl
 from pyconsul.types.durations import SECOND
@@ -61,6 +63,7 @@ def virtual_system_clock(monkeypatch):
             return real()
 
     monkeypatch.setattr(time, "time_ns", time_ns)
+    monkeypatch.setattr(SystemClock, "monotonic_ns", lambda _: time_ns())
 
 
 class World:
@@ -312,7 +315,7 @@ async def test_the_leader_deletes_the_expired_tokens_that_it_owns(primary):
     long = await world.create_token(200, local=True)
     server = world.server
     server.options = dataclasses.replace(server.options, primary_datacenter=primary)
-    reaper = TokenReaper(server, unix_time)
+    reaper = TokenReaper(server)
     reaper.start()
 
     def stored():
@@ -327,6 +330,20 @@ async def test_the_leader_deletes_the_expired_tokens_that_it_owns(primary):
     reaper.stop()
     await asyncio.sleep(300)
     assert stored()[3]
+
+
+@virtual
+async def test_a_clock_that_is_briefly_fast_deletes_no_token():
+    world = await World().start()
+    token = await world.create_token(3600)
+    reaper = TokenReaper(world.server)
+    reaper.start()
+    world.server.clock.system.step(7200)
+    await asyncio.sleep(1000)
+    assert find_token(world.server, token.accessor_id) is None
+    world.server.clock.system.step(-7200)
+    assert find_token(world.server, token.accessor_id) is not None
+    reaper.stop()
 
 
 @pytest.mark.parametrize("secure_init", [True, False])

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime
 from typing import Any
+from urllib.parse import unquote
 
 PATH = "GET /v1/internal/ui/changes"
 
@@ -47,6 +49,16 @@ def test_since_follows_the_cursor_and_reports_gaps(agent, run):
         flapping,
         update,
     ]
+
+
+def test_since_accepts_a_printed_time(agent, run):
+    change = {"Time": "2026-12-24T07:00:01Z", "Kind": "key", "Name": "a"}
+    change |= {"State": "written", "Node": "", "Service": ""}
+    agent.answer(PATH, {"Changes": [change]})
+    printed = run("changes")[1].splitlines()[1][:19]
+    run("changes", f"-since={printed}")
+    since = unquote(agent.asked[-1][0].partition("since=")[2])
+    assert datetime.fromisoformat(since) == datetime.fromisoformat(change["Time"])
 
 
 def test_consul_is_named_as_the_reason_for_having_no_history(agent, run):

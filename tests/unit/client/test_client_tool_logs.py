@@ -233,3 +233,19 @@ def test_without_a_socket_syslog_is_udp_or_lost(tmp_path: Path) -> None:
     assert target.lost == 2
     with pytest.raises(ValueError, match="invalid syslog facility: x"):
         Syslog("tool", "x")
+
+
+def test_rotation_keeps_the_newest_files_after_the_clock_went_back(tmp_path):
+    now = [1.9e9]
+    handler = RotatingFile(
+        str(tmp_path / "a.log"), period_s=60, max_files=2, clock=lambda: now[0]
+    )
+    for number, step in enumerate((0, 61, 61, -7200, 61, 61)):
+        now[0] += step
+        handler.emit(logging.makeLogRecord({"msg": str(number)}))
+    handler.close()
+    assert sorted(path.read_text() for path in tmp_path.iterdir()) == [
+        "3\n",
+        "4\n",
+        "5\n",
+    ]

@@ -69,6 +69,18 @@ def test_the_skewed_agent_is_named_even_if_it_collects_the_reports():
     assert "c1 is 5 minutes behind" in finding.message
 
 
+def test_a_jump_of_a_clock_is_reported_for_an_hour():
+    reports = {
+        "s1": report(time=1, clock_jump=(-7200, 60)),
+        "s2": report(time=1, clock_jump=(7200, 3601)),
+    }
+    (finding,) = findings(
+        "clocks", {"status/leader": "", "operator/diagnostics": reports}
+    )
+    assert finding.nodes == ("s1",)
+    assert "s1 back by 2 hours" in finding.message
+
+
 def test_failures_are_grouped_and_bounded_and_unknown_causes_are_shown():
     reports = {
         f"n{n}": report(failures=(Failure("dns", "new", f"{{{n % 20}}}"),))

@@ -108,3 +108,11 @@ def test_an_unconfirmed_clock_settles_unless_a_server_contradicts_it():
     machine.hear(-HOUR, steady=0)
     assert not machine.clock.has_passed(EPOCH, HOUR)
     assert machine.clock.has_passed(EPOCH, SETTLE_TIME)
+
+
+def test_the_settled_time_follows_a_jump_forward_only_after_a_while():
+    machine = Machine()
+    machine.offset_ns = HOUR
+    assert machine.clock.settled_s() == EPOCH / SECOND
+    machine.error(after=SETTLE_TIME)
+    assert machine.clock.settled_s() == (EPOCH + HOUR + SETTLE_TIME) / SECOND

@@ -19,7 +19,7 @@ from pyconsul.types.records import Session
 
 YEAR_S = 365 * 86400
 SETTLE_S = SETTLE_TIME / SECOND
-SEEDS = int(os.environ.get("PYCONSUL_CLOCK_SEEDS", "12"))
+SEEDS = int(os.environ.get("CLOCK_SEEDS", "12"))
 
 
 def true_time(cluster):

@@ -228,7 +228,7 @@ def test_locks_are_not_versions_and_the_deletion_by_a_session_gets_a_time():
         assert await cluster.put("a/b", op="lock", session=session)
         destroy = SessionRequest(op="destroy", session=Session(id=session))
         await cluster.ask("Session.Apply", destroy)
-        await asyncio.sleep(2)
+        await asyncio.sleep(0.01)
         deletion, write = await cluster.changes()
         assert (deletion.operation, write.operation) == ("delete", "set")
         assert deletion.stamp.time > write.stamp.time > 0

@@ -116,6 +116,8 @@ class RotatingFile(logging.Handler):
         self._max_files = max_files
         self._mode = mode
         self._clock = clock
+        self._created: list[str] = []
+        """This handler's newest files, whose names a clock step can misorder."""
         self.lost = 0
         """The number of lines that could not be written."""
         self._fd = -1
@@ -169,7 +171,7 @@ class RotatingFile(logging.Handler):
     def _is_due(self, size: int, more: int) -> bool:
         if self._max_bytes > 0 and size + more > self._max_bytes:
             return size > 0
-        return 0 < self._period_s <= self._clock() - self._since
+        return 0 < self._period_s <= abs(self._clock() - self._since)
 
     def _free_path(self) -> str:
         now = self._clock()
@@ -177,6 +179,7 @@ class RotatingFile(logging.Handler):
             name = f"{self._stem}-{self._naming.stamp(now)}{self._extension}"
             path = os.path.join(self._directory, name)
             if not os.path.exists(path):
+                self._created = [*self._created[-abs(self._max_files) - 1 :], path]
                 return path
             now += 1e-6
 
@@ -205,6 +208,8 @@ class RotatingFile(logging.Handler):
         old = sorted((len(match[1]), match[1], match[0]) for match in matches if match)
         paths = [os.path.join(self._directory, name) for _, _, name in reversed(old)]
         paths = [path for path in paths if path != self._path]
+        own = {path: place for place, path in enumerate(self._created, 1)}
+        paths.sort(key=lambda path: -own.get(path, 0))
         for path in paths[max(self._max_files, 0) :]:
             os.unlink(path)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from pyconsul_support.formats.durations import parse_seconds
+from pyconsul_support.formats.durations import parse_flag_seconds
 from pyconsul_support.system.signals import UNCATCHABLE, parse_signal
 
 if TYPE_CHECKING:
@@ -94,9 +94,9 @@ def one_of(*known: S) -> Callable[[object], S]:
 
 
 def duration(value: object) -> float:
-    """Parse a Go duration into seconds; a number without a unit means seconds."""
+    """Parse a duration into seconds; a number without a unit means seconds."""
     if isinstance(value, str):
-        seconds = parse_seconds(value)
+        seconds = parse_flag_seconds(value)
     elif isinstance(value, int | float) and not isinstance(value, bool):
         seconds = BareSeconds(value)
     else:

@@ -17,6 +17,7 @@ from typing import Any, cast
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import StartError
+from pyconsul.types.gotime import time_text
 from pyconsul_support.system.atomic_files import replace_file
 
 FILE = "server_metadata.json"
@@ -47,7 +48,9 @@ class RejoinAge:
             raise StartError(
                 "refusing to rejoin cluster because server has been offline for more "
                 f"than the configured server_rejoin_age_max "
-                f"({format_duration(self._most)}) - consider wiping your data dir"
+                f"({format_duration(self._most)}) - consider wiping your data dir, "
+                "unless the system clock is wrong: it shows "
+                f"{time_text(int(self._unix_time()) * SECOND)}"
             )
 
     def write(self) -> None:

@@ -30,8 +30,8 @@ _REASONS = {
     "  is filtered by your token's permissions.",
     Flag(
         "since",
-        "Print all changes since a duration before now, such as 2h, or since an "
-        "RFC 3339 time.",
+        "Print all changes since a duration before now, such as 2h, or since a time "
+        "as this command prints it or in RFC 3339 format.",
     ),
     Flag(
         "service",
@@ -46,6 +46,8 @@ def _changes(flags: Flags) -> int:
     require_arguments(flags, 0)
     client, as_json = AgentClient(flags), wants_json(flags)
     query = query_of(flags, "since", "service")
+    if "since" in query:
+        query["since"] = _with_zone(flags.text("since"))
     if query:
         changes, nothing = _timeline(client, query), "No changes were recorded."
     else:
@@ -70,6 +72,19 @@ def _changes(flags: Flags) -> int:
     ]
     table(rows)
     return 0
+
+
+def _with_zone(since: str) -> str:
+    """Add the local time zone to a time without one, such as ``_time`` returns."""
+    if "-" not in since[1:]:  # It is a duration.
+        return since
+    try:
+        moment = datetime.fromisoformat(since)
+        return (
+            since if moment.tzinfo and "T" in since else moment.astimezone().isoformat()
+        )
+    except (ValueError, OverflowError):
+        return since
 
 
 def _get(client: AgentClient, name: str, query: dict[str, str | list[str]]) -> Record:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -45,11 +43,8 @@ class TokenReaper:
     tokens that the primary datacenter deletes.
     """
 
-    def __init__(
-        self, server: Context, unix_time: Callable[[], float] = time.time
-    ) -> None:
+    def __init__(self, server: Context) -> None:
         self._server = server
-        self._unix_time = unix_time
         self._tasks = Tasks()
 
     def start(self) -> None:
@@ -82,7 +77,7 @@ class TokenReaper:
         """
         options = self._server.options
         is_primary = options.primary_datacenter in ("", options.datacenter)
-        horizon = self._unix_time() + SCAN_INTERVAL_S
+        horizon = self._server.clock.now_s() + SCAN_INTERVAL_S
         rows = list(self._server.state.table(TOKENS).rows.values())
         expiring: list[tuple[float, ACLToken]] = []
         for at, row in enumerate(rows):
@@ -99,17 +94,26 @@ class TokenReaper:
     async def _delete_batch(self, expiring: list[tuple[float, ACLToken]]) -> bool:
         """Pop one batch of expired tokens from the end of ``expiring`` and delete them.
 
-        Returns whether any token in the list had expired.
+        Returns whether any token in the list had expired. A token that only a doubtful
+        clock shows as expired is left for a later scan.
         """
-        now, table = self._unix_time(), self._server.state.table(TOKENS)
+        clock, table = self._server.clock, self._server.state.table(TOKENS)
+        now = clock.now_s()
         due: list[ACLToken] = []
         while expiring and expiring[-1][0] <= now and len(due) < BATCH:
             due.append(expiring.pop()[1])
         # Since the scan, an accessor ID might have been reused for a new token.
         keys = [
-            TOKENS.key(token) for token in due if table.find(TOKENS.key(token)) is token
+            TOKENS.key(token)
+            for token in due
+            if table.find(TOKENS.key(token)) is token
+            and clock.has_passed(
+                ends := token.expiration_time or 0, ends - token.create_time
+            )
         ]
         if keys:
             await propose_deletion(self._server, TOKENS, *keys)
             _log.debug("deleted expired ACL tokens: amount=%d", len(keys))
+        else:
+            await asyncio.sleep(0)
         return bool(due)

@@ -91,7 +91,10 @@ def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> 
     table = server.state.table(TOKENS)
     tokens = table.all()
     acls = [
-        acl for token in tokens if not is_expired(token) for acl in _legacy_form(token)
+        acl
+        for token in tokens
+        if not is_expired(server, token)
+        for acl in _legacy_form(token)
     ]
     return table.as_read(sorted(acls, key=lambda acl: acl.id))
 

@@ -7,7 +7,6 @@ token.
 from __future__ import annotations
 
 import json
-import time
 import uuid
 from asyncio import Future
 
@@ -100,7 +99,7 @@ def issue_token(
     token = _apply_binding_rules(server, method, facts)
     if not (token.roles or token.policies or any(templated_policies_of(token))):
         raise PermissionDeniedError
-    now = time.time_ns()
+    now = server.clock.now_ns()
     ttl = method.max_token_ttl
     token = replace(
         token,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from asyncio import Future
 
 from pyconsul.acl import oidc
@@ -54,7 +53,7 @@ def auth_url(
         seed = secrets.token_bytes(oidc.SEED_BYTES)
         # A method from a snapshot of Consul Enterprise has no key yet.
         login_secrets = oidc.LoginSecrets(await ensure_key(server), seed)
-        expires = int(time.time()) + oidc.LOGIN_TTL_S
+        expires = int(server.clock.now_s()) + oidc.LOGIN_TTL_S
         login = oidc.PendingLogin(expires, args.redirect_uri, args.meta)
         state = login_secrets.seal(login, method, args.client_nonce)
         endpoint = issuer.endpoint("authorization_endpoint")
@@ -75,7 +74,7 @@ def callback(
     if not args.code:
         raise BadRequestError("Missing Code: pass the provider's code parameter")
     login_secrets, login = oidc.LoginSecrets.unseal(
-        stored_key(server), args.state, method, args.client_nonce, time.time()
+        stored_key(server), args.state, method, args.client_nonce, server.clock.now_s()
     )
     accessor = login_secrets.accessor_id
     if server.state.table(TOKENS).find(accessor) is not None:

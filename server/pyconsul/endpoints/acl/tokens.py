@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from asyncio import Future
 from collections.abc import Iterator, Sequence
@@ -83,22 +82,25 @@ _HASHED = (
 )
 
 
-def is_expired(token: ACLToken) -> bool:
+def is_expired(server: Context, token: ACLToken) -> bool:
     """Return whether a token has expired; an expired token is treated as deleted."""
-    return token.expiration_time is not None and token.expiration_time <= time.time_ns()
+    return (
+        token.expiration_time is not None
+        and token.expiration_time <= server.clock.now_ns()
+    )
 
 
 def find_token(server: Context, accessor_id: str) -> ACLToken | None:
     """Return the unexpired token with this accessor ID, or ``None``."""
     token = server.state.table(TOKENS).find(accessor_id)
-    return None if token is None or is_expired(token) else token
+    return None if token is None or is_expired(server, token) else token
 
 
 def find_token_by_secret(server: Context, secret: str) -> ACLToken | None:
     """Return the unexpired token with this secret ID, or ``None``."""
     matches = server.state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
     token = matches[0] if matches else None
-    return None if token is None or is_expired(token) else token
+    return None if token is None or is_expired(server, token) else token
 
 
 def roles_of(server: Context, token: ACLToken) -> list[ACLRole]:
@@ -224,7 +226,7 @@ def _stubs(
                 legacy=bool(token.type),
             )
             for token in records[at : at + _BATCH]
-            if not is_expired(token)
+            if not is_expired(server, token)
         ]
         yield
     return stubs
@@ -292,7 +294,7 @@ def clone(
         accessor_id=str(uuid.uuid4()),
         secret_id=str(uuid.uuid4()),
         description=args.acl_token.description or stored.description,
-        create_time=Time(time.time_ns()),
+        create_time=Time(server.clock.now_ns()),
     )
     return store(server, new, authz)
 
@@ -380,7 +382,7 @@ def _new_token(server: Context, given: ACLToken) -> ACLToken:
     _check_new_id("SecretID", secret)
     if server.state.table(TOKENS).where("SecretID", secret):
         raise ConsulError("Invalid Token: SecretID is already in use")
-    now = time.time_ns()
+    now = server.clock.now_ns()
     return replace(
         given,
         accessor_id=accessor,

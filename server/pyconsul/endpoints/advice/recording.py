@@ -44,6 +44,7 @@ class Recording:
             self.subject_of,
             server.state,
             key_list_policy=server.options.acl.key_list_policy,
+            clock=server.clock.settled_s,
         )
         self.calls = recorded_calls(self.recorder, server.state)
         self.recorder.on_new_use = self._test_shadow

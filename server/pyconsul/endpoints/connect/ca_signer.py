@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from asyncio import Future
 from typing import TYPE_CHECKING
 
@@ -85,7 +84,9 @@ class LeafSigner:
             raise PermissionDeniedError(denial_text(authz, (service,)))
         await self._throttle(signer.settings.csr_per_second)
         serial = await self._ca.next_serial()
-        leaf = await asyncio.to_thread(_sign, signer, request, name, serial)
+        leaf = await asyncio.to_thread(
+            _sign, signer, request, name, serial, self._server.clock.now_ns()
+        )
         index = await self._allocate_index()
         return structs.replace(leaf, create_index=index, modify_index=index)
 
@@ -107,7 +108,9 @@ class LeafSigner:
                 return await asyncio.to_thread(
                     provider.sign, root.root_cert, csr, signer.trust_domain, ttl
                 )
-            return await asyncio.to_thread(_sign_intermediate, signer, csr, serial)
+            return await asyncio.to_thread(
+                _sign_intermediate, signer, csr, serial, self._server.clock.now_ns()
+            )
         except ValueError as error:
             raise ConsulError(str(error)) from None
 
@@ -183,7 +186,7 @@ def _read_request(csr: str) -> SigningRequest:
     return certificates.read_request(csr)
 
 
-def _sign_intermediate(signer: Signer, csr: str, serial: int) -> str:
+def _sign_intermediate(signer: Signer, csr: str, serial: int, now: int) -> str:
     from pyconsul.mesh import certificates
 
     issuer = certificates.Issuer(
@@ -194,13 +197,17 @@ def _sign_intermediate(signer: Signer, csr: str, serial: int) -> str:
         certificates.read_request(csr),
         signer.trust_domain,
         serial,
-        time.time_ns(),
+        now,
         signer.settings.intermediate_ttl,
     )
 
 
 def _sign(
-    signer: Signer, request: SigningRequest, name: Name | ServerIdentity, serial: int
+    signer: Signer,
+    request: SigningRequest,
+    name: Name | ServerIdentity,
+    serial: int,
+    now: int,
 ) -> IssuedCert:
     from pyconsul.mesh import certificates
 
@@ -208,7 +215,7 @@ def _sign(
         certificate=signer.certificate, private_key=signer.private_key
     )
     ttl = signer.settings.leaf_ttl
-    pem = certificates.sign_leaf(issuer, request, name, serial, time.time_ns(), ttl)
+    pem = certificates.sign_leaf(issuer, request, name, serial, now, ttl)
     facts = certificates.certificate_info(pem)
     is_service = isinstance(name, ServiceName)
     return IssuedCert(

@@ -17,7 +17,7 @@ from pyconsul.endpoints.kv.writes import new_stamp
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.lengths import check_key
 from pyconsul.lib.operations import Operation
-from pyconsul.lib.tasks import Tasks
+from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.lib.timeslice import value_or_lazy
 from pyconsul.state import commands
 from pyconsul.state.memdb.key_encoding import to_byte_key
@@ -65,6 +65,7 @@ class HistoryTasks:
     def __init__(self, server: Context) -> None:
         self._server = server
         self._trimming, self._calls = Tasks(), Tasks()
+        self._woken = asyncio.Event()
 
     def start(self) -> None:
         """Start or restart trimming, if a prefix has a history."""
@@ -75,6 +76,10 @@ class HistoryTasks:
     def stop(self) -> None:
         """Stop trimming. Running calls fail at their next proposal."""
         self._trimming.cancel()
+
+    def wake(self) -> None:
+        """Give a time to the keys that the end of a session has just deleted."""
+        self._woken.set()
 
     def run(self, call: Coroutine[Any, Any, object]) -> Future[Reply]:
         """Run a call to its end, even if the client disconnects."""
@@ -90,7 +95,8 @@ class HistoryTasks:
                 with trimming.attempt():
                     await _propose(server, "trim")
                     continue
-            await asyncio.sleep(_TRIM_S)
+            self._woken.clear()
+            await wait_for_event(self._woken, _TRIM_S)
 
 
 class HistoryContext(Context, Protocol):

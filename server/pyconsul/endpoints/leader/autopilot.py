@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from asyncio import Future, TimerHandle
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -80,15 +79,13 @@ class Autopilot:
         server: Context,
         pool: Pool,
         remote: Remote | None,
-        *,
-        clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._server = server
         self.pool = pool
         self.remote = remote
         self.wan: Pool | None = None
         self.changes = RaftChanges(server)
-        self._clock_ns = clock_ns
+        self._clock_ns: Callable[[], int] = server.clock.now_ns
         self._timers: dict[str, TimerHandle] = {}
         self._tasks = Tasks()
         self._newcomers: set[str] = set()

@@ -25,7 +25,9 @@ def _call(request: Request, method: str, **fields: Any) -> HandlerResult:
     try:
         window = query.get("window")
         days = (
-            math.ceil(parse_duration(window) / _DAY) if window else DEFAULT_WINDOW_DAYS
+            math.ceil(parse_duration(window, days=True) / _DAY)
+            if window
+            else DEFAULT_WINDOW_DAYS
         )
     except DurationError:
         raise BadRequestError("window must be a duration, such as 672h") from None

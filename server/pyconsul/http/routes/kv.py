@@ -154,7 +154,7 @@ def duration_parameter(request: Request, name: str) -> int:
     if name not in request.query:
         return 0
     try:
-        duration = parse_duration(request.query.get(name))
+        duration = parse_duration(request.query.get(name), days=True)
     except DurationError:
         duration = 0
     if duration <= 0:

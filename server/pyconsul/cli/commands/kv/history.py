@@ -30,7 +30,7 @@ _PREVIEW_CHARS = 40
 def _point(text: str) -> str:
     """Turn a duration into a time, so that all requests refer to the same point."""
     try:
-        ago = 0 if text.isdecimal() else parse_duration(text)
+        ago = 0 if text.isdecimal() else parse_duration(text, days=True)
     except ValueError:
         return text
     return time_text(time.time_ns() - abs(ago)) if ago else text

@@ -80,10 +80,12 @@ def _since(text: str) -> int:
     """Return the Unix nanoseconds of a duration before now, or of an RFC 3339 time."""
     try:
         if "T" not in text:
-            if (duration := parse_duration(text)) > 0:
+            if (duration := parse_duration(text, days=True)) > 0:
                 return max(time.time_ns() - duration, 0)
         elif (moment := datetime.fromisoformat(text)).tzinfo is not None:
-            return min(max(int(moment.timestamp() * SECOND), 0), _TIME_MAX)
+            # A float would round the time of a change to after that change.
+            seconds = int(moment.replace(microsecond=0).timestamp())
+            return min(max(seconds * SECOND + moment.microsecond * 1000, 0), _TIME_MAX)
     except ValueError:
         pass
     raise BadRequestError(
