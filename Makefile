@@ -135,6 +135,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/acl_writes.py
 	FEED_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/net/test_net_subscription_feed.py
 	ALERT_SEEDS=500 $(BIN)/python -m pytest -q tests/simulation/test_simulation_alerts.py
+	CLOCK_SEEDS=1000 $(BIN)/python -m pytest -q tests/unit/endpoints/test_kv_clock_steps.py
 	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
 	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
 	SYNC_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/replicate/test_kv_sync_*.py

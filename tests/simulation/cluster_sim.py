@@ -26,7 +26,7 @@ from pool_fakes import lone_pools, replace_pools
 from sim_checks import Checks, SimFsm, Violation
 from sim_disk import SimDisk, SimStore
 from sim_loop import SimMachine
-from sim_network import Clock, Network, Weather
+from sim_network import EPOCH_NS, Clock, Network, Weather
 from sim_wire import SimRpc, SimTransport, Waiting
 
 from pyconsul.endpoints import session
@@ -91,10 +91,6 @@ class Options:
     mutate: list[Callable[[SimCluster], None]] = field(
         default_factory=list[Callable[["SimCluster"], None]]
     )
-
-
-EPOCH_NS = 1_800_000_000 * 10**9
-"""The true Unix time at which every simulation starts."""
 
 
 class SimWallClock(SystemClock):

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from linearizability import Op
+from sim_network import EPOCH_NS
 
 from pyconsul.types.errors import (
     BadRequestError,
@@ -35,7 +36,7 @@ from pyconsul.types.messages import (
 from pyconsul.types.records import DirEntry, Session
 
 if TYPE_CHECKING:
-    from cluster_sim import EPOCH_NS, SimCluster, SimServer
+    from cluster_sim import SimCluster, SimServer
 
 TIMEOUT_S = 3.0
 POLL_S = 0.2
@@ -472,7 +473,10 @@ class LeaseClient(Client):
 
 
 class HistoryClient(Client):
-    """Reads a key at true times when its value is known; only an error may differ."""
+    """Reads a key at true times when its value is known; only an error may differ.
+
+    It reads only while some server has the right time.
+    """
 
     MARGIN_S = 0.25
     """A server knows the others' clocks only to within half a round trip."""
@@ -490,7 +494,9 @@ class HistoryClient(Client):
             self.ask("KVS.HistoryConfigure", request, self._on_enabled)
         elif self._written is None or self.now > self._written[0] + 2 * self.MARGIN_S:
             self._write()
-        elif self._known:
+        elif self._known and any(
+            not s.wall_clock.offset_ns for s in self.cluster.servers
+        ):
             self._read(*self._rng.choice(self._known))
         else:
             self.next()

@@ -26,6 +26,10 @@ class Weather:
     bandwidth: float = 100e6  # bytes/s, for streams
 
 
+EPOCH_NS = 1_800_000_000 * 10**9
+"""The true Unix time at which every simulation starts."""
+
+
 class Clock:
     """Virtual time: a heap of calls."""
 

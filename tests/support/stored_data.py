@@ -9,7 +9,8 @@ The archive has the ``data`` of a server that was killed, what it said of that
 (``said.json``), a snapshot, and the state files of the tools. Since format 3, it also
 has virtual IPs, recorded token uses, an encrypted backup and a Vault state file, whose
 expected contents are in ``expected.json``. Format 4 adds KV history, a key with a
-TTL, a peering and an API gateway. Writing the archive requires ``vault``.
+TTL, a peering and an API gateway. In format 5, the KV history has the state of the
+leader's clock. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations

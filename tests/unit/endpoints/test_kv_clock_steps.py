@@ -10,12 +10,12 @@ from test_kv_history import History, op, with_history
 
 from pyconsul.lib.cluster_clock import SETTLE_TIME
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables.kv_dates import JUMPS_MAX
+from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.kv.history import Point, Retention, RetentionRequest
 from pyconsul.types.messages import SessionRequest
-from pyconsul.types.records import Session
+from pyconsul.types.records import ClockReading, Session
 
 YEAR_S = 365 * 86400
 SETTLE_S = SETTLE_TIME / SECOND
@@ -268,3 +268,24 @@ def test_a_history_that_starts_again_ignores_the_times_of_the_last_one():
         assert await values_at(cluster, time=true_time(cluster)) == {"a/b": b"v"}
 
     test()
+
+
+def test_the_stored_form_of_a_jump_opens():
+    history = StateStore().kv_history
+    jump = {"Index": 7, "Before": 9, "After": 2, "Began": 8, "IsMeasured": False}
+    clock = {"ID": 1, "Shift": 3, "IsSettled": True}
+    history.load(
+        {
+            "Retention": {"Prefix": "a/", "MaxVersions": 1, "MaxAge": 1, "MaxBytes": 1},
+            "Since": {},
+            "Last": {},
+            "Gaps": [],
+            "Dating": {"Clock": clock, "FirstIndex": 4, "Began": 5, "Jumps": [jump]},
+        }
+    )
+    assert history.dating == Dating(
+        clock=ClockReading(id=1, shift=3, is_settled=True),
+        first_index=4,
+        began=5,
+        jumps=[ClockJump(index=7, before=9, after=2, began=8, is_measured=False)],
+    )
