@@ -277,6 +277,11 @@ def test_a_root_goes_when_nothing_it_signed_is_valid(
         assert len((await ask(cluster, "GET roots"))[1]["Roots"]) == 2
         later = time.time_ns() + 3 * HOUR
         monkeypatch.setattr(time, "time_ns", lambda: later)
+        await cluster.server.ca.prune()  # The wall clock alone removes nothing.
+        assert len((await ask(cluster, "GET roots"))[1]["Roots"]) == 2
+        system, elapsed = cluster.server.clock.system, time.monotonic_ns() + 3 * HOUR
+        monkeypatch.setattr(system, "monotonic_ns", lambda: elapsed)
+        system.step(3 * 3600)
         await cluster.server.ca.prune()
         _, found = await ask(cluster, "GET roots")
         assert [one["Active"] for one in found["Roots"]] == [True]

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import time
 import uuid
 from asyncio import Future
 from collections.abc import Mapping
@@ -222,7 +221,7 @@ class CAManager:
 
         Consul 1.8 creates Vault roots that are valid for only 32 days.
         """
-        now, active = time.time_ns(), self.active_root()
+        now, active = self._server.clock.now_ns(), self.active_root()
         left = active.not_after - now
         if left < _EXPIRY_WARNING and now - self._warned_at >= _DAY:
             self._warned_at = now
@@ -304,7 +303,9 @@ class CAManager:
         """
         serial = 0 if settings.root_cert else await self.next_serial()
         domain = trust_domain(config.cluster_id)
-        return await asyncio.to_thread(_make_issuer, domain, settings, serial)
+        return await asyncio.to_thread(
+            _make_issuer, domain, settings, serial, self._server.clock.now_ns()
+        )
 
     # -- changes
 
@@ -358,7 +359,7 @@ class CAManager:
         With ``should_cross_sign``, the old root cross-signs the new root. If the root
         stays the same, only the intermediate signing certificate changes.
         """
-        now, active = time.time_ns(), self.active_root()
+        now, active = self._server.clock.now_ns(), self.active_root()
         try:
             root, new = await self._create_root(config, settings)
             cross_signed: list[str] = []
@@ -391,7 +392,9 @@ class CAManager:
         """Return the new root's certificate, cross-signed by the active root."""
         if (provider := self.provider()) is None:
             by, serial = self.signer(), await self.next_serial()
-            return await asyncio.to_thread(_cross_sign, by, new.root_cert, serial)
+            return await asyncio.to_thread(
+                _cross_sign, by, new.root_cert, serial, self._server.clock.now_ns()
+            )
         old = self.active_root().root_cert
         try:
             return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
@@ -408,9 +411,11 @@ class CAManager:
             if config is None:
                 return
             # Use twice the leaf TTL, because the TTL may have been longer earlier.
-            since = time.time_ns() - 2 * settings_of(config).leaf_ttl
+            ttl, clock = 2 * settings_of(config).leaf_ttl, self._server.clock
             left = [
-                root for root in roots if root.active or root.rotated_out_at > since
+                root
+                for root in roots
+                if root.active or not clock.has_passed(root.rotated_out_at + ttl, ttl)
             ]
             if len(left) < len(roots):
                 await self._replace_roots(left, config)
@@ -430,7 +435,7 @@ class CAManager:
             if state is not None:
                 await self._correct_signing_key_id(state, config)
                 ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
-                if time.time_ns() < ends:
+                if self._server.clock.now_ns() < ends:
                     return
             config = self.config() or config  # Its index might have changed.
             settings = settings_of(config)
@@ -566,19 +571,19 @@ def _pairs(digits: str) -> list[str]:
 # -- functions that run in worker threads
 
 
-def _make_issuer(domain: str, settings: Settings, serial: int) -> Issuer:
+def _make_issuer(domain: str, settings: Settings, serial: int, now: int) -> Issuer:
     from pyconsul.mesh import certificates
 
     if settings.root_cert:
         return certificates.configured_root(settings)
-    return certificates.make_root(domain, settings, serial, time.time_ns())
+    return certificates.make_root(domain, settings, serial, now)
 
 
-def _cross_sign(old: Signer, new: str, serial: int) -> str:
+def _cross_sign(old: Signer, new: str, serial: int, now: int) -> str:
     from pyconsul.mesh import certificates
 
     by = certificates.Issuer(certificate=old.certificate, private_key=old.private_key)
-    return certificates.cross_sign(by, new, serial, time.time_ns())
+    return certificates.cross_sign(by, new, serial, now)
 
 
 def _half_life(certificate: str) -> int:
