@@ -223,6 +223,11 @@ def test_an_edit_of_a_template_is_rolled_out(agent, start, tmp_path, is_watched)
     until_statuses(agent, "current", "current")
     runs = [(host.folder / "runs").read_text() for host in hosts.values()]
     assert sorted(text.count("broken") for text in runs) == [0, 1]
+    if is_watched:  # A reload rejects such a template before any rollout.
+        (tmp_path / "next").write_text("{% if %}")
+        (tmp_path / "next").replace(tmp_path / "t.j2")
+        state, _ = until_statuses(agent, "failed", "held")
+        assert state["Reason"] == "a template cannot be compiled"
 
 
 def test_the_drain_of_a_stopped_canary_is_no_failure(agent, start):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import os
 import sys
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -64,5 +66,36 @@ def test_a_bad_secret_halts_and_a_credential_passes_the_halt(
         assert starts()[-1].startswith("start first ")
         vault.ask("PUT", "kv1/rolled", password="second")
         process.said("start second")
+    finally:
+        process.end()
+
+
+def test_a_restart_during_a_halt_takes_the_secret_from_the_encrypted_cache(
+    tmp_path, consul, vault, configure
+):
+    vault.ask("PUT", "kv2/data/app/cached", data={"password": "first"})
+    (key := tmp_path / "key").write_bytes(base64.b64encode(os.urandom(32)))
+    key.chmod(0o600)
+    top = {
+        "rollout": {"lock": "rollouts/cached", "healthy": {"stable": "1s"}},
+        "secret": {"path": "kv2/data/app/cached?refresh=1s", "no_prefix": True},
+        "cache": "cache",
+        "cache_key_file": str(key),
+        "exec": {"command": CHILD},
+    }
+    environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
+    argv = (BIN / "envconsul", configure(top=top))
+    process = Process(tmp_path, argv, environ)
+    try:
+        process.said("start first")
+        vault.ask("PUT", "kv2/data/app/cached", data={"password": "bad"})
+        process.said("rolled back")
+        process.end()
+        process = Process(tmp_path, argv, environ)
+        process.said("has failed; starting with the cached keys")
+        process.said("start first")
+        vault.ask("PUT", "kv2/data/app/cached", data={"password": "second"})
+        process.said("start second")
+        assert "start bad" not in process.text()
     finally:
         process.end()
