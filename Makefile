@@ -139,6 +139,7 @@ soak: $(VENV)/.fuzz
 	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
 	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
 	SYNC_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/replicate/test_kv_sync_*.py
+	ROLLOUT_SEEDS=1000 $(BIN)/python -m pytest -q --timeout=0 tests/unit/rollout
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
