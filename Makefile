@@ -8,7 +8,7 @@
 #   make demo-upgrade  autopilot replaces three servers under write load
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
-#   make test-all   end-to-end, interop and cluster conformance tests
+#   make test-all   long generated tests, end-to-end, interop and cluster conformance tests
 #   make lowest     the unit tests with the lowest supported dependency versions
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make lint       ruff and pyright
@@ -27,10 +27,11 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 # Many tests wait for other processes, so more workers than cores are faster.
 WORKERS ?= 3
+UNIT = --path tests/unit --path tests/simulation
 RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
 
 .DEFAULT_GOAL := test
-.PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit conformance conformance-cluster \
+.PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit own-logic conformance conformance-cluster \
 	conformance-security e2e lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
@@ -74,10 +75,13 @@ screenshots: $(VENV)/.dev
 
 test: unit conformance
 
-test-all: e2e conformance-cluster conformance-security
+test-all: own-logic e2e conformance-cluster conformance-security
 
 unit: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) --path tests/unit --path tests/simulation
+	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not (slow or own_logic or odd_seed)'
+
+own-logic: $(VENV)/.dev
+	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not slow and own_logic'
 
 e2e: $(VENV)/.dev
 	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
@@ -94,7 +98,7 @@ conformance-security: $(VENV)/.dev
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev
-	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not slow and not own_logic'
+	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not (slow or own_logic or even_seed)'
 
 $(LOWEST)/.dev: pyproject.toml
 	test -x $(LOWEST)/bin/uv || { $(PYTHON) -m venv $(LOWEST) && \

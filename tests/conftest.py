@@ -8,6 +8,7 @@ import signal
 import sys
 
 import programs
+import pytest
 from hypothesis import HealthCheck, settings
 
 # Without bytecode every worker, and every program a test starts, would compile all
@@ -28,6 +29,15 @@ settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("any machine")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark seeds, so that ``make test`` and ``make lowest`` each run half of them."""
+    for item in items:
+        seed = getattr(getattr(item, "callspec", None), "params", {}).get("seed")
+        if isinstance(seed, int) and item.nodeid.startswith("tests/unit/"):
+            item.add_marker("odd_seed" if seed % 2 else "even_seed")
 
 
 def pytest_collection_finish() -> None:

@@ -42,6 +42,8 @@ from pyconsul.testing import Agent, Cluster
 from pyconsul.types.messages import KVSRequest, RegisterRequest, Reply, SessionRequest
 from pyconsul.types.records import DirEntry, Session
 
+pytestmark = pytest.mark.own_logic
+
 Break = Callable[[pytest.MonkeyPatch, Run], None]
 FOUND = sorted((DATA / "found").glob("*.txt"))
 OPEN = AllowAllResolver().resolve("")
