@@ -11,8 +11,11 @@ from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import prefixes_of
 
 
-def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
     """Report the rollouts that have halted, or whose hosts keep no guarantee."""
+    if not cluster.sessions:
+        # ACLs empty the list silently, so a token that can read nothing proves nothing.
+        _ = cluster.members
     hidden: list[str] = []
     for prefix in prefixes_of(session.name for session in cluster.sessions):
         try:
