@@ -63,7 +63,8 @@ MASKS = {
         r'name="form" value="[^"]*"',
         r'data-index="\w*"',
     ],
-    "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>'],
+    # The log is the agent's own, and the last contact changes all the time.
+    "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>', r'"last contact">[^<]*'],
 }
 """The parts of responses that are not compared, by path."""
 UNORDERED = ("/v1/agent/members*", "/ui/dc1/nodes")
