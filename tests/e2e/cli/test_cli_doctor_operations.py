@@ -100,3 +100,14 @@ def test_a_federated_datacenter_is_named_while_it_is_down(cluster, tmp_path):
         eventually(lambda: findings(client), lambda text: expected in text)
         other.start()
         eventually(lambda: findings(client), lambda text: "dc2" not in text)
+
+
+def test_a_server_that_is_kept_out_of_raft_is_named_with_the_reason(cluster):
+    client = cluster.clients[0]
+    stranger = cluster.add_server("stranger")
+    stranger.flags = ["-server", "-bootstrap"]
+    stranger.start()
+    expected = "(node=stranger) fails on s1: Server belongs to another cluster"
+    eventually(lambda: findings(client), lambda text: expected in text)
+    stranger.kill()
+    eventually(lambda: findings(client), lambda text: "stranger" not in text)

@@ -23,7 +23,6 @@ EXEMPT = {
     "calls/query_cache.py:_wait": _REQUEST,
     "calls/watch.py:default_backoff": _HELPER,
     "dns/server.py:_tcp_session": _INPUT,
-    "endpoints/acl/expiry.py:_run": "It logs its errors itself.",
     "endpoints/peering/exchange.py:exchange_secret": _REQUEST,
     "endpoints/peering/peer.py:_keep_dialing": "It reports through PeerStatus.",
     "http/wire/tls_listener.py:_first_byte": _INPUT,

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import StartError
 from pyconsul.types.gotime import time_text
@@ -36,6 +37,13 @@ class RejoinAge:
         self._most = config.server_rejoin_age_max
         self._unix_time = unix_time
         self._path = ""
+        self._writes = Operation(
+            "server-metadata",
+            "failed to write server metadata",
+            lifetime="owner",
+            level=logging.ERROR,
+            reveals="",
+        )
         if config.server and config.data_dir:
             self._path = os.path.join(config.data_dir, FILE)
 
@@ -61,7 +69,9 @@ class RejoinAge:
         try:
             replace_file(self._path, data)
         except OSError as error:
-            log.error("failed to write server metadata: %s", error.strerror)
+            self._writes.failed(error)
+        else:
+            self._writes.succeeded()
 
     async def run(self) -> None:
         """Write the current time to ``server_metadata.json`` hourly until cancelled."""

@@ -14,11 +14,11 @@ from typing import Final
 from pyconsul.calls.token_cell import expiration_s
 from pyconsul.endpoints.acl.common import propose_deletion
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.acl import ACLToken
-from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import MsgpackError
 
 _log = logging.getLogger("server.acl")
@@ -58,15 +58,19 @@ class TokenReaper:
         self._tasks.cancel()
 
     async def _run(self) -> None:
+        deletion = Operation(
+            "acl-token-expiry",
+            "failed to delete expired ACL tokens",
+            log=_log,
+            reveals="acl",
+        )
         while True:
             next_scan = self._server.now() + SCAN_INTERVAL_S
             expiring = await await_sliced(self._scan())
-            try:
+            with deletion.attempt():
                 while expiring and self._server.now() < next_scan:
                     if not await self._delete_batch(expiring):
                         await asyncio.sleep(DELETE_INTERVAL_S)
-            except ConsulError as error:
-                _log.warning('failed to delete expired ACL tokens: error="%s"', error)
             await asyncio.sleep(next_scan - self._server.now())
 
     def _scan(self) -> SlicedWork[list[tuple[float, ACLToken]]]:

@@ -22,6 +22,7 @@ from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, ServerMember, s
 from pyconsul.endpoints.leader.lost_servers import record_failures
 from pyconsul.endpoints.leader.raft_membership import RaftChanges
 from pyconsul.lib.futures import log_failure
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.tasks import Tasks
 from pyconsul.raft.messages import NONVOTER, VOTER, Peer
 from pyconsul.serf.consul import server_info, storage_version
@@ -88,6 +89,15 @@ class Autopilot:
         self._clock_ns: Callable[[], int] = server.clock.now_ns
         self._timers: dict[str, TimerHandle] = {}
         self._tasks = Tasks()
+        self._admissions = OperationGroup(
+            "raft-admission",
+            "a server is kept out of Raft",
+            "node",
+            lifetime="owner",
+            log=_log,
+            level=logging.ERROR,
+            reveals="node",
+        )
         self._newcomers: set[str] = set()
         """The IDs of new servers that have not yet answered a ``Status.Leader`` call.
 
@@ -130,6 +140,7 @@ class Autopilot:
         self._timers.clear()
         self.changes.stop()
         self._newcomers.clear()
+        self._admissions.forget()
         self._generation += 1
         self._tasks.cancel()
         self._round += 1
@@ -192,11 +203,10 @@ class Autopilot:
         duplicate = rules.duplicate_of(configuration, server)
         if duplicate is not None:
             if not rules.may_replace(configuration, duplicate):
-                _log.error(
+                self._keep_out(
+                    server,
                     "Preventing server addition that would require removal of too "
-                    "many servers and cause cluster instability: id=%s address=%s",
-                    server.id,
-                    server.address,
+                    "many servers and cause cluster instability",
                 )
                 return False
         elif known is not None and known.address == server.address:
@@ -207,17 +217,35 @@ class Autopilot:
             self._add(server)
         return True
 
+    def _keep_out(self, server: ServerMember, reason: str) -> None:
+        self._admissions.failed(server.name, reason, is_final=True)
+
+    def _forget_admitted(self) -> None:
+        """Stop reporting the servers that have become peers or are no longer alive."""
+        if self._admissions:
+            peers = self._server.log.configuration
+            outside = {
+                server.name
+                for server in self.servers().values()
+                if server.status == Status.ALIVE
+                and (
+                    (peer := peers.get(server.id)) is None
+                    or peer.address != server.address
+                    or not self.changes.is_idle
+                )
+            }
+            self._admissions.retain(outside.__contains__)
+
     def _is_too_old(self, server: ServerMember) -> bool:
         """Return whether a server cannot read this cluster's snapshots, and log it."""
         older = self._server.older_servers.local.get(server.name)
         since = self._server.state.readable_since
         if older is None or storage_version(older) >= since:
             return False
-        _log.error(
+        self._keep_out(
+            server,
             "not adding a Raft peer that is too old to read the records restored "
-            "from a snapshot of Consul %d.%d or later; upgrade it: node=%s",
-            *since,
-            server.name,
+            f"from a snapshot of Consul {since[0]}.{since[1]} or later; upgrade it",
         )
         return True
 
@@ -231,11 +259,10 @@ class Autopilot:
             features = [feature for feature in features if not feature.predates_support]
         losses = [feature.loss for feature in features if feature.is_missing_on(older)]
         if losses:
-            _log.error(
-                "a server cannot be a Raft peer, because it would lose %s; upgrade "
-                "it, or remove that data: node=%s",
-                " and ".join(losses),
-                server.name,
+            self._keep_out(
+                server,
+                "a server cannot be a Raft peer, because it would lose "
+                f"{' and '.join(losses)}; upgrade it, or remove that data",
             )
         return bool(losses)
 
@@ -275,13 +302,10 @@ class Autopilot:
             return
         led_by: str = done.result().value
         if rules.is_in_other_cluster(self._server.log.configuration, server, led_by):
-            _log.error(
+            self._keep_out(
+                server,
                 "Server belongs to another cluster, not adding Raft peer. Stop it, "
-                "empty its data_dir and start it without -bootstrap: "
-                "name=%s address=%s leader=%s",
-                server.name,
-                server.address,
-                led_by,
+                f"empty its data_dir and start it without -bootstrap: leader={led_by}",
             )
             return
         handover = self._prepare_for(server, is_newcomer=True)
@@ -357,11 +381,8 @@ class Autopilot:
 
         A starting server joins the gossip pool before it accepts RPCs.
         """
-        _log.warning(
-            'failed to query a new server, will retry: id=%s error="%s"',
-            server.id,
-            error,
-        )
+        reason = f"failed to query a new server, will retry: {error}"
+        self._admissions.failed(server.name, reason)
 
         def retry() -> None:
             known = self.servers().get(server.id)
@@ -418,6 +439,7 @@ class Autopilot:
 
         The report is updated when every request has succeeded or failed.
         """
+        self._forget_admitted()
         self._schedule("health", HEALTH_S, self._poll_peers)
         self._round += 1
         self._polled_at = raft_stats(self._server.log)
