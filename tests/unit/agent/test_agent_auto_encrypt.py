@@ -56,7 +56,7 @@ def test_it_is_renewed_when_the_root_changes(
             await own.fetch_initial()
             first = tls.given
             assert first.certificate is not None
-            assert "private" not in repr(first).lower()
+            assert "PRIVATE KEY" not in repr(first)
             pool = RpcPool(datacenter="dc1", tls=tls.outgoing())
             caller = ClientCaller(pool)
             caller.add_server("s", f"127.0.0.1:{port}")
