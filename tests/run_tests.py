@@ -75,7 +75,8 @@ def run_jobs(jobs: list[str], workers: range, words: list[str]) -> dict[str, Res
                 text = f"It exited with status {process.returncode}.\n{output[-4000:]}"
                 results[f"worker {number}"] = failure(f"worker {number}", text)
     for job in jobs:
-        results.setdefault(job, failure(job, "No worker completed this file."))
+        if job not in results:
+            results[job] = failure(job, "No worker completed this file.")
     return results
 
 
@@ -98,10 +99,13 @@ def follow(
                 f"({result['wall']:.1f} s, {result['cpu']:.1f} s of CPU time)",
                 flush=True,
             )
+            for test, text in result["failures"].items():
+                print(f"\n==== {test}\n{text[-20_000:]}", flush=True)
     return results
 
 
 def failure(job: str, text: str) -> Result:
+    print(f"\n==== {job}\n{text}")
     return {"wall": 0, "cpu": 0, "counts": {"failed": 1}, "failures": {job: text}}
 
 
@@ -112,16 +116,13 @@ def failures_of(results: dict[str, Result]) -> dict[str, str]:
 
 
 def report(results: dict[str, Result]) -> Counter[str]:
-    """Print the failures, the reasons for skips and the totals."""
+    """Print the reasons for skips, the failed tests and the totals."""
     counts: Counter[str] = Counter()
     for result in results.values():
         counts.update(result["counts"])
-    failures = failures_of(results)
-    for test, text in failures.items():
-        print(f"\n==== {test}\n{text[-20_000:]}")
     for reason in sorted(counts.keys() - set(OUTCOMES)):
         print(f"SKIPPED [{counts[reason]}] {reason}")
-    for test in failures:
+    for test in failures_of(results):
         print(f"FAILED {test}")
     print(f"{sum(result['cpu'] for result in results.values()):.0f} s of CPU time")
     print(", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES), flush=True)
