@@ -58,6 +58,9 @@ def test_captured_calls_are_answered_as_consul_does(agent: RunningAgent) -> None
         if call["id"] == "rpc-discoverychain-get":
             # Only ours name the entries that decided; Consul's agents skip the field.
             del found["Entries"]
+        if call["id"] == "rpc-status-raftstats":
+            # Our servers compare their clocks through these fields.
+            del found["SystemTime"], found["ClockSteady"]
         assert shape(found) == shape(body), call["id"]
         if call["id"] in MAKES_AN_ID:
             ids[body.encode()] = found.encode()
