@@ -386,3 +386,11 @@ def test_an_import_keeps_folders_and_ttls_or_warns(cluster, capfd):
     assert main(["kv", "import", "-prefix=apps", '{"x//y": 1, "x/y": 2}']) == 1
     assert "both become apps/x/y" in capfd.readouterr().err
     assert "x/y" not in cluster.values()
+
+
+def test_backups_become_keys_only_on_request(cluster, source, sync):
+    write(source, {"a": "1", "a.bak": "0"})
+    assert "a.bak looks like a backup" in sync()
+    assert cluster.values() == {"a": b"1"}
+    sync("-include-backups")
+    assert cluster.values() == {"a": b"1", "a.bak": b"0"}

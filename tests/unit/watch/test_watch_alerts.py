@@ -5,8 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul.cli.main import main
+from pyconsul_client.options import from_flags
 from pyconsul_client.queries import Queries
 from pyconsul_client.records import AgentService, CatalogNode, HealthCheck, ServiceEntry
+from pyconsul_watch.alerts import cli
 from pyconsul_watch.alerts.health import HealthSource
 from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.outbox import Outbox, decode_records
@@ -246,3 +248,23 @@ def test_invalid_flags_are_rejected(words, message, capfd):
 def test_alerts_is_still_a_valid_name_for_a_handler(capfd):
     assert main(["watch", "-type=key", "alerts"]) == 1
     assert "Must specify a single key" in capfd.readouterr().err
+
+
+def test_flags_choose_when_to_forget_and_where_to_record(tmp_path, monkeypatch):
+    async def start(*arguments):
+        started.append(arguments)
+
+    started = []
+    monkeypatch.setattr(cli, "_send_alerts", start)
+
+    def read(*words):
+        assert main(["watch", "alerts", "-http-addr=127.0.0.1:1", *words, "true"]) == 0
+        flags, rules, [receiver] = started.pop()
+        path = cli._state_file(flags, from_flags(flags), receiver)
+        history = {0: [check("a", "web")], 40: []}
+        log = messages(history, forget_after=rules.forget_after)
+        return path.parent, [time for time, text in log if "now ignored" in text]
+
+    assert read("-forget-after=100s", f"-state-dir={tmp_path}") == (tmp_path, [175])
+    directory, forgotten = read("-forget-after=0")
+    assert (directory.parts[-2:], forgotten) == (("pyconsul", "alerts"), [])
