@@ -19,18 +19,30 @@ from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
 from pyconsul_client.records import AgentService, CatalogNode, HealthCheck, ServiceEntry
 from pyconsul_client.watches.handlers import HandlerResult
-from pyconsul_watch.alerts import health, sender
+from pyconsul_watch.alerts import delivery, health, pending, sender, source
 from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.receivers import Receiver
 
 FOR, LAG, END = 8, 3, 400
+SEEDS = int(os.environ.get("ALERT_SEEDS", "8"))
 RULES = HealthRules(minimums=parse_minimums(["db=2"]))
 QUIET = SimpleNamespace(info=str, warn=str, error=str)
 
 
+@pytest.fixture(autouse=True)
+def virtual(monkeypatch):
+    monkeypatch.setattr(health, "Views", Views)
+    clock = SimpleNamespace(time=lambda: 1e9 + anyio.current_time())
+    for module in (delivery, pending, source):
+        monkeypatch.setattr(module, "time", clock)
+
+
 def entry(name, id, status):
+    check_id = id
+    if status == "maintenance":
+        check_id, status = f"_service_maintenance:{id}", "critical"
     check = HealthCheck(
-        node="n", check_id=id, status=status, service_id=id, service_name=name
+        node="n", check_id=check_id, status=status, service_id=id, service_name=name
     )
     service = AgentService(id=id, service=name)
     return ServiceEntry(node=CatalogNode(node="n"), service=service, checks=[check])
@@ -41,7 +53,7 @@ class World:
         self.random = Random(seed)
         self.is_up, self.is_calm, self.holder = True, False, None
         self.kv, self.catalog, self.processes = {}, {}, {}
-        self.changed_at = {}
+        self.changed_at, self.ttl = {}, 15
         self.down = set()
         """The subjects that really are down."""
         self.broken = set()
@@ -116,7 +128,11 @@ class World:
             await self.pause(10, 120)
             self.is_up = False
             self.set_down("cluster", True)
-            await self.pause(1, 25)
+            await self.pause(1, 35)
+            if self.random.random() < 0.5:  # The operator reboots the hosts.
+                for process in self.processes.values():
+                    process.is_dead = True
+                    process.crashed.set()
             self.is_up = True
             self.set_down("cluster", False)
 
@@ -136,7 +152,7 @@ class World:
                 with anyio.move_on_after(self.random.uniform(5, 150)):
                     await process.crashed.wait()
                 if self.is_calm and not process.is_dead:
-                    await anyio.sleep_forever()
+                    await process.crashed.wait()  # A last reboot can still come.
                 process.is_dead |= self.random.random() < 0.5
                 tasks.cancel_scope.cancel()
             del self.processes[host]
@@ -182,8 +198,8 @@ class Process:
             receivers=[Receiver(name, name, Webhook(self, name)) for name in "xy"],
             local_store=lambda receiver: File(self, receiver.name),
         )
-        source = health.HealthSource(self, RULES, FOR, str)
-        self.sender = sender.Sender(self, settings, [source], QUIET)
+        checks = health.HealthSource(self, RULES, FOR, str)
+        self.sender = sender.Sender(self, settings, [checks], QUIET)
         self.sender._cluster._id = f"cluster/{host}"
 
     def is_settled(self):
@@ -225,7 +241,7 @@ class Process:
                 except TransportError as error:
                     failure = error
         finally:
-            self.elected_at, ttl = None, 15 if self.is_dead else 0
+            self.elected_at, ttl = None, world.ttl if self.is_dead else 0
             asyncio.get_running_loop().call_later(ttl, setattr, world, "holder", None)
         if failure:
             raise failure
@@ -315,11 +331,84 @@ async def simulate(seed):
     return world
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ALERT_SEEDS", "8"))))
-def test_outages_are_reported_and_end_with_a_true_recovery(seed, monkeypatch):
-    monkeypatch.setattr(health, "Views", Views)
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_outages_are_reported_and_end_with_a_true_recovery(seed):
     world = jumping_time.run(lambda: simulate(seed))
     assert not world.faults
     assert not world.owed, "these outages were never reported"
     assert not any(world.firing.values()), "these alerts got no recovery"
     assert all(world.counts[what] for what in ("owed", "critical", "resolved"))
+
+
+async def one_outage(seed, kind):
+    """Run one outage of web that no sender sees as critical for all of `-for`."""
+    world = World(seed)
+    world.is_calm, world.ttl = True, 30
+
+    def start(host):
+        process, scope = Process(world, host, {}), anyio.CancelScope()
+
+        async def run():
+            with scope:
+                await process.sender.run()
+
+        def kill():
+            process.is_dead = True
+            scope.cancel()
+
+        tasks.start_soon(run)
+        return kill
+
+    world.register("db", False, a="passing", b="passing")
+    world.register("web", False, a="passing")
+    async with anyio.create_task_group() as tasks:
+        kill = start("a")
+        await anyio.sleep(2)
+        if kind == "brief passes":
+            start("b")
+        elif kind == "failover":
+            kill_standby = start("b")
+            await anyio.sleep(2)
+            kill()
+            kill = kill_standby
+        world.register("web", True, a="critical")
+        if kind == "failover":
+            await world.pause(FOR + LAG, FOR + 2 * LAG)
+        elif kind == "restart":
+            await world.pause(5, FOR - 1)
+            kill()
+            await anyio.sleep(1)
+            kill = start("a")
+            await world.pause(5, FOR - 1)
+        elif kind == "maintenance":
+            await anyio.sleep(FOR + LAG)
+            world.register("web", True, a="maintenance")
+            await world.pause(0, 30)
+            kill()
+            kill = start("a")
+            await anyio.sleep(60)
+        else:
+            for n in range(12):
+                id = f"i{n * (seed % 2)}"
+                world.register("web", True, **{id: "critical"})
+                await world.pause(4, 5)
+                world.register("web", True, **{id: "passing"})
+                await anyio.sleep(1)
+        world.register("web", False, a="passing")
+        await anyio.sleep(80)
+        sent = world.counts.copy()
+        kill()  # The next sender must not repeat the outage.
+        start("c")
+        await anyio.sleep(50)
+        tasks.cancel_scope.cancel()
+    return world, sent
+
+
+@pytest.mark.parametrize("seed", range(SEEDS // 4))
+@pytest.mark.parametrize("kind", ["failover", "restart", "maintenance", "brief passes"])
+def test_an_interrupted_outage_is_reported_and_resolved_once(kind, seed):
+    world, sent = jumping_time.run(lambda: one_outage(seed, kind))
+    assert not world.faults
+    assert world.firing == {"x": set(), "y": set()}
+    assert sent["critical"] >= sent["resolved"] == 2
+    assert world.counts == sent

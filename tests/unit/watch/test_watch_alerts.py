@@ -185,7 +185,7 @@ def test_a_receiver_that_was_down_gets_the_outage_that_it_missed():
 
 
 def test_an_undecided_alert_is_repeated_so_that_it_does_not_expire():
-    flaps = {n: [check("a", "web")] if n % 20 else passing("a") for n in range(99)}
+    flaps = {n: [check("a", "web")] if n % 20 > 9 else passing("a") for n in range(99)}
     log = messages(flaps, b'{"service/web":["critical","0"]}', repeat=60, end=99)
     assert log == [(65, "service web is critical")]
 
@@ -268,3 +268,34 @@ def test_flags_choose_when_to_forget_and_where_to_record(tmp_path, monkeypatch):
     assert read("-forget-after=100s", f"-state-dir={tmp_path}") == (tmp_path, [175])
     directory, forgotten = read("-forget-after=0")
     assert (directory.parts[-2:], forgotten) == (("pyconsul", "alerts"), [])
+
+
+def test_maintenance_does_not_end_an_outage():
+    def paused(*nodes):
+        return [check(n, "web", check_id="_service_maintenance:web") for n in nodes]
+
+    down = [check("a", "web"), check("b", "web")]
+    history = {0: down, 40: down + paused("a", "b"), 100: passing("a", "b")}
+    for least in ("", "2", "web=2"):
+        assert messages(history, least=least)[1:] == [
+            (75, "service web is critical (all instances are in maintenance mode)"),
+            (135, "service web has no failing checks"),
+        ]
+    for later in (paused("a", "b") + passing("c"), []):
+        history = {0: down + passing("c"), 40: paused("a", "b", "c"), 41: later}
+        assert all("critical" in text for _, text in messages(history, least="50%"))
+    assert len(messages({0: paused("a")}, least="web=1")) == 1
+    node = [check("n"), check("n", check_id="_node_maintenance")]
+    log = messages({0: node[:1], 40: node, 100: node[1:]})
+    assert [time for time, _ in log] == [35, 135]
+
+
+@pytest.mark.parametrize(("failing_s", "count"), [(9, 1), (7, 1), (5, 0), (2, 0)])
+@pytest.mark.parametrize("others", [(), ("b",)])
+def test_a_check_that_fails_most_of_the_time_is_reported(failing_s, count, others):
+    states = passing("a", *others), [check("a", "web"), *passing(*others)]
+    assert len(messages({n: states[n % 10 < failing_s] for n in range(200)})) == count
+
+
+def test_a_service_that_recovered_can_be_deregistered():
+    assert messages({0: [check("a", "web")], 20: passing("a"), 22: []}) == []

@@ -17,8 +17,8 @@ from pyconsul_client.errors import ClientError
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_toolkit.logger import ToolLogger
 
-from .core import Alert, recovery_of
-from .outbox import Outbox, Records, decode_records
+from .core import Alert, recovery_of, worst
+from .outbox import Outbox, Records, decode_records, encode_records, missed_records
 from .receivers import Receiver
 from .source import TICK_S, Source
 
@@ -104,14 +104,18 @@ class Delivery:
     async def load(self) -> Outbox:
         """Read the outbox; raise ClientError if the KV store is unavailable."""
         self._stored = {}
+        records: Records = {}
         try:
-            self._stored = decode_records(await self._store.read() or b"{}")
+            data = await self._store.read()
+            self._stored = decode_records(data or b"{}")
+            ended = (each for t in self._trackers for each in t.ended.values())
+            records = self._stored | missed_records(data, ended)
         except (msgspec.MsgspecError, OSError) as error:
             self._logger.warn(f"ignoring the state in {self._store.name}: {error}")
-        for id in self._stored:
+        for id, record in records.items():
             if source := self._sources.get(id.partition("/")[0]):
-                source.tracker.adopt(id)
-        return Outbox(dict(self._stored), self._group_wait, self._receiver.repeat)
+                source.tracker.adopt(id, worst((record.status, record.unsent)))
+        return Outbox(records, self._group_wait, self._receiver.repeat)
 
     async def run(self, outbox: Outbox, labels: Mapping[str, str]) -> None:
         """Send messages until cancelled."""
@@ -163,7 +167,7 @@ class Delivery:
         records = dict(outbox.records)
         try:
             with anyio.fail_after(SAVE_TIMEOUT_S):
-                await self._store.write(msgspec.json.encode(records))
+                await self._store.write(encode_records(records, time.time()))
         except (ClientError, OSError) as error:
             self._receiver.save_failures += 1
             self._retry_save_at = anyio.current_time() + SAVE_RETRY_S

@@ -39,6 +39,8 @@ class _Service:
         self.view = view
         self.entries: list[ServiceEntry] | None = None
         self.condition = NO_INSTANCES
+        self.is_down = False
+        """Whether it had a critical alert when it was last judged."""
         self.is_in_maintenance = False
         """Whether all instances were in maintenance mode when it last had any."""
         self.absent_since = math.inf
@@ -64,6 +66,7 @@ class HealthSource(Source):
         params = (*query.params, ("filter", 'Status != "passing"'))
         self._checks_query = replace(query, params=params)
         self._checks: object = None
+        self._down_nodes: set[str] = set()
         self._nodes: dict[str, tuple[Query, Condition]] = {}
         self._failing: set[str] = set()
         self._services: dict[str, _Service] = {}
@@ -97,9 +100,15 @@ class HealthSource(Source):
         if checks.error or not checks.ready:
             self.error = str(checks.error or "")
             return None
-        if checks.data is not self._checks:
-            self._checks = checks.data
-            failing = failing_checks(checks.data or (), rules.statuses)
+        open_ids = self.tracker.open
+        down_nodes = {
+            id.removeprefix("node/")
+            for id in open_ids
+            if id.startswith("node/") and self.tracker.is_critical(id)
+        }
+        if checks.data is not self._checks or down_nodes != self._down_nodes:
+            self._checks, self._down_nodes = checks.data, down_nodes
+            failing = failing_checks(checks.data or (), rules.statuses, down_nodes)
             self._failing = {check.service_name for check in failing} - {""}
             self._nodes = {
                 name: (self._client.queries.node(name), condition)
@@ -117,7 +126,7 @@ class HealthSource(Source):
             used.append(catalog := views.get(self._client.queries.services()))
             names.update(catalog.data or ())
             names.update(n for n, s in self._services.items() if self._is_kept(s, now))
-        for id in self.tracker.open:
+        for id in open_ids:
             if id.startswith("service/"):
                 names.add(id.removeprefix("service/"))
         self._services = {
@@ -142,9 +151,12 @@ class HealthSource(Source):
 
     def _judge(self, name: str, service: _Service, now: float) -> None:
         entries: list[ServiceEntry] | None = service.view.data
-        if entries is not service.entries:
-            service.entries = entries
-            service.condition = judge_service(name, entries or (), self._rules)
+        is_down = self.tracker.is_critical(f"service/{name}")
+        if entries is not service.entries or is_down != service.is_down:
+            service.entries, service.is_down = entries, is_down
+            service.condition = judge_service(
+                name, entries or (), self._rules, is_down=is_down
+            )
             if entries:
                 statuses = (entry.status for entry in entries)
                 service.is_in_maintenance = all(s == "maintenance" for s in statuses)
@@ -154,7 +166,8 @@ class HealthSource(Source):
     def _is_kept(self, service: _Service, now: float) -> bool:
         """Return whether a service exists or is still expected to return."""
         limit = self._rules.forget_after or math.inf
-        return now - service.absent_since < (0 if service.is_in_maintenance else limit)
+        is_retired = service.is_in_maintenance and not service.is_down
+        return now - service.absent_since < (0 if is_retired else limit)
 
     def _forget(self, name: str) -> None:
         self._forgotten[name] = None

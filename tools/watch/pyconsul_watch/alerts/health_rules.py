@@ -14,6 +14,7 @@ from .core import CRITICAL, Condition, Failure
 
 OUTPUT_CHARS = 500
 NO_INSTANCES = Condition(problem="no instances")
+_IN_MAINTENANCE = Condition(problem="all instances are in maintenance mode")
 _MAINTENANCE = ("_node_maintenance", "_service_maintenance:")
 
 
@@ -70,9 +71,14 @@ class HealthRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def failing_checks(
-    checks: Collection[HealthCheck], statuses: Collection[str]
+    checks: Collection[HealthCheck],
+    statuses: Collection[str],
+    down_nodes: Collection[str] = (),
 ) -> list[HealthCheck]:
-    """Return the checks with one of the statuses that are not in maintenance mode."""
+    """Return the checks with one of the statuses that are not in maintenance mode.
+
+    Maintenance mode does not hide the node checks of ``down_nodes``.
+    """
     paused = {
         (c.node, c.service_id) for c in checks if c.check_id.startswith(_MAINTENANCE)
     }
@@ -80,7 +86,11 @@ def failing_checks(
         check
         for check in checks
         if check.status in statuses
-        and paused.isdisjoint(((check.node, ""), (check.node, check.service_id)))
+        and not check.check_id.startswith(_MAINTENANCE)
+        and (
+            paused.isdisjoint(((check.node, ""), (check.node, check.service_id)))
+            or (not check.service_id and check.node in down_nodes)
+        )
     ]
 
 
@@ -94,21 +104,31 @@ def judge_nodes(failing: Iterable[HealthCheck]) -> dict[str, Condition]:
 
 
 def judge_service(
-    name: str, entries: Sequence[ServiceEntry], rules: HealthRules
+    name: str,
+    entries: Sequence[ServiceEntry],
+    rules: HealthRules,
+    *,
+    is_down: bool = False,
 ) -> Condition:
     """Return the condition of a service that has these instances.
 
     As in DNS, an instance with a warning counts as healthy. While a minimum is met,
     critical instances are only a warning, because the service has enough others.
+
+    Instances in maintenance mode are left out, unless the service already ``is_down``,
+    because maintenance does not end an outage.
     """
     if not entries:
         return NO_INSTANCES
     statuses = [entry.status for entry in entries]
-    total = len(entries) - statuses.count("maintenance")
-    healthy = total - statuses.count(CRITICAL)
+    active = len(entries) - statuses.count("maintenance")
+    if not active:
+        return _IN_MAINTENANCE if is_down or name in rules.minimums else Condition()
+    total = len(entries) if is_down else active
+    healthy = active - statuses.count(CRITICAL)
     minimum = rules.minimums.get(name) or rules.minimums.get("")
     problem, is_tolerated = "", minimum is not None
-    if total and minimum is not None and not minimum.is_met(healthy, total):
+    if minimum is not None and not minimum.is_met(healthy, total):
         problem = f"{healthy} of {total} instances healthy, minimum {minimum}"
         is_tolerated = False
     failures: list[Failure] = []

@@ -16,6 +16,10 @@ from .core import KINDS, RESOLVED, Alert, worst
 MESSAGE_ALERTS = Limit(100, "alerts_per_message")
 """Alerts in one message of `watch alerts`; further messages carry the rest."""
 RETRY_MAX_S = 30.0
+_SAVED = "sender/saved"
+"""The entry with the time of the write. Earlier releases skip its unknown kind."""
+_VIEW_LAG_S = 1.0
+"""How much later than the sender another process can see a change."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +44,29 @@ def decode_records(data: bytes) -> Records:
     """Decode a stored outbox; raise ``msgspec.MsgspecError`` if it is invalid."""
     records = msgspec.json.decode(data, type=Records)
     return {id: r for id, r in records.items() if id.partition("/")[0] in KINDS}
+
+
+def encode_records(records: Records, wall: float) -> bytes:
+    """Return the stored form of an outbox at the Unix time ``wall``."""
+    return msgspec.json.encode(records | {_SAVED: Record(since=int(wall))})
+
+
+def missed_records(data: bytes, ended: Iterable[tuple[Alert, float]]) -> Records:
+    """Return a record for each of ``Tracker.ended`` that a stored outbox missed.
+
+    A sender writes its outbox at each alert and each recovery. It has therefore missed
+    a failure that is not listed and that lasted beyond the last write.
+    """
+    records = msgspec.json.decode(data or b"{}", type=Records)
+    if data and _SAVED not in records:
+        return {}
+    saved_at = records.get(_SAVED, Record()).since
+    return {
+        alert.id: replace(record, since=alert.since, unsent=alert.status)
+        for alert, failed_at in ended
+        for record in (records.get(alert.id, Record(unsent=RESOLVED)),)
+        if record.unsent == RESOLVED and int(failed_at) > saved_at + _VIEW_LAG_S
+    }
 
 
 class Outbox:

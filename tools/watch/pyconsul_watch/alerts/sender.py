@@ -23,6 +23,7 @@ from pyconsul_toolkit.status import StatusPage
 
 from .core import Condition
 from .delivery import Delivery, KeyStore, Store
+from .pending import resume_pending, save_pending
 from .receivers import Receiver
 from .source import Source
 
@@ -89,6 +90,7 @@ class Sender:
         self._host = socket.gethostname()
         self._lock_key = f"{settings.prefix}/leader"
         self._cluster = _ClusterSource(self._host, self._probe, settings.duration)
+        self._pending = KeyStore(client, f"{settings.prefix}/pending")
         self._is_leader = False
         self._has_led = False
         self._election_error = ""
@@ -100,6 +102,9 @@ class Sender:
         async with anyio.create_task_group() as tasks:
             for source in (*self._sources, self._cluster):
                 tasks.start_soon(source.run)
+            tasks.start_soon(
+                resume_pending, self._pending, self._sources, self._logger.warn
+            )
             for receiver in settings.receivers:
                 store = settings.local_store(receiver)
                 delivery = Delivery(receiver, [self._cluster], store, 0.0, self._logger)
@@ -148,6 +153,9 @@ class Sender:
         self._is_leader = self._has_led = True
         try:
             async with anyio.create_task_group() as tasks:
+                tasks.start_soon(
+                    save_pending, self._pending, self._sources, self._logger.warn
+                )
                 for delivery, outbox in zip(deliveries, outboxes, strict=True):
                     tasks.start_soon(delivery.run, outbox, labels)
         finally:
