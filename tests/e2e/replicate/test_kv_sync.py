@@ -394,3 +394,33 @@ def test_backups_become_keys_only_on_request(cluster, source, sync):
     assert cluster.values() == {"a": b"1"}
     sync("-include-backups")
     assert cluster.values() == {"a": b"1", "a.bak": b"0"}
+
+
+@needs("git")
+@pytest.mark.usefixtures("git_home")
+def test_ignored_and_excluded_keys_survive_a_run_and_its_undo(cluster, source, sync):
+    commit(source, {".gitignore": "secret\n", "a": "1", "b": "1", "run/x": "1"})
+    before = dict.fromkeys(("a", "b", "run/x", "run/y", "secret"), b"0")
+    for key, value in before.items():
+        cluster.put(key, value)
+    for pattern in ("d/run", "apps/run", f"{source}/run"):
+        assert 'write "run"' in sync("-prune", f"-exclude={pattern}", status=1)
+    assert cluster.values() == before
+    assert "? apps/secret" in sync("-prune", "-exclude=/run")
+    assert cluster.values() == before | {"a": b"1", "b": b"1"}
+    sync("-undo", "-exclude=a")
+    assert cluster.values() == before | {"a": b"1"}
+
+
+def test_undo_restores_ttls(cluster, source, sync):
+    def ttls():
+        return {entry["Key"]: entry.get("TTL") for entry in cluster.entries()}
+
+    for key, value in {"a": b"0", "pruned": b"0", "large": b"0" * 450_000}.items():
+        cluster.put(f"{key}?ttl=1h", value)
+    before = ttls()
+    write(source, {"a": "1", "large": "1"})
+    sync("-prune")
+    assert "apps/pruned" not in ttls()
+    sync("-undo")
+    assert ttls() == before

@@ -87,12 +87,14 @@ def test_only_the_keys_of_deleted_files_are_absent(tmp_path, monkeypatch, seed):
     excludes, hidden = [], there[:4]
     for name, way in zip(hidden, rng.sample(range(5), 4), strict=False):
         if way <= 1 or (way == 2 and view in ("archive", "gitless")):
-            excludes.append(name)
+            excludes.append(rng.choice(("", "/", "./")) + name)
             if way:
                 (root / name).unlink()
         elif way == 2:
             git(root, "rm", "--cached", "--sparse", name)
             (work / ".git/info/exclude").write_text(f"/{top}{name}\n")
+            if rng.random() < 0.7:  # As in a fresh clone.
+                (root / name).unlink()
         elif way == 3 and name.endswith((".yaml", ".properties")):
             write(root, {name: "# Generated, do not edit.\n"})
         else:
@@ -107,11 +109,12 @@ def test_only_the_keys_of_deleted_files_are_absent(tmp_path, monkeypatch, seed):
         if name not in hidden and (root / name).exists()
     }
     assert read.values == visible
+    unknown = read.unknown_among([key for _, key, _ in (files | deleted).values()])
     for _, key, _ in files.values():
-        assert key in visible or read.why_unknown(key), key
+        assert key in visible or key in unknown, key
     is_blind = view in ("empty", "gitless")
     for _, key, _ in deleted.values():
-        assert bool(read.why_unknown(key)) == is_blind, key
+        assert (key in unknown) == is_blind, key
 
 
 def test_a_pattern_for_a_file_type_protects_only_existing_files(tmp_path):
@@ -204,3 +207,35 @@ def test_a_symlink_cannot_publish_the_repository_s_configuration(tmp_path):
     (tmp_path / "d/link").symlink_to(".git/config")
     with pytest.raises(SourceError, match=r"link: .* into \.git"):
         snapshot(tmp_path / "d")
+
+
+def test_a_fresh_clone_keeps_the_keys_of_ignored_files(tmp_path):
+    rules = "secret\nsecrets.yaml\nlocal/\n*.local.json\n*.yml\n*.log\n!kept.log\n"
+    commit(tmp_path / "d", {".gitignore": rules, "a/web.yaml": "x: 1"})
+    (tmp_path / "d/link").symlink_to("a")
+    ignored = {
+        "secret",
+        "secrets/db/pw",
+        "local/z",
+        "db.local/pw",
+        "link/secret",
+        ":a.log",
+    }
+    absent = {"a/web/y", "link/web/y", "kept.log", "old", "a//b", "*"}
+    assert snapshot(tmp_path / "d").unknown_among(ignored | absent).keys() == ignored
+
+
+def test_git_s_own_files_and_plain_symlinks_are_not_values(tmp_path):
+    commit(tmp_path / "d", {"a/k": "1"})
+    (tmp_path / "d/link").symlink_to("a")
+    commit(tmp_path / "d", {})
+    git(tmp_path, "clone", "--bare", "d", "outer/bare.git")
+    for path in ("outer", "outer/bare.git"):
+        with pytest.raises(SourceError, match=r"bare\.git.* -ref"):
+            snapshot(tmp_path / path)
+    with pytest.raises(SourceError):
+        snapshot(tmp_path / "d/.git")
+    git(tmp_path, "clone", "-c", "core.symlinks=false", "d", "plain")
+    with pytest.raises(SourceError, match=r"link: .*core\.symlinks=true"):
+        snapshot(tmp_path / "plain")
+    assert snapshot(tmp_path / "plain", excludes=["link"]).values == {"a/k": b"1"}

@@ -54,6 +54,7 @@ class _Kv(msgspec.Struct, rename="pascal", omit_defaults=True, gc=False):
     flags: int = 0
     index: int | None = None
     session: str = ""
+    ttl: str = msgspec.field(default="", name="TTL")
 
 
 class _Op(msgspec.Struct, gc=False):
@@ -88,7 +89,8 @@ def size_of(operation: Operation | UnconditionalWrite) -> int:
     value = "" if isinstance(operation, Delete) else operation.value
     key = operation.key
     # JSON may need six bytes for a character of the key.
-    return OVERHEAD + len(value) + (len(key) if key.isascii() else 6 * len(key))
+    ttl = len(operation.ttl) if isinstance(operation, Write) else 0
+    return OVERHEAD + len(value) + ttl + (len(key) if key.isascii() else 6 * len(key))
 
 
 def too_large(operation: Operation) -> bool:
@@ -161,4 +163,11 @@ def _kv(operation: Operation | UnconditionalWrite) -> _Kv:
         return _Kv("set", operation.key, operation.value, operation.flags)
     if isinstance(operation, Delete):
         return _Kv("delete-cas", operation.key, index=operation.index)
-    return _Kv("cas", operation.key, operation.value, operation.flags, operation.index)
+    return _Kv(
+        "cas",
+        operation.key,
+        operation.value,
+        operation.flags,
+        operation.index,
+        ttl=operation.ttl,
+    )

@@ -41,6 +41,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """The value, base64-encoded."""
     flags: int
     index: int
+    ttl: str = ""
 
     @classmethod
     def of(cls, entry: Entry, key: str, index: int) -> Write:

@@ -209,7 +209,8 @@ class Store:
 
         Returns ``False`` if the check-and-set fails.
         """
-        return await self._put(write, f"cas={write.index}&flags={write.flags}")
+        ttl = f"&ttl={quote(write.ttl)}" if write.ttl else ""
+        return await self._put(write, f"cas={write.index}&flags={write.flags}{ttl}")
 
     async def put(self, mark: UnconditionalWrite) -> None:
         """Write a key unconditionally, outside a transaction."""

@@ -28,6 +28,7 @@ from pyconsul_support.system.terminal import printable
 
 if TYPE_CHECKING:
     from .job import SyncJob
+    from .selection import Selection
     from .snapshot import Snapshot, Source
 
 USAGE = """\
@@ -305,19 +306,8 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
 
     from .directory import Directory
     from .remote import Remote
-    from .selection import Selection
 
-    try:
-        selection = Selection(
-            expand=flags.switch("expand"),
-            expand_properties=flags.switch("expand-properties"),
-            keep_suffix=flags.switch("keep-suffix"),
-            trim=flags.switch("trim"),
-            excludes=flags.many("exclude"),
-            backups=flags.switch("include-backups"),
-        )
-    except ValueError as error:
-        raise OptionsError(f"-exclude: {error}") from error
+    selection = job.settings.selection
     if _is_remote(flags):
         # Stop Git and delete the clone, also if a CI job is cancelled.
         if task := asyncio.current_task():
@@ -340,6 +330,25 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
             "set -undo-file to a hidden file or a path outside DIR"
         )
     return directory
+
+
+def _selection(flags: Flags) -> Selection:
+    from .selection import Selection
+
+    is_undo = flags.switch("undo")  # The run to undo might have expanded files.
+    directories = [str(Path(name).absolute()) for name in flags.operands[:-1]]
+    try:
+        return Selection(
+            expand=flags.switch("expand") or is_undo,
+            expand_properties=flags.switch("expand-properties") or is_undo,
+            keep_suffix=flags.switch("keep-suffix"),
+            trim=flags.switch("trim"),
+            excludes=flags.many("exclude"),
+            backups=flags.switch("include-backups"),
+            roots=[*flags.operands, *directories, flags.text("path")],
+        )
+    except ValueError as error:
+        raise OptionsError(f"-exclude: {error}") from error
 
 
 def _job(flags: Flags) -> SyncJob:
@@ -373,6 +382,7 @@ def _job(flags: Flags) -> SyncJob:
             allow_mass_delete=flags.switch("allow-mass-delete"),
         ),
         undo_file=undo_file,
+        selection=_selection(flags),
         check=flags.switch("check"),
         watch=flags.switch("watch"),
         diff=flags.switch("diff"),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from pyconsul_support.system.text_file import decoded
 from .documents import expand
 from .git import Checkout
 from .selection import Selection, is_valid_key
-from .snapshot import LEFT_ALONE, Severity, Snapshot, SourceError, Unknown
+from .snapshot import IGNORED, LEFT_ALONE, Severity, Snapshot, SourceError, Unknown
 
 DIRECTORY_BYTES = Limit(128 << 20, "kv_sync_directory_bytes")
 """Size of the files, keys and values that `kv sync` reads; the run changes nothing.
@@ -27,7 +28,8 @@ QUIET_S = 0.3
 """How long the files must stay unchanged, so that several edits are synced together."""
 _ENTRY_BYTES = 128
 """What a file or key counts toward the limit in addition to its name and content."""
-_IGNORED = Unknown("is ignored by Git")
+_REPOSITORY = "this is a Git repository without a checkout; sync it with -ref=BRANCH"
+_FALSE_LINK = "Git wrote this symlink as a plain file; clone with -c core.symlinks=true"
 _BACKUP = Unknown(
     "looks like a backup file and is skipped; -include-backups syncs it",
     Severity.WARNING,
@@ -109,6 +111,7 @@ class Directory:
                 for key in (path, key_of(path))
             },
             leaves_alone=self._selection.leaves_alone,
+            ignored_files=scan.ignored_files,
             commit=commit,
         )
 
@@ -134,6 +137,7 @@ class _Scan:
         self.checkouts: list[Checkout] = []
         self._outer: Checkout | None = None
         self._ignored: set[str] = set()
+        self._false_links: set[str] = set()
         self._mounts = {"": root}
         """The real path of the root and of each symlink to a directory."""
 
@@ -175,6 +179,37 @@ class _Scan:
             return commit
         raise ValueError("-commit-key needs Git and a checkout that has a commit")
 
+    def ignored_files(self, keys: Collection[str]) -> dict[str, str]:
+        """Return an ignored file that could set each key; raise SourceError.
+
+        A fresh clone has no ignored files, so their absence proves nothing.
+        """
+        if not self.checkouts:
+            return {}
+        selection, real = self._selection, cache(os.path.realpath)
+        files = {
+            key: [name for name in selection.files_of(key) if name not in self.files]
+            for key in keys
+            if is_valid_key(key) and "\0" not in key
+        }
+        paths: dict[str, str] = {}
+        for name in {name for names in files.values() for name in names}:
+            parent, _, last = f"{self._root}/{name}".rpartition("/")
+            paths[name] = f"{real(parent)}/{last}"
+        remaining, ignored = set(paths.values()), set[str]()
+        for checkout in reversed(
+            self.checkouts
+        ):  # Inner checkouts have their own rules.
+            own = set(filter(checkout.contains, remaining))
+            remaining -= own
+            try:
+                ignored |= checkout.would_ignore(own, selection.suffixes)
+            except ValueError as error:
+                raise SourceError(f"{self._root}: {error}") from error
+        return {
+            k: n for k, names in files.items() for n in names if paths[n] in ignored
+        }
+
     def require_idle(self) -> None:
         """Raise BusyError if Git has been changing the files during this scan."""
         for checkout in self.checkouts:
@@ -185,6 +220,7 @@ class _Scan:
         if self._asks_git:
             checkout.inspect()
             self._ignored |= checkout.ignored
+            self._false_links |= checkout.false_links
 
     def _names_of(self, path: str) -> Iterator[str]:
         """Yield the names under which an absolute path, or a part of it, is synced."""
@@ -223,7 +259,11 @@ class _Scan:
         except OSError as error:
             self.files[parent] = reason_of(error)
             return
-        if parent and any(entry.name in (".git", ".gitmodules") for entry in entries):
+        names = {entry.name for entry in entries}
+        if {"HEAD", "objects", "refs"} <= names:
+            self.files[parent] = _REPOSITORY
+            return
+        if parent and names & {".git", ".gitmodules"}:
             self.at = parent[:-1]
             self._add(Checkout(directory, directory))
         for entry in entries:
@@ -231,7 +271,7 @@ class _Scan:
             if self._selection.skips(name):
                 self.unknown[name] = LEFT_ALONE
             elif entry.path in self._ignored:
-                self.unknown[name] = _IGNORED
+                self.unknown[name] = IGNORED
             elif self._selection.is_backup(name) and not entry.is_dir():
                 self.unknown[name] = _BACKUP
             else:
@@ -242,7 +282,9 @@ class _Scan:
     ) -> None:
         is_link = entry.is_symlink()
         target = os.path.realpath(entry.path) if is_link else entry.path
-        if is_link and not is_inside(target, self._root):
+        if entry.path in self._false_links:
+            self.files[name] = _FALSE_LINK
+        elif is_link and not is_inside(target, self._root):
             self.files[name] = "the symlink leads out of the directory, or into .git"
         elif is_link and (target in ancestors or not os.path.exists(target)):
             self.files[name] = "the symlink is broken or forms a loop"

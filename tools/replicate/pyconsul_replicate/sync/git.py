@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,6 +31,10 @@ _NO_INDEX = Unknown("is a clone without a checkout; run git checkout", Severity.
 _UNLISTED = Unknown(
     "is a sparse checkout, and Git is not available to list it", Severity.WARNING
 )
+
+
+_PROBE = "\x01"
+"""A file name that only a pattern for all files of a type matches."""
 
 
 class _NoGitError(Exception):
@@ -69,6 +73,9 @@ class Checkout:
         self._stamps = self._current_stamps()
         self.ignored: set[str] = set()
         self.unknown: dict[str, Unknown] = {}
+        self.false_links: set[str] = set()
+        """The symlinks that Git wrote as files that contain the target's name."""
+        self._has_ignore_rules = False
 
     @classmethod
     def around(cls, directory: str) -> Checkout | None:
@@ -108,6 +115,37 @@ class Checkout:
         if self._current_stamps() != self._stamps:
             raise BusyError(f"Git changed {self._top} while it was being read")
 
+    def contains(self, path: str) -> bool:
+        """Return whether a path is below the directory."""
+        return path.startswith(f"{self._directory}/")
+
+    def would_ignore(
+        self, paths: Collection[str], suffixes: Collection[str]
+    ) -> set[str]:
+        """Return the missing paths that Git ignores; raise BusyError or ValueError.
+
+        A pattern for all files, or for all with one of the ``suffixes``, does not
+        count, because it would protect every key.
+        """
+        if not (paths and self._has_ignore_rules):
+            return set()
+        probes = [f"./{_PROBE}{suffix}" for suffix in ("", *suffixes)]
+        names = [*probes, *(f".{path[len(self._directory) :]}" for path in paths)]
+        options = "--no-index", "--verbose", "-z", "--stdin"
+        try:
+            fields = self._git("check-ignore", *options, text="\0".join(names))
+        except _NoGitError:
+            raise ValueError("the checkout has disappeared") from None
+        self.require_idle()
+        # Each match has four fields: the rule's file, line and pattern, and the path.
+        rules = {
+            fields[at + 3]: (fields[at], fields[at + 1])
+            for at in range(0, len(fields), 4)
+            if not fields[at + 2].startswith("!")
+        }
+        general = {rules.get(probe) for probe in probes}
+        return {self._directory + n[1:] for n, r in rules.items() if r not in general}
+
     def commit(self) -> str:
         """Return the ID of ``HEAD``, with ``-dirty`` if the files differ from it."""
         with suppress(_NoGitError):
@@ -137,6 +175,13 @@ class Checkout:
                 raise ValueError(f"{name} has an unresolved merge conflict")
             if row[0] == "S" and not os.path.lexists(f"{self._directory}/{name}"):
                 self.unknown[f"{self._directory}/{name}"] = _SPARSE
+        links = (
+            row.partition("\t")[2] for row in listing if row.startswith("120000", 2)
+        )
+        paths = (f"{self._directory}/{name}" for name in links)
+        files = {path for path in paths if not os.path.islink(path)}
+        if files and self._git("config", "-z", "--bool", "core.symlinks") == ["false"]:
+            self.false_links = files
         for name, commit in gitlinks(listing):
             path = os.path.normpath(f"{self._directory}/{name}")
             if not os.path.exists(f"{path}/.git"):
@@ -150,6 +195,7 @@ class Checkout:
         # If the directory itself is ignored, the user chose generated files.
         if self._directory in self.unknown or self._git("check-ignore", "."):
             return
+        self._has_ignore_rules = True
         options = "-z", "--others", "--ignored", "--exclude-standard", "--directory"
         names = {name.rstrip("/") for name in self._git("ls-files", *options)}
         # Git also lists a directory that is not ignored if all of its files are.
@@ -172,11 +218,11 @@ class Checkout:
             return "".join(self._git(*words)).strip()
         return ""
 
-    def _git(self, *arguments: str) -> list[str]:
+    def _git(self, *arguments: str, text: str = "") -> list[str]:
         try:
             result = subprocess.run(
                 ["git", "--no-optional-locks", "-C", self._directory, *arguments],
-                stdin=subprocess.DEVNULL,
+                input=os.fsencode(text),
                 capture_output=True,
                 env=environment(),
                 timeout=TIMEOUT_S,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import difflib
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from pyconsul_client.errors import ApiError, ClientError
+from pyconsul_client.errors import ApiError, ClientError, OptionsError
 from pyconsul_support.system.terminal import printable
 
 from ..batches import Operation, batches, size_of, too_large
@@ -22,6 +22,7 @@ from ..plan import Delete, KeyFilter, Plan, Write, delete_block_reason, plan
 from ..report import size
 from ..store import Store
 from . import commit_key, undo
+from .selection import Selection
 from .snapshot import Severity, Snapshot, SourceError
 from .terminal import Terminal
 
@@ -40,6 +41,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Ends with a slash, or is empty for the whole KV store."""
     rules: Rules
     undo_file: Path | None
+    selection: Selection = msgspec.field(default_factory=Selection)
     check: bool = False
     watch: bool = False
     diff: bool = False
@@ -105,12 +107,33 @@ class SyncJob:
 
     async def undo(self, record: undo.Record, *, force: bool) -> bool:
         """Restore the values from before the recorded run."""
-        is_equal = await self._run(
-            lambda stored: (undo.plan_undo(record, stored, force=force), {}), None
-        )
-        if record.commit and is_equal and not self.settings.check:
+        settings = self.settings
+        changes = {
+            key: change
+            for key, change in record.changes.items()
+            if not settings.selection.leaves_alone(key.removeprefix(settings.prefix))
+        }
+        chosen = undo.Record(record.prefix, changes)
+
+        def make_plan(stored: Stored) -> tuple[Plan, Kept]:
+            planned = undo.plan_undo(chosen, stored, force=force)
+            self._check_excludes(planned, [*stored, *record.changes])
+            return planned, {}
+
+        is_equal = await self._run(make_plan, None)
+        # After a partial undo, the keys are not those of the previous commit.
+        is_whole = is_equal and len(changes) == len(record.changes)
+        if record.commit and is_whole and not settings.check:
             await self._record_commit(*record.commit)
         return is_equal
+
+    def _check_excludes(self, planned: Plan, known: Collection[str]) -> None:
+        start = len(self.settings.prefix)
+        changed = [step.key[start:] for step in (*planned.writes, *planned.deletes)]
+        try:
+            self.settings.selection.check_excludes([k[start:] for k in known], changed)
+        except ValueError as error:
+            raise OptionsError(f"-exclude: {error}") from error
 
     def _plan(
         self, snapshot: Snapshot, wanted: Mapping[str, str], stored: Stored
@@ -134,6 +157,9 @@ class SyncJob:
             key for key in planned.locks if (stored[key].value or "") != wanted[key]
         ]
         planned.deletes, kept = self._prune(snapshot, planned.deletes, stored)
+        self._check_excludes(
+            planned, [*stored, *(prefix + n for n in snapshot.unknown)]
+        )
         self._prunable = len(planned.deletes) + len(wanted.keys() & stored.keys())
         self._blocked = delete_block_reason(
             PrefixMapping(source=snapshot.name, destination=prefix),
@@ -156,12 +182,14 @@ class SyncJob:
         settings = self.settings
         deletes: list[Delete] = []
         kept: dict[str, str] = {}
+        start = len(settings.prefix)
+        unknowns = snapshot.unknown_among([delete.key[start:] for delete in extra])
         for delete in extra:
             key = delete.key
             # The web UIs create an empty key for a new folder.
             if key == settings.commit_key or (key[-1] == "/" and not stored[key].value):
                 continue
-            if unknown := snapshot.why_unknown(key[len(settings.prefix) :]):
+            if unknown := unknowns.get(key[start:]):
                 path, why = unknown
                 if why.severity is Severity.ERROR and settings.rules.delete:
                     raise SourceError(f"{snapshot.name}/{path} {why.reason}")
@@ -184,7 +212,7 @@ class SyncJob:
                 settings.prefix, consistent=not settings.stale
             )
             stored = {entry.key: entry for entry in listing.entries}
-            planned, kept = make_plan(stored)
+            planned, kept = await asyncio.to_thread(make_plan, stored)
             self._report(planned, stored, kept)
             deleted = {delete.key for delete in planned.deletes}
             if not (self._blocked or deleted <= confirmed):

@@ -13,6 +13,7 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
+from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.rollout.revert import Recorded, Restore
 from pyconsul_toolkit.rollout.stamps import KeySource
@@ -47,6 +48,7 @@ def undone_states(options: Options, file: Path | None) -> Recorded:
                         key=key,
                         value=b64decode(change.before),
                         flags=change.flags,
+                        ttl=change.ttl,
                         modify_index=change.index,
                     )
             yield [*pairs.values()]
@@ -95,7 +97,12 @@ async def _put(client: Client, restore: Restore) -> None:
     pair = restore.released
     assert pair is not None
     if not await client.kv.put(
-        pair.key, pair.raw, flags=pair.flags, cas=restore.index, dc=restore.datacenter
+        pair.key,
+        pair.raw,
+        flags=pair.flags,
+        cas=restore.index,
+        ttl=parse_seconds(pair.ttl) if pair.ttl else None,
+        dc=restore.datacenter,
     ):
         raise ClientError(f'{_CONFLICT} "{pair.key}"')
 

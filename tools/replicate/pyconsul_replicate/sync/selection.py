@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ..model import compile_patterns
 from .documents import PROPERTIES, SUFFIXES
@@ -21,6 +21,7 @@ _BACKUP = re.compile(
 """The copies that editors, patch, package managers and merge tools leave behind."""
 _VIM_PROBES = frozenset(str(4913 + 123 * attempt) for attempt in range(4))
 """The empty files with which Vim tests whether it can write to a directory."""
+_ANCHOR = re.compile(r"\A(?:\.?/)+")
 _INVALID_PART = re.compile(r"(?:^|/)\.{0,2}(?:/|\Z)|[\ud800-\udfff]")
 
 
@@ -41,14 +42,25 @@ class Selection:
         trim: bool = False,
         excludes: Sequence[str] = (),
         backups: bool = False,
+        roots: Collection[str] = (),
     ) -> None:
-        """Raise ValueError if one of the ``excludes`` patterns is invalid."""
+        """Raise ValueError if one of the ``excludes`` patterns is invalid.
+
+        ``roots`` are the names of the directory and the prefix, for ``check_excludes``.
+        """
         self.trim = trim
-        self._suffixes: tuple[str, ...] = SUFFIXES if expand else ()
-        self._suffixes += (PROPERTIES,) if expand_properties else ()
+        self.suffixes: tuple[str, ...] = SUFFIXES if expand else ()
+        self.suffixes += (PROPERTIES,) if expand_properties else ()
         self._keep_suffix = keep_suffix
         self._backups = backups
-        patterns = [pattern.removeprefix("./") for pattern in excludes]
+        patterns = [_ANCHOR.sub("", pattern) for pattern in excludes]
+        starts = {_ANCHOR.sub("", f"{root.rstrip('/')}/") for root in roots} - {""}
+        self._rooted = [
+            (pattern, pattern.removeprefix(start))
+            for pattern in patterns
+            for start in sorted(starts)
+            if pattern.startswith(start)
+        ]
         self._matches = compile_patterns(patterns)
         # A pattern such as secrets.yaml protects that file's keys even if the file is
         # missing. A pattern such as *.yaml would protect every key, so it is left out.
@@ -56,7 +68,7 @@ class Selection:
             (matches, suffix)
             for pattern in patterns
             if (matches := compile_patterns([pattern])) and not keep_suffix
-            for suffix in self._suffixes
+            for suffix in self.suffixes
             if not matches(f"\0{suffix}")
         ]
 
@@ -79,6 +91,31 @@ class Selection:
             for stem in lineage(key)
         )
 
+    def check_excludes(self, known: Collection[str], changed: Collection[str]) -> None:
+        """Raise ValueError if a pattern misses a ``changed`` key by naming the root.
+
+        A pattern that matches one of the ``known`` paths or keys is meant as written.
+        """
+        for pattern, relative in self._rooted:
+            written = Selection(excludes=[pattern])
+            meant = Selection(expand=True, expand_properties=True, excludes=[relative])
+            if any(map(meant.leaves_alone, changed)) and not any(
+                map(written.excludes, known)
+            ):
+                raise ValueError(
+                    f'"{pattern}" matches nothing; patterns are relative to DIR '
+                    f'and PREFIX; write "{relative}"'
+                )
+
+    def files_of(self, key: str) -> Iterator[str]:
+        """Yield the names of the files that could set a key."""
+        yield key
+        for stem in lineage(key):
+            if not self._keep_suffix:
+                yield from (stem + suffix for suffix in self.suffixes)
+            elif self.expands(stem):
+                yield stem
+
     def is_backup(self, name: str, data: bytes | None = None) -> bool:
         """Return whether a file is a leftover, by its name or else by its ``data``."""
         if self._backups:
@@ -89,7 +126,7 @@ class Selection:
 
     def expands(self, name: str) -> bool:
         """Return whether each field of a file is a key."""
-        return name.lower().endswith(self._suffixes)
+        return name.lower().endswith(self.suffixes)
 
     def key_of(self, name: str) -> str:
         """Return a file's key, or the key below which its fields are stored."""

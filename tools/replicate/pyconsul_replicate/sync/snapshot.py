@@ -6,7 +6,7 @@ file for it and found none, and only absent keys are pruned.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from enum import Enum
 from typing import Any, Protocol
 
@@ -44,6 +44,7 @@ class Unknown(msgspec.Struct, frozen=True):
 
 
 LEFT_ALONE = Unknown("is excluded", Severity.SILENT)
+IGNORED = Unknown("is ignored by Git")
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,11 +58,22 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The path and the reason for each key that is unknown, with all keys below it."""
     leaves_alone: Callable[[str], bool]
     """Whether a key's name is hidden or excluded, whichever files exist."""
+    ignored_files: Callable[[Collection[str]], dict[str, str]] = lambda _: {}
+    """Maps the keys that a missing file could set to that file, if Git ignores it."""
     commit: str = ""
     """The Git commit of the files, if it was requested."""
 
+    def unknown_among(self, keys: Collection[str]) -> dict[str, tuple[str, Unknown]]:
+        """Return why keys without a value are unknown; the others are absent.
+
+        This can run Git, and raise SourceError.
+        """
+        found = {key: why for key in keys if (why := self.why_unknown(key))}
+        ignored = self.ignored_files([key for key in keys if key not in found])
+        return found | {key: (path, IGNORED) for key, path in ignored.items()}
+
     def why_unknown(self, key: str) -> tuple[str, Unknown] | None:
-        """Return why a key without a value is unknown, or ``None`` if it is absent."""
+        """Return why a key without a value is unknown, if the read shows that."""
         if self.leaves_alone(key):
             return key, LEFT_ALONE
         names = (*lineage(key), "")

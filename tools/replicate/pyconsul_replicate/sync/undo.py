@@ -25,7 +25,7 @@ class UndoError(ClientError):
     """The undo file cannot be used, or a key has changed since it was written."""
 
 
-class Change(msgspec.Struct, frozen=True, gc=False):
+class Change(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """One key of a run. ``None`` means that the key does not exist."""
 
     before: str | None
@@ -35,6 +35,7 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     """The SHA-256 hash of the new value's base64 text."""
     index: int = 0
     """The previous modify index, by which ``rollout revert`` recognizes a version."""
+    ttl: str = ""
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -58,7 +59,9 @@ def changes_of(planned: Plan, stored: Mapping[str, Entry]) -> dict[str, Change]:
     after: dict[str, str | None] = {delete.key: None for delete in planned.deletes}
     after |= {write.key: _digest(write.value) for write in planned.writes}
     return {
-        key: Change(entry.value or "", entry.flags, digest, entry.modify_index)
+        key: Change(
+            entry.value or "", entry.flags, digest, entry.modify_index, entry.ttl
+        )
         if (entry := stored.get(key))
         else Change(None, 0, digest)
         for key, digest in after.items()
@@ -86,7 +89,9 @@ def plan_undo(record: Record, stored: Mapping[str, Entry], *, force: bool) -> Pl
         elif change.before is None:
             planned.deletes.append(Delete(key, index))
         else:
-            planned.writes.append(Write(key, change.before, change.flags, index))
+            planned.writes.append(
+                Write(key, change.before, change.flags, index, change.ttl)
+            )
     if edited:
         more = f" and {len(edited) - 1} more" if edited[1:] else ""
         raise UndoError(
