@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from agent_stub import Stub, certificates, serving
 from envconsul_process import Start, put, shown, starter, write
+from foreign import eventually
 
 LOOP = (
     "trap 'echo INT; exit 3' INT; trap 'echo HUP' HUP; "
@@ -446,3 +447,28 @@ def test_an_authority_in_the_settings(start: Start, tmp_path: Path) -> None:
         tool = start(config, *echo, port=server.server_port)
         assert tool.wait() == 15
         assert "TLS" in tool.err.read_text()
+
+
+def test_only_a_change_that_reaches_the_child_restarts_it(agent, start, tmp_path):
+    put(agent, app__A="1", app__B="1", app__NOISE="1")
+    config = tmp_path / "filter.hcl"
+    config.write_text('exec { env { denylist = ["NOISE"]\n custom = ["B=fixed"] } }')
+    address = f"unix:{tmp_path}/s"
+    flags = f"-config={config}", "-prefix=app", "-wait=0s", f"-http-addr={address}"
+    tool = start(*flags, "sh", "-c", LOOP)
+    tool.until("A=1 B=fixed")
+
+    def status():
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
+            peer.connect(f"{tmp_path}/s")
+            peer.sendall(b"GET /status HTTP/1.0\r\n\r\n")
+            with peer.makefile("rb") as response:
+                return json.loads(response.read().partition(b"\r\n\r\n")[2])
+
+    eventually(status)
+    for count, change in enumerate(({"app__NOISE": "2"}, {"app__B": "2"}), 1):
+        put(agent, **change)
+        eventually(lambda count=count: status()["counts"]["changes"] == count)
+    put(agent, app__A="2")
+    tool.until("A=2 B=fixed")
+    assert status()["child"]["restarts"] == 1

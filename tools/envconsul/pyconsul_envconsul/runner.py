@@ -120,13 +120,16 @@ class Runner:
 
     @property
     def is_child_outdated(self) -> bool:
-        """Whether the child lacks variables that it may have."""
-        return self._allowed != self._applied
+        """Whether the child would now get another environment than it has."""
+        allowed, applied = self._allowed, self._applied
+        return allowed != applied and self._received(allowed) != self._received(applied)
+
+    def _received(self, variables: Variables) -> Variables:
+        return drop_oversized(self._full_environment(variables), self._warn_once)
 
     def _next(self) -> tuple[list[str], Variables]:
         """Return the argv and the environment with which the child would start now."""
-        whole = self._full_environment(self._allowed)
-        return self.config.program.argv, drop_oversized(whole, self._warn_once)
+        return self.config.program.argv, self._received(self._allowed)
 
     def _full_environment(self, variables: Variables) -> Variables:
         exported = self.config.vault.exported.items()
@@ -615,7 +618,7 @@ class Runner:
         elif self._held is not None and self._coordinator is not None:
             self._coordinator.announce(is_quiet=False)
             self._settle()
-        elif self._variables != self._applied:
+        elif self.is_child_outdated:
             self._settle()
 
     def _settle(self) -> None:
@@ -636,7 +639,7 @@ class Runner:
         self._first_change = None
         if self._held is not None and self._coordinator is not None:
             self._coordinator.announce()
-        elif self._variables != self._applied:  # Otherwise the child has the change.
+        elif self.is_child_outdated:  # Otherwise the child has the change.
             self._apply()
 
     def _apply(self, *, force: bool = False) -> None:
