@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
+from difflib import get_close_matches
 from typing import NamedTuple, cast
 
 from pyconsul.config.json_text import JsonTextError, loads
@@ -17,6 +19,12 @@ from pyconsul_support.formats.kv_maps import (
 from pyconsul_support.system.text_file import decoded
 
 _FLAGS_END = 1 << 64
+_FIELDS = frozenset(("key", "value", "flags", "ttl"))
+_METADATA = frozenset((
+    *("namespace", "partition", "session", "expiresat"),
+    *("createindex", "modifyindex", "lockindex"),
+))  # fmt: skip
+"""The other fields of Consul's exports and of the KV API's responses."""
 
 
 class Entry(NamedTuple):
@@ -95,11 +103,24 @@ def _entry(item: object) -> Entry:
         raise _unmarshal_error(
             f'the ttl of key {key} must be a duration, such as "30m"'
         )
+    _reject_misspelled(key, fields)
     try:
         return Entry(key, number, decode(value), ttl)
     except ValueError as error:
         text = f"Error base 64 decoding value for key {key}: {error}"
         raise ValueError(text) from None
+
+
+def _reject_misspelled(key: str, names: Collection[str]) -> None:
+    """Reject an unknown field that probably stands for a missing one."""
+    missing = _FIELDS.difference(names)
+    for name in sorted(set(names) - _FIELDS - _METADATA):
+        if meant := get_close_matches(name, missing) or sorted(
+            missing & {"key", "value"}
+        ):
+            raise _unmarshal_error(
+                f'entry "{key}" has the unknown field "{name}" and no "{meant[0]}"'
+            )
 
 
 def _is_duration(text: str) -> bool:

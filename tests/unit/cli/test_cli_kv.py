@@ -313,6 +313,18 @@ def test_a_plain_map_is_imported(
             '[{"key": "a", "value": "eA=="}, {"key": 1}]',
             "key and value must be strings",
         ),
+        (
+            '[{"key":"a","val":"MQ=="}]',
+            'entry "a" has the unknown field "val" and no "value"',
+        ),
+        (
+            '[{"name":"a","value":""}]',
+            'entry "" has the unknown field "name" and no "key"',
+        ),
+        (
+            '[{"key":"a","value":"","flag":1}]',
+            'entry "a" has the unknown field "flag" and no "flags"',
+        ),
         ("{}", "expected a list of entries or a map of keys"),
     ],
 )

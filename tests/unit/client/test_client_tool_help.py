@@ -59,7 +59,12 @@ def test_each_flag_is_named_and_described_in_its_group(tool, shown):
 def test_the_ways_to_ask(shown):
     assert shown("-once", "-h", "consul") == shown("--help=consul")
     assert described(shown("-help=-log-level")) == ["log-level"]
-    assert shown("-help=nothing") == shown("status", "-help") == shown("-h")
+    assert shown("-h", "nothing") == shown("status", "-help") == shown("-h")
+
+
+def test_an_unknown_topic_is_an_error(tool, capfd):
+    assert run(tool, "tool", ["-help=nope"]) != 0
+    assert 'unknown help topic "nope"' in capfd.readouterr().err
 
 
 def test_a_child_keeps_its_own_help_flag():

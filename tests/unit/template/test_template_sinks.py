@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from pyconsul_template.output import directory_swap as swapping
 from pyconsul_template.output.directory_swap import FileContent
 from pyconsul_template.output.variables import Variables
 from pyconsul_template.output.writer import TemplateState
+from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import Settings, Target
 
@@ -272,3 +274,17 @@ def test_a_failure_leaves_no_folder(tmp_path: Path) -> None:
     with pytest.raises(OutputError):
         swapping.prepare(tmp_path / "l", broken, None)
     assert versions(tmp_path) == []
+
+
+def test_the_process_supervisor_of_vault_agent() -> None:
+    def read(**keys: str) -> Settings:
+        values = {"exec": {"command": ["true"], **keys}}
+        variables = {"A": {"contents": "1"}}
+        return settings(env_template=variables, **vault_agent.translate(values, "f"))
+
+    [child] = read(restart_on_secret_changes="always").children
+    assert child.command.kill_signal == signal.SIGTERM
+    [child] = read(restart_stop_signal="SIGUSR1").children
+    assert child.command.kill_signal == signal.SIGUSR1
+    with pytest.raises(ConfigError, match="-on-change=none"):
+        read(restart_on_secret_changes="never")

@@ -206,6 +206,13 @@ class Tool(Command):
             if text := help_pages.page(topic, self.usage, flags):
                 print(text)
                 ctx.exit()
+            # A separate word after -h can be the child's command.
+            is_named = any(f"{flag}={topic}" in args for flag in HELP)
+            if is_named and topic not in ("", "true"):
+                topics = ", ".join((*help_pages.groups(flags), help_pages.ALL))
+                self.refuse(
+                    ctx, f'unknown help topic "{topic}"; use a flag or {topics}'
+                )
 
     def unknown(self, name: str) -> tuple[str, str]:
         """Return the error message and hint for an unknown flag.

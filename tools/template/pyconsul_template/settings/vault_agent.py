@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pyconsul_toolkit.schema import Values
 
 _ROTATION = ("log_rotate_bytes", "log_rotate_duration", "log_rotate_max_files")
+_RESTART = ("restart_on_secret_changes", "restart_stop_signal")
 
 
 def translate(values: Values, name: str) -> Values:
@@ -20,6 +21,10 @@ def translate(values: Values, name: str) -> Values:
     if isinstance(values.get("log_file"), str):
         rotation = {key: values.pop(key) for key in _ROTATION if key in values}
         values["log_file"] = {"path": values["log_file"], **rotation}
+    if "exec" in values:
+        children: list[Any] = as_list(values["exec"])
+        if any(map(_has_restart_keys, children)):
+            values["exec"] = [_child(block, name) for block in children]
     # A string is the tool's own key of this name.
     blocks: list[Any] = as_list(values.get("cache", ""))
     if all(hasattr(block, "keys") for block in blocks):
@@ -32,3 +37,21 @@ def translate(values: Values, name: str) -> Values:
             )
         del values["cache"]
     return values
+
+
+def _has_restart_keys(block: Any) -> bool:
+    return hasattr(block, "keys") and any(key in block for key in _RESTART)
+
+
+def _child(block: Any, name: str) -> Any:
+    """Translate an ``exec`` block of Vault Agent's process supervisor."""
+    if not _has_restart_keys(block):
+        return block
+    child: dict[str, Any] = dict(block)
+    if child.pop("restart_on_secret_changes", "always") != "always":
+        raise ConfigError(
+            f'{name}: exec.restart_on_secret_changes: only "always" is supported; '
+            "envconsul -on-change=none keeps a child running when its secrets change"
+        )
+    child.setdefault("kill_signal", child.pop("restart_stop_signal", "SIGTERM"))
+    return child
