@@ -83,6 +83,7 @@ def test_a_failed_deletion_is_logged_and_retried_twice_a_second(has_result, capl
         (False, TTL, -50, 30, 100),
         # The clock settles after 300 s, and an overdue key is checked every 10 s.
         (False, HOUR, 7200, 4, SETTLE_TIME / SECOND),
+        (False, HOUR, 3630 - 294, 0, 304),
     ],
 )
 def test_only_a_replayed_write_is_compared_with_the_wall_time(

@@ -29,6 +29,7 @@ from pyconsul.types.kv.history import (
     RollbackRequest,
 )
 from pyconsul.types.messages import DCSpecificRequest, TxnRequest, TxnResponse
+from pyconsul.types.records import ClockReading, Stamp
 
 READ_KEY, WRITE_KEY = 'key "a/" { policy = "read" }', 'key "a/" { policy = "write" }'
 WRITE_TREE, OPERATOR = 'key_prefix "a/" { policy = "write" }', 'operator = "write"'
@@ -222,14 +223,29 @@ def test_the_leader_writes_only_to_trim_and_does_so_within_a_second():
     async def test(cluster):
         await cluster.enable(max_age=10 * SECOND)
         history = cluster.state.kv_history.prefixes["a/"]
+        await cluster.put("a/b")
         for value in (b"1", b"2"):
             await asyncio.sleep(0.25)
             await cluster.put("a/b", value)
-        index = cluster.log.index
-        await asyncio.sleep(9.9)
-        assert (cluster.log.index, history.size) == (index, 404)
-        await asyncio.sleep(1.1)
-        assert (cluster.log.index, history.size) == (index + 1, 0)
+            index = cluster.log.index
+            await asyncio.sleep(9.9)
+            assert (cluster.log.index, history.size) == (index, 404)
+            await asyncio.sleep(1.1)
+            assert (cluster.log.index, history.size) == (index + 1, 0)
+
+    test()
+
+
+def test_a_leader_whose_clock_has_not_settled_proposes_no_trim():
+    @with_history
+    async def test(cluster):
+        await cluster.enable(max_age=HOUR)
+        await cluster.put("a/b")
+        time = cluster.server.clock.now_ns() - 2 * HOUR
+        earlier_leader = Stamp(time=time, clock=ClockReading(id=1))
+        index = await write(cluster, op("delete", "a/b", stamp=earlier_leader))
+        await asyncio.sleep(3)
+        assert cluster.log.index == index
 
     test()
 

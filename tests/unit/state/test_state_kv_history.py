@@ -162,7 +162,7 @@ def test_a_recursive_delete_is_stored_according_to_its_size(
     count, max_bytes, trees, gaps
 ):
     log = Log(max_bytes=max_bytes)
-    log.write("set", "b", *(f"a/{number}" for number in range(count)))
+    log.write("set", "0", "b", *(f"a/{number}" for number in range(count)))
     log.write("delete-tree", "")
     size = log.history.size
     assert bool(size) != bool(gaps)
