@@ -51,6 +51,7 @@ class Intention(Record, frozen=True, kw_only=True):
     precedence: int = 0
     source_peer: str = ""
     jwt: dict[str, object] | None = msgspec.field(name="JWT", default=None)
+    description: str = ""
 
 
 class _AuthorizeResponse(Record, frozen=True, kw_only=True):

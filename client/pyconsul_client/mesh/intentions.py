@@ -13,6 +13,8 @@ WILDCARD = "*"
 NAMESPACE = "default"
 BY_ACLS = "Default behavior configured by ACLs"
 BY_DEFAULT_POLICY = "Default intention policy"
+ALL_DENIED = "All callers are denied, because "
+"""The start of the description of a rule that a server adds in place of intentions."""
 
 
 class Rule(Protocol):
@@ -133,6 +135,10 @@ def _requires_jwt(rule: Rule) -> bool:
 
 
 def _reason(rule: Rule) -> str:
+    description = getattr(rule, "description", "")  # The field is optional in a rule.
+    is_blanket = rule.action == "deny" and rule.source_name == WILDCARD
+    if is_blanket and description.startswith(ALL_DENIED):
+        return description
     layer, detail = "L4", f"Action: {rule.action.upper()}"
     if rule.permissions:
         layer, detail = "L7", f"Permissions: {len(rule.permissions)}"

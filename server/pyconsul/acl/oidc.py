@@ -49,6 +49,8 @@ class OidcConfig(jwts.JwtConfig, frozen=True, kw_only=True):
     acr_values: list[str] = msgspec.field(
         name="OIDCACRValues", default_factory=list[str]
     )
+    requires_iss: bool = msgspec.field(name="OIDCRequireIss", default=False)
+    """Off by default, because Consul's clients never pass on the ``iss`` parameter."""
     use_pkce: bool = msgspec.field(name="OIDCClientUsePKCE", default=True)
     """PKCE is always used, because a provider that lacks it ignores its parameters."""
     verbose_logging: bool = msgspec.field(name="VerboseOIDCLogging", default=False)
@@ -191,8 +193,13 @@ def check_response_issuer(
 
     All methods share the redirect URIs, so one provider could get another's code
     (RFC 9207). ``named`` is the response's ``iss``, or ``None`` if the client does not
-    pass it on.
+    pass it on. ``is_required`` says whether the provider advertises the parameter.
     """
+    if named is None and is_required and config.requires_iss:
+        raise BadRequestError(
+            "Missing Iss: the auth method sets OIDCRequireIss, so pass the provider's "
+            "iss parameter"
+        )
     if named is None or named == config.discovery_url or not (named or is_required):
         return
     raise BadRequestError(

@@ -52,6 +52,7 @@ class Limits:
     rpc_max_burst: int = 1000
     kv_max_value_size: int = 524288
     txn_max_req_len: int = 524288
+    peering_import_bytes: int = 64 << 20
     request_limits_mode: str = "disabled"
     request_limits_read_rate: float = -1.0
     request_limits_write_rate: float = -1.0

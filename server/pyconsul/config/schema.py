@@ -775,6 +775,10 @@ SCHEMA = obj(
         txn_max_req_len=BYTES(
             "Maximum size of a transaction request. Larger requests get HTTP 413."
         ),
+        peering_import_bytes=BYTES(
+            "Estimated memory that a server allows for the services of one cluster "
+            "peer, about 3 KiB for a small instance. Set it on every server."
+        ),
         request_limits=obj(
             mode=S(
                 "Server rate limiting mode: `enforcing` rejects requests over the "

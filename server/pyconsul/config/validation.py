@@ -242,6 +242,8 @@ def _settings(fields: Fields, raw: Fields) -> Iterator[str]:
     burst = raw.get("cache", {}).get("entry_fetch_max_burst")
     if burst is not None and burst <= 0:
         yield f"cache.entry_fetch_max_burst must be strictly positive, was: {burst}"
+    if fields["limits"].peering_import_bytes <= 0:
+        yield "limits.peering_import_bytes must be strictly positive"
     mode: str = fields["limits"].request_limits_mode
     if mode not in ("disabled", "permissive", "enforcing"):
         yield (

@@ -236,6 +236,7 @@ class ServerOptions:
     address: str = ""
     server_port: int = 8300
     peering_enabled: bool = True
+    peering_import_bytes: int = 64 << 20
     grpc_tls_port: int = -1
     grpc_tls_is_local: bool = False
     """Whether the gRPC TLS port listens only on loopback addresses."""

@@ -98,6 +98,15 @@ def unapplied(kind: str, fields: Plain) -> list[Guard]:
     return list(dict.fromkeys(guards))
 
 
+def denying_fields(kind: str, fields: Plain) -> set[str]:
+    """Return the names of the fields whose restrictions deny traffic."""
+    known = _FIELDS.get(kind, {})
+    names = {key for key in _set_keys(fields) if known.get(key)}
+    if any(item.is_required for item in _filters(fields.get("EnvoyExtensions"))):
+        names.add("EnvoyExtensions")
+    return names
+
+
 def _set_keys(value: Any) -> Iterator[str]:
     """Yield the names of all fields that are set, at any depth."""
     for item in _items(value):

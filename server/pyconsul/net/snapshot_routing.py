@@ -194,6 +194,8 @@ class ServerSnapshots:
             )
         if reasons:
             raise ConsulError(f"failed to restore snapshot: {'; '.join(reasons)}")
+        for what, count in report.denying.items():
+            _log.warning("snapshot data denies traffic: data=%r count=%d", what, count)
         for what, count in report.without_effect.items():
             _log.warning("snapshot data has no effect: data=%r count=%d", what, count)
 

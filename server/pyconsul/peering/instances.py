@@ -15,7 +15,12 @@ from pyconsul.lib import protobuf
 from pyconsul.lib.protobuf import DecodeError
 from pyconsul.lib.protobuf_structs import decode_untrusted, encode_struct
 from pyconsul.lib.timeslice import SlicedWork
-from pyconsul.peering.sizes import check_total, instance_bytes, node_bytes
+from pyconsul.peering.sizes import (
+    IMPORT_BYTES_MAX,
+    check_total,
+    instance_bytes,
+    node_bytes,
+)
 from pyconsul.types.peering.records import PeerMeta, RemoteLocality
 from pyconsul.types.records import (
     CheckServiceNode,
@@ -201,7 +206,7 @@ def decode_names(body: bytes) -> SlicedWork[list[str]]:
 
 
 def decode_service(
-    name: str, body: bytes, peer: str
+    name: str, body: bytes, peer: str, limit: int = IMPORT_BYTES_MAX
 ) -> SlicedWork[list[CheckServiceNode]]:
     """Decode an ``ExportedService`` to records of a peer; raises ``ValueError``."""
     if not _is_service_name(name):
@@ -221,7 +226,7 @@ def decode_service(
                 raise ValueError(f"the instance {key[1]!r} is listed twice")
             new = instances[key] = _imported(message, peer)
             size += instance_bytes(new.service) + node_bytes(new.node)
-            check_total(size)
+            check_total(size, limit)
         yield
     return [*instances.values()]
 

@@ -15,7 +15,8 @@ IMPORT_BYTES_MAX = Limit(64 << 20, "peering_import_bytes")
 """Estimated memory of the services that are imported from one cluster peer, which is
 about 3 KiB for a small instance; updates that would exceed it are rejected.
 
-The messages that wait to be applied have the same limit, at which the stream is closed.
+The setting `limits.peering_import_bytes` changes it. The messages that wait to be
+applied have the same limit, or 64 MiB if that is more, at which the stream is closed.
 """
 SERVICE_BYTES = 1024
 """The indexes of a service name."""
@@ -27,12 +28,14 @@ change of its status is never rejected.
 _ITEM_BYTES = 24  # A pointer and the rounding of the allocator.
 
 
-def check_total(size: int) -> None:
+def check_total(size: int, limit: int) -> None:
     """Raise ``ValueError`` if a peer's records must not use this much memory."""
-    if IMPORT_BYTES_MAX.is_below(size):
+    if size > limit:
+        IMPORT_BYTES_MAX.reached()
         raise ValueError(
-            f"the peer's services exceed {IMPORT_BYTES_MAX:d} bytes of memory (limit "
-            "peering_import_bytes): export fewer instances, tags or metadata"
+            f"the peer's services exceed {limit:d} bytes of memory: raise "
+            "limits.peering_import_bytes on the importing servers, or export fewer "
+            "instances, tags or metadata"
         )
 
 

@@ -12,6 +12,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from dataclasses import field as dataclass_field
 from functools import partial
 from typing import Any, BinaryIO, cast
 
@@ -19,6 +20,7 @@ from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import tenancy_blocks
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
+from pyconsul.mesh import guards
 from pyconsul.state.commands import KVS, REGISTER, TOMBSTONE
 from pyconsul.state.snapshot import MALFORMED_ERRORS
 from pyconsul.state.snapshot_archive import read_archive_file
@@ -71,6 +73,8 @@ class SnapshotReport:
     """The reasons why a server rejects the snapshot. It is empty for most snapshots."""
     readable_since: Version
     """The first Consul version that can read all records of the snapshot."""
+    denying: dict[str, int] = dataclass_field(default_factory=dict[str, int])
+    """The number of records whose traffic would be denied, by restriction."""
 
     @property
     def needs_newer_servers(self) -> bool:
@@ -121,6 +125,7 @@ class _Survey:
     def __init__(self) -> None:
         self.malformed: dict[int, str] = {}
         self._counts = Counter[str]()
+        self._denying = Counter[str]()
         self._tenants: dict[str, set[str]] = {field: set() for field in _TENANCIES}
         self._denying_policies: set[str] = set()
         self._wildcard_intentions = 0
@@ -147,7 +152,26 @@ class _Survey:
             self._add_tenants(fields, fields.get("Service"), fields.get("Check"))
             if number == POLICIES.number:
                 self._add_policy(fields)
+            elif number == REGISTER:
+                self._add_proxy(as_map(as_map(fields.get("Service")).get("Proxy")))
             self._counts.update(_ignored_settings(number, fields))
+
+    def _add_proxy(self, proxy: Plain) -> None:
+        if proxy.get("EnvoyExtensions"):
+            self._add_unsupported({"EnvoyExtensions"}, "", proxy, "proxy registrations")
+
+    def _add_unsupported(
+        self, paths: set[str], kind: str, fields: Plain, place: str
+    ) -> None:
+        """Count a record's unsupported fields as denying or as having no effect."""
+        denying = {name for name, denies in guards.unapplied(kind, fields) if denies}
+        self._denying.update(f"{name} in {place}" for name in denying)
+        holders = guards.denying_fields(kind, fields)
+        self._counts.update(
+            f"{path} in {place}"
+            for path in paths
+            if holders.isdisjoint(path.split("."))
+        )
 
     def _add_enterprise(self, number: int, body: Any) -> None:
         self._is_enterprise = True
@@ -173,7 +197,8 @@ class _Survey:
             for field in newer_fields(KINDS[entry.kind].definitions(), entry.fields)
             if not field.has_effect
         }
-        self._counts.update(f"{path} in {entry.kind} config entries" for path in paths)
+        place = f"{entry.kind} config entries"
+        self._add_unsupported(paths, entry.kind, entry.fields, place)
 
     def _add_policy(self, policy: Plain) -> None:
         if policy.get("ID") == MANAGEMENT_ID:
@@ -205,21 +230,16 @@ class _Survey:
                 "snapshot"
             )
         counts = {replace_invalid_utf8(k): n for k, n in sorted(self._counts.items())}
-        return SnapshotReport(counts, rejections, self._readable_since)
+        denying = {replace_invalid_utf8(k): n for k, n in sorted(self._denying.items())}
+        return SnapshotReport(counts, rejections, self._readable_since, denying)
 
 
 def _ignored_settings(number: int, fields: Plain) -> Iterator[str]:
     """Yield a description of each setting in a snapshot record that pyconsul ignores.
 
-    An example is ``EnvoyExtensions`` in a proxy registration. ``number`` is the
-    record's type byte, and ``fields`` is its decoded body.
+    ``number`` is the record's type byte, and ``fields`` is its decoded body.
     """
-    service = as_map(fields.get("Service"))
-    if number == REGISTER:
-        proxy = as_map(service.get("Proxy"))
-        if proxy.get("EnvoyExtensions"):
-            yield "EnvoyExtensions in proxy registrations"
-    elif number == AUTH_METHODS.number and fields.get("Type") == "aws-iam":
+    if number == AUTH_METHODS.number and fields.get("Type") == "aws-iam":
         yield "aws-iam auth methods"
     elif number == CA_CONFIG.number and fields.get("Provider") == "aws-pca":
         yield "aws-pca CA providers"

@@ -9,6 +9,8 @@ import json
 import socket
 import ssl
 import subprocess
+from types import SimpleNamespace
+from urllib.parse import urlencode
 
 import pytest
 from foreign import eventually
@@ -17,6 +19,10 @@ from peered_agents import establish, export, peering_port
 from real_consul import NewConsul, needs_new_consul
 from real_envoy import ENVOY, PASSING, Application, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
+
+from pyconsul.cli.commands.troubleshoot import diagnosis
+from pyconsul.cli.commands.troubleshoot.envoy_state import Target
+from pyconsul.cli.commands.troubleshoot.sources import Catalog
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")
 
@@ -225,6 +231,40 @@ def test_every_kind_of_proxy_normalizes_paths(mesh):
         assert results == dict.fromkeys(SLASHES, denied), name
 
 
+def test_no_prefix_rewrite_creates_a_dot_segment(mesh):
+    api, ingress, outbound = (free_port() for _ in range(3))
+    mesh.write("proxy-defaults", "global", Config={"protocol": "http"})
+    mesh.register("connect-proxy", "raw-proxy", Proxy=mesh.proxy("raw"))
+    mesh.start(mesh.command("connect", "proxy", "-proxy-id=raw-proxy"))
+    route = {
+        "Match": {"HTTP": {"PathPrefix": "/v1"}},
+        "Destination": {"PrefixRewrite": "/pub/"},
+    }
+    mesh.write("service-router", "raw", Routes=[route])
+    listener = {"Name": "l", "Port": api, "Protocol": "http"}
+    mesh.write("api-gateway", "api", Listeners=[listener])
+    rule = {
+        "Matches": [{"Path": {"Match": "prefix", "Value": "/v1"}}],
+        "Filters": {"URLRewrite": {"Path": "/pub/"}},
+        "Services": [{"Name": "raw"}],
+    }
+    mesh.write("http-route", "r", Parents=[{"Name": "api"}], Rules=[rule])
+    services = [{"Name": "raw", "Hosts": ["localhost"]}]
+    listener = {"Port": ingress, "Protocol": "http", "Services": services}
+    mesh.write("ingress-gateway", "edge", Listeners=[listener])
+    mesh.envoy("api-gateway", "api")
+    mesh.envoy("ingress-gateway", "edge")
+    mesh.sidecar("shop", Upstreams=[upstream("raw", outbound)])
+    ends = ["../admin", "%2e%2e/admin", ".%2E/admin", "%2E./admin", "..\\admin"]
+    ends += ["..", "..?a", "..;/admin", "..%2fadmin", ".", ".?a", "./admin"]
+    for port in (api, ingress, outbound):
+        eventually(lambda port=port: fetch(port, "/v1") == "app /pub/")
+        assert fetch(port, "/v1.json") == "app /pub/.json"
+        results = {end: fetch(port, f"/v1{end}") for end in ends}
+        assert results == dict.fromkeys(ends, "404")
+    assert fetch(api, "/v1/cart?n=1") == "app /pub/cart?n=1"
+
+
 def test_a_mesh_gateway_normalizes_the_paths_of_a_peer(tmp_path):
     with contextlib.ExitStack() as stack:
         for name in ("east", "west"):
@@ -277,7 +317,12 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
         result = subprocess.run(words, capture_output=True, text=True, check=False)
         return result.stdout + result.stderr
 
-    assert "Restored" in run(*mesh.command("snapshot", "restore"), archive)
+    restored = run(*mesh.command("snapshot", "restore"), archive)
+    denying, _, without_effect = restored.partition("has no effect")
+    assert "Restored" in restored
+    assert "denies the traffic" in denying
+    assert "1  the Envoy extension builtin/ext-authz in service-defaults" in denying
+    assert "1  EnvoyExtensions in service-defaults" in without_effect
     eventually(
         lambda: mesh.agent.request("GET", "/v1/agent/connect/ca/leaf/web")[0] == 200
     )
@@ -296,12 +341,13 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    def authorizes(target):
+    def authorize(target):
         uri = "spiffe://x.consul/ns/default/dc/dc1/svc/web"
         body = {"Target": target, "ClientCertURI": uri}
-        return mesh.agent.request("POST", "/v1/agent/connect/authorize", body)[1][
-            "Authorized"
-        ]
+        return mesh.agent.request("POST", "/v1/agent/connect/authorize", body)[1]
+
+    def authorizes(target):
+        return authorize(target)["Authorized"]
 
     for name in ("free", "caller"):
         eventually(lambda name=name: web(ports[name], "/") == "app /")
@@ -309,6 +355,16 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
         eventually(lambda name=name: is_listening(ports[name]))
         assert (web(ports[name], "/"), authorizes(name)) == ("closed", False)
     assert not is_listening(outbound)
+    cause = "the required Envoy extension builtin/ext-authz is not supported"
+    assert authorize("till")["Reason"] == f"All callers are denied, because {cause}"
+    client = SimpleNamespace(
+        get=lambda path, query, failing: SimpleNamespace(
+            body=json.dumps(mesh.agent.get(f"{path}?{urlencode(query)}"))
+        )
+    )
+    intention = Catalog(client, "web")._intention(Target("till"))
+    finding = diagnosis._intention("web", Target("till"), intention)
+    assert finding.message == f"Connections from web to till are denied: {cause}."
     eventually(lambda: mesh.agent.get("/v1/health/connect/free?passing"))
 
     doctor = " ".join(run(*mesh.command("doctor")).split())

@@ -19,7 +19,26 @@ DATA = Path(__file__).parents[2] / "data" / "consul-1.20"
 def captured(name):
     scenario = json.loads((DATA / f"xds-{name}.json").read_text())
     (resources,) = scenario["resources"].values()
+    # Consul relies on its own bootstrap to normalize paths.
+    for listener in resources["listeners"].values():
+        for chain in listener["filter_chains"]:
+            for config in (one["typed_config"] for one in chain["filters"]):
+                if "http_filters" in config:
+                    config["normalize_path"] = True
     return scenario, resources
+
+
+def guarded(route):
+    """Add the routes that keep a rewrite of ``/v1`` from creating ``//`` or ``..``."""
+    if "prefix_rewrite" not in route["route"]:
+        return [route]
+    conditions = {k: v for k, v in route["match"].items() if k != "prefix"}
+    paths = [{"prefix": f"/v1{end}"} for end in ("..", "./", ".%2", "%2e", "%2E")]
+    rejections = [
+        {"match": path | conditions, "direct_response": {"status": 404}}
+        for path in (*paths, {"path": "/v1."})
+    ]
+    return [route | {"match": conditions | {"prefix": "/v1/"}}, *rejections, route]
 
 
 def differences_from(scenario, **how):
@@ -57,6 +76,8 @@ def test_an_api_gateway(node):
     chain["filters"][0]["typed_config"]["stat_prefix"] = "upstream.db.default.dc1"
     for table in resources["routes"].values():
         table["validate_clusters"] = True
+        for host in table["virtual_hosts"]:
+            host["routes"] = [new for old in host["routes"] for new in guarded(old)]
     assert differences_from(scenario, node=node) == []
 
 

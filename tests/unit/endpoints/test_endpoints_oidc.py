@@ -15,6 +15,7 @@ from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.http.bodies import decoding
 from pyconsul.http.routes.acl_auth_methods import _OIDC_CALLBACK
+from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.features import stored_features
 from pyconsul.types import gomsgpack
@@ -26,7 +27,7 @@ from pyconsul.types.acl import (
     ACLOIDCAuthURLRequest,
     ACLOIDCCallbackRequest,
 )
-from pyconsul.types.errors import ConsulError, TooManyRequestsError
+from pyconsul.types.errors import BadRequestError, ConsulError, TooManyRequestsError
 
 
 class Logins:
@@ -275,3 +276,38 @@ def test_an_empty_issuer_reaches_the_leader_as_empty(given):
     fields = decoding.decode(json.dumps(given).encode(), _OIDC_CALLBACK, "")
     sent = gomsgpack.encode(decoding.build(fields, ACLOIDCCallbackRequest))
     assert gomsgpack.decode(sent, ACLOIDCCallbackRequest).iss == given.get("Iss")
+
+
+async def is_bad_request(login, text):
+    """Return whether a login fails with status 400, also through another agent."""
+    with pytest.raises(ConsulError, match=text) as raised:
+        await login
+    assert type(error_from_text(str(raised.value))) is BadRequestError
+    return isinstance(raised.value, BadRequestError)
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_method_can_require_the_announced_issuer(logins, is_announced):
+    async def test():
+        login = logins.finish(*await logins.approved())
+        if is_announced:
+            assert await is_bad_request(login, "Missing Iss: .*OIDCRequireIss")
+            assert logins.provider.token_requests == []
+        else:
+            assert await login
+        assert await logins.finish(*await logins.approved(), iss=logins.provider.url)
+
+    discovery = logins.provider.pages[DISCOVERY]
+    discovery["authorization_response_iss_parameter_supported"] = is_announced
+    logins.run(test, OIDCRequireIss=True)
+
+
+def test_an_invalid_code_or_id_token_is_a_bad_request(logins):
+    async def test():
+        for claims in ({"nonce": "x"}, {"azp": "x"}, {"iss": "x"}, {"exp": 5}):
+            login = logins.finish(*await logins.approved(**claims))
+            assert await is_bad_request(login, "Invalid ID token: ")
+        state, _ = await logins.approved()
+        assert await is_bad_request(logins.finish(state, "wrong"), "Invalid Code: ")
+
+    logins.run(test)

@@ -23,8 +23,9 @@ from pyconsul.endpoints.connect.ca_manager import command
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.mesh import certificates
 from pyconsul.mesh.settings import HIDDEN, Settings
+from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.durations import HOUR
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.mesh import CAConfiguration
 from pyconsul.types.messages import DCSpecificRequest
 
@@ -314,8 +315,9 @@ def test_the_api_cannot_choose_a_client_key(address):
 
         await configure("consul", KeyFile="server-key.pem")
         for key in ("KeyFile", "key_file", "CertFile"):
-            with pytest.raises(ConsulError, match="is not permitted"):
+            with pytest.raises(BadRequestError, match="is not permitted") as raised:
                 await configure(**{key: "server-key.pem"})
+            assert isinstance(error_from_text(str(raised.value)), BadRequestError)
         await configure(**files)
         listed.clear()  # A stored configuration needs no permission.
         await configure(**files, LeafCertTTL="48h")

@@ -24,7 +24,7 @@ class Greeter:
         call.send(b"hello")
 
     def identify(self, start):
-        pass
+        raise ValueError("field 1 is truncated")
 
     def receive(self, message):
         pass
@@ -83,6 +83,24 @@ def test_an_unknown_method_is_rejected_before_the_request_ends():
                 b"grpc-message": b"unknown method /a/Other",
             }
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("size", "status", "text"),
+    [(2000, b"8", b"grpc_pending_call_bytes"), (500, b"3", b"field 1 is truncated")],
+)
+def test_a_client_that_is_identified_too_late_learns_the_limit(
+    monkeypatch, size, status, text
+):
+    async def main():
+        async with open_call("/a/Greet") as (client, next_event):
+            client.send_data(1, framed(bytes(size))[:1500])
+            trailers = dict((await next_event(TrailersReceived)).headers)
+            assert trailers[b"grpc-status"] == status
+            assert text in trailers[b"grpc-message"]
+
+    monkeypatch.setattr(grpc_server, "_IDENTITY_BYTES", 1000)
     asyncio.run(main())
 
 

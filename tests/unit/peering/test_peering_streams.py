@@ -40,7 +40,6 @@ from pyconsul.types.records import (
     NodeService,
     ServiceAddress,
 )
-from pyconsul_support.limits import Limit
 
 CAPTURED = Path(__file__).parents[2] / "data" / "consul-1.20" / "peering-stream.json"
 SERVICE = ResourceType.SERVICE
@@ -147,7 +146,7 @@ def test_a_bad_message_is_skipped(case):
 
 
 def counted(site):
-    budget = ImportBudget(Scope("west"))
+    budget = ImportBudget(Scope("west"), sizes.IMPORT_BYTES_MAX)
     run_to_end(budget.load(site.state.catalog(Scope("west"))))
     return budget.size
 
@@ -160,8 +159,8 @@ def test_the_imports_of_a_peer_are_limited_in_bytes(monkeypatch, has_election):
         tags = [f"tag-{number}" for number in range(100)]
         a, b, c = ((SERVICE, name, instance(name, tags=tags)) for name in "abc")
         await send(stream, a, b)
-        monkeypatch.setattr(Limit, "known", {})
-        monkeypatch.setattr(sizes, "IMPORT_BYTES_MAX", Limit(counted(east), "test"))
+        full, check = counted(east), sizes.check_total
+        monkeypatch.setattr(sizes, "check_total", lambda size, _: check(size, full))
         if has_election:
             east.log.lead(False)
             await asyncio.sleep(1)
@@ -176,6 +175,25 @@ def test_the_imports_of_a_peer_are_limited_in_bytes(monkeypatch, has_election):
         await send(stream, (SERVICE, "a", b""), c)
         assert {row[0] for row in east.instances("west")} == {"b", "c"}
 
+    run(main)
+
+
+@pytest.mark.parametrize(("limit", "imported"), [(6_000, 0), (60_000, 1)])
+def test_a_setting_replaces_the_import_limit(monkeypatch, limit, imported):
+    async def main():
+        east, west, network = await peered()
+        stream = await take_over(west, network)
+        tags = [f"tag-{number}" for number in range(100)]
+        await send(stream, (SERVICE, "a", instance("a", tags=tags)))
+        assert len(east.instances("west")) == imported
+        rejected = str(east.peering("west").stream_status.rejected)
+        assert ("raise limits.peering_import_bytes" in rejected) == (not imported)
+
+    def start(site, **options):
+        original(site, **options, peering_import_bytes=limit)
+
+    original = Site.__init__
+    monkeypatch.setattr(Site, "__init__", start)
     run(main)
 
 

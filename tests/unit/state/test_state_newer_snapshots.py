@@ -97,6 +97,25 @@ def test_settings_without_effect_are_counted_once_per_record():
     }
 
 
+def test_a_restriction_that_denies_is_not_reported_as_without_effect():
+    required = [{"Name": "builtin/lua", "Required": True}]
+    found = report(
+        entry("service-defaults", "db", EnvoyExtensions=required),
+        instance("n", "p", Proxy={"EnvoyExtensions": required}),
+        entry(
+            "http-route",
+            "r",
+            Rules=[{"Filters": {"JWT": {"Providers": [{"Name": "a"}]}}}],
+        ),
+    )
+    assert found.without_effect == {}
+    assert found.denying == {
+        "JWT in http-route config entries": 1,
+        "the Envoy extension builtin/lua in proxy registrations": 1,
+        "the Envoy extension builtin/lua in service-defaults config entries": 1,
+    }
+
+
 def test_an_ordinary_snapshot_has_an_empty_report():
     found = report(instance("n", "web"), record(2, {"Key": "a", "Value": "Namespace"}))
     assert found == SnapshotReport({}, [], readable_since=(0, 0))

@@ -222,6 +222,7 @@ class ServerDelegate:
                 address=config.advertise_addr,
                 server_port=config.ports.server,
                 peering_enabled=config.peering_enabled,
+                peering_import_bytes=config.limits.peering_import_bytes,
                 grpc_tls_port=config.ports.grpc_tls,
                 grpc_tls_is_local=all(
                     host.startswith("127.") or host.strip("[]") == "::1"

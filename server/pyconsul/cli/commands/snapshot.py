@@ -186,6 +186,12 @@ def _report(state: BinaryIO) -> SnapshotReport:
 
 def _warn_of_losses(report: SnapshotReport) -> None:
     lines = [f"Warning: pyconsul cannot restore this: {r}" for r in report.rejections]
+    if report.denying:
+        lines.append(
+            "Warning: pyconsul cannot apply these restrictions, and denies the traffic "
+            "that they protect ('pyconsul doctor' names the services):"
+        )
+        lines += [f"{n:>8}  {what}" for what, n in report.denying.items()]
     if report.without_effect:
         lines.append("Warning: this data is kept, but has no effect in pyconsul:")
         lines += [f"{n:>8}  {what}" for what, n in report.without_effect.items()]
@@ -427,6 +433,9 @@ def _print_json(meta: SnapshotMeta, summary: Summary, report: SnapshotReport) ->
     if report.without_effect:
         counts = report.without_effect.items()
         value["WithoutEffect"] = [{"Name": what, "Count": n} for what, n in counts]
+    if report.denying:
+        counts = report.denying.items()
+        value["DeniesTraffic"] = [{"Name": what, "Count": n} for what, n in counts]
     if report.rejections:
         value["Rejections"] = report.rejections
     return print_json(value, 3)

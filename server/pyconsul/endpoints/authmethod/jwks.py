@@ -53,6 +53,10 @@ _ENDPOINTS = (
 )
 
 
+class KeysUnavailableError(ConsulError):
+    """An issuer's keys cannot be fetched, so a token is neither valid nor invalid."""
+
+
 @dataclass(slots=True)
 class Issuer:
     """The public keys of a JWT issuer, and what its discovery document says."""
@@ -136,7 +140,7 @@ class JwksCache:
             await asyncio.shield(entry.fetch)
         is_usable = not is_probe and loop.time() - entry.fetched_at < STALE_S
         if entry.issuer is None or (entry.error and not is_usable):
-            raise ConsulError(entry.error)
+            raise KeysUnavailableError(entry.error)
         return entry.issuer
 
     async def _refresh(

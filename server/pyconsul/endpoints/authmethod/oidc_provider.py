@@ -11,7 +11,7 @@ from urllib.parse import quote_plus
 from pyconsul.acl import jwts, oidc
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import fetch_json
-from pyconsul.endpoints.authmethod.jwks import Issuer, JwksCache
+from pyconsul.endpoints.authmethod.jwks import Issuer, JwksCache, KeysUnavailableError
 from pyconsul.types.errors import BadRequestError, ConsulError, TooManyRequestsError
 from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.limits import Limit
@@ -66,8 +66,7 @@ class OidcProviders:
             tokens = await _request_tokens(config, issuer, form)
             if not isinstance(id_token := tokens.get("id_token"), str):
                 raise ConsulError("the provider's response has no ID token")
-            claims = await issuers.verify(config, id_token)
-            oidc.check_id_token(claims, config, secrets.nonce)
+            claims = await _verify(config, issuers, id_token, secrets.nonce)
             if not jwts.has_mapped_claims(claims, config):
                 claims = await _user_info(config, issuer, tokens, claims) | claims
         finally:
@@ -77,6 +76,20 @@ class OidcProviders:
         if config.verbose_logging:
             log.debug("OIDC provider response: claims=%r", claims)
         return jwts.map_claims(claims, config)
+
+
+async def _verify(
+    config: oidc.OidcConfig, issuers: JwksCache, id_token: str, nonce: str
+) -> dict[str, Any]:
+    """Return an ID token's claims. Only an outage is an error of the server."""
+    try:
+        claims = await issuers.verify(config, id_token)
+        oidc.check_id_token(claims, config, nonce)
+    except KeysUnavailableError:
+        raise
+    except ConsulError as error:
+        raise BadRequestError(f"Invalid ID token: {error}") from None
+    return claims
 
 
 async def _request_tokens(
@@ -92,7 +105,12 @@ async def _request_tokens(
         if config.client_secret:
             form["client_secret"] = config.client_secret
     url, ca_pem = issuer.endpoint("token_endpoint"), config.discovery_ca_cert
-    return await fetch_json(url, ca_pem, authorization=authorization, form=form)
+    try:
+        return await fetch_json(url, ca_pem, authorization=authorization, form=form)
+    except ConsulError as error:
+        if "invalid_grant" in str(error):  # RFC 6749 section 5.2
+            raise BadRequestError(f"Invalid Code: {error}") from None
+        raise
 
 
 async def _user_info(

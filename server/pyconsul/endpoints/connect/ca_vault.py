@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from pyconsul.mesh.settings import Settings, SettingsError, plain_names
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import BadRequestError
 from pyconsul.types.mesh import CAConfiguration
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request
@@ -72,7 +72,7 @@ def check_client_files(wanted: CAConfiguration, *trusted: Mapping[str, Any]) -> 
     for key, name in _CLIENT_FILES.items():
         path = given.get(key)
         if path and all(plain_names(other).get(key) != path for other in trusted):
-            raise ConsulError(
+            raise BadRequestError(
                 f"{name} {path!r} is not permitted: first set the same {name} in "
                 "connect.ca_config on every server, and restart them"
             )

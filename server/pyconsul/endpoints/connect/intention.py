@@ -35,7 +35,7 @@ from pyconsul.types.intentions import (
     Intentions,
     precedence,
 )
-from pyconsul_client.mesh.intentions import decide
+from pyconsul_client.mesh.intentions import ALL_DENIED, decide
 
 _ANY = service_key(WILDCARD)
 
@@ -129,7 +129,7 @@ def _denials(server: Context, service: str, read: Read) -> list[Intention]:
     peerings = read.depend_on(server.state.table(PEERINGS).list())
     return [
         Intention(
-            description=f"All callers are denied, because {guards.denial(name)}",
+            description=ALL_DENIED + guards.denial(name),
             source_ns=NAMESPACE,
             source_name=WILDCARD,
             source_peer=peer,

@@ -12,7 +12,8 @@ from pyconsul.types.records import CheckServiceNode
 class ImportBudget:
     """Counts each service and each node, because a node can outlive a service."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: Scope, limit: int) -> None:
+        self._limit = limit
         self.size = 0
         self._scope = scope
         self._services: dict[ServiceKey, int] = {}
@@ -43,7 +44,7 @@ class ImportBudget:
         growth = size - self._services.get(key, 0)
         growth += sum(new - self._nodes.get(node, 0) for node, new in nodes.items())
         if growth > 0:
-            sizes.check_total(self.size + growth)
+            sizes.check_total(self.size + growth, self._limit)
         self.size += growth
         self._nodes |= nodes
         self._services[key] = size

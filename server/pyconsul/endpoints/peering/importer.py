@@ -66,6 +66,7 @@ class Importer:
         self._budget: ImportBudget | None = None
         """``None`` if it must be counted again from the state store."""
         self.queued_bytes = 0
+        self.limit = server.options.peering_import_bytes
 
     @property
     def _catalog(self) -> Catalog:
@@ -167,7 +168,7 @@ class Importer:
         # Until the batch is applied, the budget differs from the state store.
         budget, self._budget = self._budget, None
         if budget is None:
-            budget = ImportBudget(self._scope)
+            budget = ImportBudget(self._scope, self.limit)
             await await_sliced(budget.load(self._catalog))
         services = await await_sliced(self._decode(resources, budget, problems))
         rejected = len(problems)
@@ -215,7 +216,9 @@ class Importer:
         services: dict[str, list[CheckServiceNode]] = {}
         for _, name, body, _ in resources:
             try:
-                instances = yield from decode_service(name, body, self._scope.peer)
+                instances = yield from decode_service(
+                    name, body, self._scope.peer, self.limit
+                )
                 for instance in instances:
                     if problem := metadata_problem(instance.service.meta or {}):
                         raise ValueError(problem)

@@ -46,8 +46,14 @@ class Stream:
             return
         try:
             self.session.feed(message)
-            if IMPORT_BYTES_MAX.is_below(self._count_input()):
-                text = "the peer sends faster than its data can be applied"
+            limit = self._importer.limit if self._importer else 0
+            # A low setting must not close the stream for one ordinary message.
+            if self._count_input() > max(limit, IMPORT_BYTES_MAX):
+                IMPORT_BYTES_MAX.reached()
+                text = (
+                    "the peer sends faster than its data can be applied: raise "
+                    "limits.peering_import_bytes on the importing servers"
+                )
                 raise StreamError(Status.RESOURCE_EXHAUSTED, text)
         except StreamError as error:
             self.abort(error.status, str(error))

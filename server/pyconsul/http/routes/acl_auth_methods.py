@@ -207,11 +207,13 @@ def add_routes(routes: Routes) -> None:
     POST /v1/acl/oidc/callback
     Exchanges the `state` and `code` that the provider sent to the `RedirectURI` for a
     new ACL token. At least one binding rule must match. Pass the response's `iss`
-    parameter as `Iss`, or an empty string if it has none.
+    parameter as `Iss`, or an empty string if it has none. Without `Iss`, the
+    issuer check is skipped unless the auth method sets `OIDCRequireIss`. An invalid
+    code or ID token gets status 400.
     Shared: dc
     Body: _OIDC_CALLBACK
     Example: /v1/acl/oidc/callback {"AuthMethod": "$OIDC_METHOD", "State": "$STATE",
-        "Code": "$CODE"}
+        "Code": "$CODE", "Iss": ""}
     """
 
 

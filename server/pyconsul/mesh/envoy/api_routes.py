@@ -42,12 +42,13 @@ def virtual_hosts(
     by_host: dict[str, list[tuple[HTTPMatch, Plain]]] = {}
     for route in sorted(bound, key=attrgetter("name")):
         translated = [
-            (match, {"match": routes.request_match(_match(match)), **action})
+            (match, envoy_route)
             for rule in route.rules or ()
             for action in [_rule_action(rule, chains)]
             for match in rule.matches or [_ANY_REQUEST]
             # One invalid pattern would make Envoy reject all routes of the port.
             if not any(map(pattern_problem, match.patterns()))
+            for envoy_route in _routes(routes.request_match(_match(match)), action)
         ]
         for host in listener.hostnames(route.hostnames):
             by_host.setdefault(host, []).extend(translated)
@@ -59,6 +60,16 @@ def virtual_hosts(
             "domains": [host, f"{host}:{listener.port}"],
             "routes": [route for _, route in listed],
         }
+
+
+def _routes(match: Plain, action: Plain) -> Iterator[Plain]:
+    """Yield the Envoy routes for one match of a rule."""
+    prefix = match.get("prefix", "/")
+    rewrite = action.get("route", {}).get("prefix_rewrite", "")
+    if rewrite.endswith("/") and not prefix.endswith("/"):
+        # As in the Kubernetes Gateway API, the slash after the prefix is not doubled.
+        yield {"match": match | {"prefix": f"{prefix}/"}, **action}
+    yield from routes.without_dot_segments({"match": match, **action})
 
 
 def _specificity(match: HTTPMatch) -> tuple[int, int, int]:

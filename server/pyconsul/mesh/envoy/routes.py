@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from urllib.parse import unquote
 
 from pyconsul.entry_kinds.http import HTTPHeaderModifiers
 from pyconsul.entry_kinds.ingress_gateway import IngressService
@@ -33,6 +34,7 @@ _ALL: Plain = {"prefix": "/"}
 _HUNDREDTHS = 100
 _REQUEST_TIMEOUT = 15 * SECOND
 """Envoy's default request timeout."""
+_DOT_SEGMENT_STARTS = ("..", "./", ".%2", "%2e", "%2E")
 
 
 def needs_routes(chain: CompiledDiscoveryChain) -> bool:
@@ -75,7 +77,11 @@ def of_chain(chain: CompiledDiscoveryChain, name: str, domains: list[str]) -> Pl
     nodes = chain.nodes or {}
     start = nodes[chain.start_node]
     if start.routes is not None:
-        routes = [_route(chain, route) for route in start.routes if _can_match(route)]
+        routes = [
+            guarded
+            for route in filter(_can_match, start.routes)
+            for guarded in without_dot_segments(_route(chain, route))
+        ]
     else:
         routes = [{"match": _ALL, "route": action(chain, start)}]
     return {"name": name, "domains": domains, "routes": routes}
@@ -170,6 +176,27 @@ def _route(chain: CompiledDiscoveryChain, route: DiscoveryRoute) -> Plain:
         "route": fields,
         **header_modifications(destination),
     }
+
+
+def without_dot_segments(route: Plain) -> list[Plain]:
+    """Return a route, after routes that reject what it would rewrite to a dot segment.
+
+    Envoy rewrites after it normalizes. If the prefix ``/v1`` becomes ``/public/``, then
+    ``/v1../admin`` becomes ``/public/../admin``. The matches are literal, because a
+    foreign bootstrap limits the size of regular expressions.
+    """
+    conditions = dict(route["match"])
+    prefix = conditions.pop("prefix", "/")  # Other matches replace the whole path.
+    rewrite = route.get("route", {}).get("prefix_rewrite")
+    last_segment = unquote(rewrite or "").rpartition("/")[2]
+    if not rewrite or prefix.endswith("/") or last_segment not in ("", "."):
+        return [route]
+    paths = [{"prefix": prefix + start} for start in _DOT_SEGMENT_STARTS]
+    rejections: list[Plain] = [
+        {"match": path | conditions, "direct_response": {"status": 404}}
+        for path in (*paths, {"path": f"{prefix}."})
+    ]
+    return [*rejections, route]
 
 
 def request_match(http: ServiceRouteHTTPMatch) -> Plain:

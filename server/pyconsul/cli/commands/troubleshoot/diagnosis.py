@@ -49,6 +49,8 @@ class Intention(NamedTuple):
     name: str = ""
     """The deciding intention, such as ``web => *``; empty for the default policy."""
     has_permissions: bool = False
+    restriction: str = ""
+    """Why connections are denied, if the cause is not the action of an intention."""
 
 
 class Registration(NamedTuple):
@@ -364,6 +366,14 @@ def _intention(source: str, target: Target, intention: Intention | str) -> Findi
     pair = f"{source} to {target}"
     if isinstance(intention, str):
         return _not_checked("intention", f"The intention from {pair}", intention)
+    if intention.restriction:
+        return Finding(
+            "failure",
+            "intention",
+            f"Connections from {pair} are denied: {_quoted(intention.restriction)}.",
+            "An allow intention does not change this. 'pyconsul doctor' names the "
+            "config entry of an unsupported extension, which you must remove from it.",
+        )
     if intention.has_permissions:
         return Finding(
             "warning",

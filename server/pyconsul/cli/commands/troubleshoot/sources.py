@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TypeVar
 
 import msgspec
@@ -12,6 +12,7 @@ import msgspec
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.errors import CommandError
 from pyconsul_client.errors import ClientError
+from pyconsul_client.mesh.intentions import ALL_DENIED
 from pyconsul_client.oneshot import stream
 from pyconsul_client.options import Options, resolve
 
@@ -66,6 +67,8 @@ class _Intention(msgspec.Struct, rename="pascal"):
     source_name: str
     destination_name: str
     source_peer: str = ""
+    action: str = ""
+    description: str = ""
     permissions: list[object] | None = None
 
 
@@ -137,17 +140,33 @@ class Catalog:
         source, destination = self._source, target.service
         query = {"source": source, "destination": destination}
         allowed = self._get("/v1/connect/intentions/check", _Decision, query).allowed
-        # A service's token can list its intentions by source, not by destination.
+        if not allowed and (restriction := self._restriction(destination)):
+            return Intention(allowed, restriction=restriction)
+        # A service's token can always list its intentions by source.
+        for match in self._matches("source", source):
+            if match.destination_name in (destination, "*") and not match.source_peer:
+                name = f"{match.source_name} => {match.destination_name}"
+                if not allowed and match.action == "allow":
+                    cause = "a required JWT or Envoy extension overrides the intention"
+                    return Intention(allowed, name, restriction=f"{cause} {name}")
+                return Intention(allowed, name, bool(match.permissions))
+        return Intention(allowed)
+
+    def _restriction(self, destination: str) -> str:
+        """Return why the servers deny all callers of a service, or ``""``."""
+        with suppress(CommandError):  # The token might not read these intentions.
+            for match in self._matches("destination", destination)[:1]:
+                if match.action == "deny" and match.description.startswith(ALL_DENIED):
+                    return match.description.removeprefix(ALL_DENIED)
+        return ""
+
+    def _matches(self, side: str, name: str) -> list[_Intention]:
         matches = self._get(
             "/v1/connect/intentions/match",
             dict[str, list[_Intention] | None],
-            {"by": "source", "name": source},
+            {"by": side, "name": name},
         )
-        for match in matches.get(source) or ():
-            if match.destination_name in (destination, "*") and not match.source_peer:
-                name = f"{match.source_name} => {match.destination_name}"
-                return Intention(allowed, name, bool(match.permissions))
-        return Intention(allowed)
+        return matches.get(name) or []
 
     def _registration(self, target: Target) -> Registration | str:
         if target.peer == "":

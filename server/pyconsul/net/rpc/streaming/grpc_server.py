@@ -51,9 +51,9 @@ closed.
 """
 PENDING_CALL_BYTES = Limit(256 << 10, "grpc_pending_call_bytes")
 """Input of a gRPC stream that is not authorized yet; flow control makes the client
-wait, and a stream that ignores it is reset.
+wait, and a stream that ignores it or does not identify its client in it is ended.
 
-An Envoy identifies itself within this size.
+A first xDS message can be longer if its `node` ends within the first 240 KiB.
 """
 _IDENTITY_BYTES = PENDING_CALL_BYTES - (16 << 10)
 """How much of a long first message is awaited. A client might not fill its window."""
@@ -592,10 +592,18 @@ class GrpcConnection(asyncio.Protocol):
             self._reset(call)
             return
         start = bytes(data[_PREFIX_BYTES:end])
+        is_partial = len(data) < end
         if call.is_raw:
+            if is_partial:
+                raise _unidentified(end - _PREFIX_BYTES)
             del data[:end]
         call.is_active = True
-        stream.identify(start)
+        try:
+            stream.identify(start)
+        except ValueError:
+            if is_partial:
+                raise _unidentified(end - _PREFIX_BYTES) from None
+            raise
 
     def _receive(self, call: Call, stream: BidiHandler) -> None:
         for message in (_drain if call.is_raw else messages)(call.request):
@@ -680,6 +688,17 @@ class GrpcConnection(asyncio.Protocol):
             if not data:
                 return
             transport.write(data)
+
+
+def _unidentified(size: int) -> StatusError:
+    """Return the error for a first message whose start does not identify the client."""
+    PENDING_CALL_BYTES.reached()
+    return StatusError(
+        Status.RESOURCE_EXHAUSTED,
+        f"the first message has {size} bytes, but must identify the client in its "
+        f"first {_IDENTITY_BYTES} (limit grpc_pending_call_bytes): for Envoy, "
+        "shorten the node in the bootstrap",
+    )
 
 
 def _drain(buffer: bytearray) -> list[bytes]:
