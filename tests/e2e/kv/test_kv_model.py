@@ -575,9 +575,13 @@ def test_every_rule_once(machine: KvMachine) -> None:
 
 def test_a_difference_from_the_model_is_detected(machine: KvMachine) -> None:
     machine.write("leader", [("set", "m/a", True, True, 0)])
-    machine.model.keys["m/a"] = replace(machine.model.keys["m/a"], ttl="")
+    written = machine.model.keys["m/a"]
+    machine.model.keys["m/a"] = replace(written, ttl="")
     with pytest.raises(AssertionError):
         machine.agrees()
+    # With the wrong TTL, the model would expect the key in the diff below.
+    machine.model.keys["m/a"] = written
+    machine.read_history("follower", 1, PREFIX)
     retried(machine.cluster.leader, "DELETE", "/v1/kv/m/a")
     with pytest.raises(AssertionError):
         machine.read_history("follower", 1, PREFIX)

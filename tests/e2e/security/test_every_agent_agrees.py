@@ -188,8 +188,21 @@ def test_read_routes(world):
     assert_same(cluster, found)
 
 
+def give_coordinates(cluster):
+    """Pages show RTTs only on an agent with a coordinate, which it sends at random."""
+    names = {agent.name for agent in cluster.agents}
+    coord = {"Vec": [0.001] * 8, "Error": 1.5, "Adjustment": 0, "Height": 1e-5}
+    for name in names:
+        body = {"Node": name, "Coord": coord}
+        cluster.leader.request("PUT", "/v1/coordinate/update", body)
+    cluster.leader.wait_for(
+        "/v1/coordinate/nodes", lambda rows: names <= {r["Node"] for r in rows}, 60
+    )
+
+
 def test_ui_pages(world):
     cluster, seeded = world
+    give_coordinates(cluster)
     found = [
         *paths(seeded, UI_CASES, "/ui/dc1/"),
         "/ui/dc1/peers/west",
