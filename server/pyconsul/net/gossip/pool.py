@@ -231,7 +231,7 @@ class GossipPool:
 
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or ``None`` if it is unknown."""
-        return self._serf.member(name)
+        return self._serf.member(name) if self._serf else None
 
     def local_member(self) -> Member:
         """Return the member record of the local node."""
