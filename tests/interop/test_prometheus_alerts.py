@@ -86,6 +86,15 @@ def prometheus(tmp_path_factory):
     status = f"127.0.0.1:{free_port()}"
     job = {"job_name": "consul-snapshot", "static_configs": [{"targets": [status]}]}
     config += f"  - {json.dumps(job)}\n"
+    tool_status = f"127.0.0.1:{free_port()}"
+    job = {"job_name": "envconsul", "static_configs": [{"targets": [tool_status]}]}
+    config += f"  - {json.dumps(job)}\n"
+    rollout_host = (
+        *(sys.executable, "-m", "pyconsul_envconsul.cli", "-prefix=app"),
+        f"-consul-addr={cluster.clients[0].address}:8500",
+        f"-http-addr={tool_status}",
+        *("-rollout-lock=rollouts/app", "sleep", "600"),
+    )
     backups = (
         *(sys.executable, "-m", "pyconsul.cli.main", "snapshot", "agent"),
         f"-http-addr={cluster.clients[0].address}:8500",
@@ -108,8 +117,11 @@ def prometheus(tmp_path_factory):
         contextlib.closing(cluster),
         running(folder / "prometheus.log", *words),
         running(folder / "backups.log", *backups),
+        contextlib.ExitStack() as later,
     ):
         cluster.start()
+        cluster.clients[0].put("/v1/kv/app/mode", b"one")
+        later.enter_context(running(folder / "envconsul.log", *rollout_host))
         found.wait_until_healthy()
         # Some metrics exist only after these events.
         restore_a_snapshot(cluster.leader())

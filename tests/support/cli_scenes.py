@@ -369,7 +369,8 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "doctor -expiry-warning=1h -max-backup-age=1h "
             "-skip=quorum,members,suspicion,tokens,acls,tls,gossip-encryption "
             "-skip=anti-entropy,backup,limits,lost-servers,gossip,rpc,clocks "
-            "-skip=agent-tokens,dns,peerings,wan-gateways,openssl",
+            "-skip=agent-tokens,dns,peerings,wan-gateways,openssl "
+            "-skip=operations,mesh-guards,rollouts",
             out=("OK: 2 ok", "[ok] versions", "[ok] certificates"),
         ),
         Step(

@@ -345,7 +345,8 @@ def _peering_inputs() -> list[Input]:
     beyond = {
         "peering data before Open": (
             lambda _: unfinished_messages(STREAM_PATH, 20, 1 << 20),
-            b"too much data before Open",
+            # RST_STREAM for stream 1, with ENHANCE_YOUR_CALM.
+            b"\0\0\4\3\0\0\0\0\1\0\0\0\x0b",
         ),
         "peering Open with many fields": (calls(STREAM_PATH), b"must be: Open"),
         "peering secrets with many fields": (

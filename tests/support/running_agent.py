@@ -52,6 +52,10 @@ def free_port() -> int:
     raise AssertionError("no port is free")
 
 
+def free_ports(count: int) -> list[int]:
+    return [free_port() for _ in range(count)]
+
+
 class RunningAgent:
     """A ``pyconsul agent`` process; ``ports`` has http, dns, serf_lan, ..."""
 

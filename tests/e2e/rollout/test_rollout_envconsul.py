@@ -130,7 +130,11 @@ def test_pause_resume_and_abort(agent, start):
     assert watch.wait(60) == 2
     os.close(screen)
     os.close(terminal)
-    assert re.search(rb"(?s)^\[\.+\] rollouts/web.*canary.*\x1b\[4F.*aborted", shown)
+    # Each screen replaces exactly the lines of the one before it.
+    first, height, rest = re.split(rb"\x1b\[(\d+)F", shown, maxsplit=1)
+    assert re.match(rb"(?s)\[\.+\] rollouts/web.*canary", first)
+    assert int(height) == first.count(b"\n")
+    assert b"aborted" in rest
     until_statuses(agent, "failed", "held")
     assert sorted(map(modes, tools)) == [["one"], ["one", "two", "one"]]
     status = json.loads(agent.run("rollout", "status", "-format=json", PREFIX).stdout)

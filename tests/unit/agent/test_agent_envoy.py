@@ -18,10 +18,10 @@ import pytest
 from certificates import server_files
 from light_envoy import LightEnvoy, plain
 from recorded_xds import FOLDER, canonical, differences, general, recorded, scenarios
+from running_agent import free_ports
 
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.testing import Agent, run_agent
-from pyconsul.testing.settings import free_ports
 from pyconsul.types.mesh import FederationState, FederationStateRequest
 from pyconsul.types.records import CheckServiceNode, Node, NodeService, Weights
 

@@ -8,10 +8,10 @@ import json
 from pathlib import Path
 
 import pytest
+from running_agent import free_ports
 from test_agent_envoy import Compared, steered, trust_domain
 
 from pyconsul.testing import run_agent
-from pyconsul.testing.settings import free_ports
 
 DATA = Path(__file__).parents[2] / "data" / "consul-1.20"
 

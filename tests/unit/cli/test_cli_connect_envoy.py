@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from running_agent import free_ports
 
 from pyconsul.cli.commands.connect.envoy_bootstrap import BootstrapInputs, bootstrap
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.main import main
 from pyconsul.testing import Agent, run_agent
-from pyconsul.testing.settings import free_ports
 
 WEB = {"Name": "web", "Port": 1, "Connect": {"SidecarService": {}}}
 RULES = """\

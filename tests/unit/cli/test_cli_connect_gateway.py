@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from running_agent import free_ports
 from test_cli_connect_envoy import redirect
 
 from pyconsul.cli.main import main
 from pyconsul.testing import run_agent
-from pyconsul.testing.settings import free_ports
 
 SETTINGS = {"envoy_prometheus_bind_addr": "127.0.0.1:9102"}
 

@@ -158,6 +158,9 @@ class GrpcCall:
         start = agent_calls.methods(cluster.server)[captured["path"]]
         self.handler = start(self, bytes.fromhex(captured["request_hex"]))
 
+    def charge(self, size):
+        assert size > 0
+
     def end(self, status, text=""):
         self.ended.set_result((status, text))
 
