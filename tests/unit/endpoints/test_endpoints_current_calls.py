@@ -154,12 +154,15 @@ class GrpcCall:
         captured = grpc_calls(method)[0]
         self.metadata = {k.replace("_", "-").encode(): v for k, v in metadata.items()}
         self.sent, self.ended = [], asyncio.get_running_loop().create_future()
-        self.send = self.sent.append
+        self.send, self.path = self.sent.append, captured["path"]
         start = agent_calls.methods(cluster.server)[captured["path"]]
         self.handler = start(self, bytes.fromhex(captured["request_hex"]))
 
     def charge(self, size):
-        assert size > 0
+        self.charged_bytes = size
+
+    def exempt(self):
+        self.is_exempt = True
 
     def end(self, status, text=""):
         self.ended.set_result((status, text))
