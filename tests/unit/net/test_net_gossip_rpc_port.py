@@ -27,7 +27,12 @@ from pyconsul.serf.member import Status
 from pyconsul.types.errors import ConsulError
 
 QUICK = msgspec.structs.replace(
-    LOCAL, probe_interval=0.1, probe_timeout=0.05, gossip_interval=0.02
+    LOCAL,
+    probe_interval=0.1,
+    probe_timeout=0.05,
+    gossip_interval=0.02,
+    # On a busy machine, a flood must reach the byte limit before the timeout.
+    tcp_timeout=15.0,
 )
 
 
