@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from pyconsul.testing.children import ChildHost
 from pyconsul.testing.hosts import Host
-from pyconsul.testing.settings import HOST, Spec, settings_flag
+from pyconsul.testing.settings import HOST, Spec, with_settings
 from pyconsul_client.errors import ApiError, TransportError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
@@ -29,10 +29,14 @@ if TYPE_CHECKING:
 
 START_S = 20.0
 """The startup timeout of an agent in seconds, far more than it normally needs."""
+HEAL_S = 60.0
+"""How long ``Cluster.heal`` waits for the cluster to recover, in seconds."""
 KINDS = ("leader", "follower", "client")
 """The kinds of agent that ``Cluster.agent`` returns."""
 _CLUSTER_PORTS = ("serf_lan", "serf_wan", "server")
 _POLL_S = 0.005
+_HEAL_POLL_S = 0.1
+_ALIVE = 1
 _LOG_SHOWN = 3000
 _NOT_FOR_PROGRAMS = "clock steps and partitions do not work with another program"
 
@@ -51,6 +55,7 @@ class Agent:
     ) -> None:
         self._host = host
         self._spec = spec
+        self._reaches_quorum = True
         self.server = server
         """Whether this agent is a server instead of a client agent."""
         self.token = token
@@ -143,11 +148,20 @@ class Agent:
         as expected. After ``seconds``, this method raises ``TimeoutError`` with the
         last response in the message.
         """
+        return self._poll(path, lambda: self.request("GET", path), right, seconds)
+
+    def _poll(
+        self,
+        path: str,
+        get: Callable[[], Any],
+        right: Callable[[Any], Any],
+        seconds: float,
+    ) -> Any:
         deadline = time.monotonic() + seconds
         last: Any = None
         while time.monotonic() < deadline:
             try:
-                last = self.request("GET", path)
+                last = get()
                 if right(last):
                     return last
             except (ApiError, TransportError) as error:
@@ -175,9 +189,20 @@ class Agent:
         self.running = True
 
     def ready(self) -> None:
-        """Wait until the cluster has a leader and this node is in the catalog."""
+        """Wait until the cluster has a leader and this node is in the catalog.
+
+        If a partition separates the agent from a quorum, wait only for its HTTP API.
+        """
+        if not self._reaches_quorum:
+            self._poll("/v1/", self._responds, bool, START_S)
+            return
         self.wait_for("/v1/status/leader", seconds=START_S)
         self.wait_for(f"/v1/health/node/{self.name}", seconds=START_S)
+
+    def _responds(self) -> bool:
+        with contextlib.suppress(ApiError):
+            self._send("GET", "/v1/", token="")
+        return True
 
     # -- disturbances
 
@@ -209,21 +234,30 @@ class Agent:
     ) -> None:
         """Kill the agent, start it again, and wait until it is ready.
 
-        ``wipe`` deletes its data in between, and ``settings`` are added to its
-        configuration. ``program`` is the path or command of another pyconsul release or
-        of Consul, which runs until the next ``restart``.
+        ``wipe`` deletes its data in between, and ``settings`` replace the old values
+        of those settings. ``program`` is the path or command of another pyconsul
+        release or of Consul, which runs until the next ``restart``. If the agent
+        rejects the change, it stays down and keeps its earlier settings and program.
         """
         words = [program] if isinstance(program, str | os.PathLike) else program
         if words:
             self._process("program")
             if self._spec.clock_offset_s or self._spec.blocked_ports:
                 raise RuntimeError(_NOT_FOR_PROGRAMS)
+        old = self._spec
+        flags = with_settings(old.flags, settings) if settings else old.flags
         if wipe:
             self.wipe()
         self.kill()
-        flags = (*self._spec.flags, *([settings_flag(settings)] if settings else []))
-        self._spec = replace(self._spec, flags=flags, program=tuple(map(str, words)))
-        self.start()
+        self._spec = replace(old, flags=flags, program=tuple(map(str, words)))
+        try:
+            self.start()
+        except TimeoutError:
+            raise  # The agent runs with the new settings.
+        except Exception:
+            self.kill()
+            self._spec = old
+            raise
 
     def pause(self) -> None:
         """Freeze the agent's process until ``resume``. Its sockets stay open."""
@@ -242,16 +276,18 @@ class Agent:
         """
         self._update(clock_offset_s=self._spec.clock_offset_s + seconds)
 
-    def cut_off(self, others: Sequence[Agent]) -> None:
+    def cut_off(self, others: Sequence[Agent], *, quorum: bool = True) -> None:
         """Stop this agent's gossip and RPC to exactly the agents in ``others``.
 
-        ``Cluster.partition`` calls this method on both sides.
+        ``Cluster.partition`` calls this method on both sides. ``quorum`` is whether the
+        agent still reaches a majority of the servers.
         """
         if others:
             self._process("partition")
         ports = frozenset(one.ports[name] for one in others for name in _CLUSTER_PORTS)
         if ports != self._spec.blocked_ports:
             self._update(blocked_ports=ports)
+        self._reaches_quorum = quorum
 
     def save_snapshot(self) -> bytes:
         """Return a snapshot of the cluster's state."""
@@ -365,18 +401,51 @@ class Cluster:
         Open connections between the sides close, and new ones time out. The test can
         still reach every agent.
         """
+        for agent in agents:
+            if agent not in self.agents:
+                raise ValueError(
+                    f"cannot partition {agent!r}: pass agents of this cluster as "
+                    "separate arguments, such as cluster.leader or *cluster.followers"
+                )
         rest = [agent for agent in self.agents if agent not in agents]
         try:
             for agent in self.agents:
-                agent.cut_off(rest if agent in agents else agents)
+                own, other = (agents, rest) if agent in agents else (rest, agents)
+                agent.cut_off(other, quorum=self._has_quorum(own))
         except RuntimeError:
-            self.heal()
+            self._unblock()
             raise
-        has_quorum = 2 * sum(agent.server for agent in agents) > len(self.servers)
-        self._minority = rest if has_quorum else list(agents)
+        self._minority = rest if self._has_quorum(agents) else list(agents)
 
-    def heal(self) -> None:
-        """End the partition."""
+    def _has_quorum(self, side: Sequence[Agent]) -> bool:
+        return 2 * sum(server in side for server in self.servers) > len(self.servers)
+
+    def heal(self, seconds: float = HEAL_S) -> None:
+        """End the partition, and wait until the running agents have recovered.
+
+        They then see each other as alive, and each running server is a Raft peer that
+        has applied all earlier writes. Raises ``TimeoutError`` after ``seconds``.
+        """
+        self._unblock()
+        deadline = time.monotonic() + seconds
+        agents = self._available(self.agents)
+        servers = self._available(self.servers)
+        index = 0
+        while True:
+            try:
+                problem = _rejoin(agents) or _outside_raft(servers)
+                if not problem:
+                    index = index or _commit_index(servers)
+                    problem = _behind(servers, index)
+            except (ApiError, TransportError) as error:
+                problem = str(error)
+            if not problem:
+                return
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the cluster has not recovered: {problem}")
+            time.sleep(_HEAL_POLL_S)
+
+    def _unblock(self) -> None:
         for agent in self.agents:
             agent.cut_off([])
         self._minority = []
@@ -392,3 +461,46 @@ class Cluster:
     def transfer_leadership(self) -> None:
         """Make another server the leader."""
         self.leader.request("POST", "/v1/operator/raft/transfer-leader")
+
+
+def _rejoin(agents: Sequence[Agent]) -> str:
+    """Join the agents that have lost each other, and describe one such pair.
+
+    Gossip itself retries a failed member only every 30 s, and a removed one never.
+    """
+    problem = ""
+    for agent in agents:
+        members = agent.request("GET", "/v1/agent/members")
+        alive = {member["Port"] for member in members if member["Status"] == _ALIVE}
+        for other in agents:
+            if (port := other.ports["serf_lan"]) not in alive:
+                problem = f"{agent.name} does not see {other.name} as alive"
+                agent.request("PUT", f"/v1/agent/join/{HOST}:{port}")
+    return problem
+
+
+def _outside_raft(servers: Sequence[Agent]) -> str:
+    for server in servers:
+        raft = server.request("GET", "/v1/operator/raft/configuration")
+        peers = {peer["Address"] for peer in raft["Servers"]}
+        if f"{HOST}:{server.ports['server']}" not in peers:
+            return f"{server.name} is not a Raft peer"
+    return ""
+
+
+def _commit_index(servers: Sequence[Agent]) -> int:
+    for server in servers:
+        # This read succeeds only after a leader has committed all earlier writes.
+        server.request("GET", "/v1/catalog/nodes?consistent")
+    return max((_raft_stat(server, "commit_index") for server in servers), default=0)
+
+
+def _behind(servers: Sequence[Agent], index: int) -> str:
+    for server in servers:
+        if _raft_stat(server, "applied_index") < index:
+            return f"{server.name} has not applied index {index}"
+    return ""
+
+
+def _raft_stat(server: Agent, name: str) -> int:
+    return int(server.request("GET", "/v1/agent/self")["Stats"]["raft"][name])

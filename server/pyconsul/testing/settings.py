@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +21,9 @@ HOST = "127.0.0.1"
 PORTS = ("http", "dns", "serf_lan", "serf_wan", "server")
 """The names of the ports that each test agent is given."""
 _TRIES = 200
+_MAPS = ("node_meta", "tagged_addresses", "response_headers", "service_ttl")
+"""The objects whose keys the user chooses. Each is one setting, not a section."""
+_LIST_OF = {"service": "services", "check": "checks"}
 
 _GOSSIP: Mapping[str, Any] = {
     "gossip_interval": "20ms",
@@ -84,6 +87,35 @@ def free_ports(count: int) -> list[int]:
 def settings_flag(settings: Mapping[str, Any]) -> str:
     """Return an ``-hcl`` flag that sets the given configuration file keys."""
     return f"-hcl={json.dumps(settings)}"
+
+
+def with_settings(flags: Sequence[str], settings: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return ``flags`` with ``settings`` in place of their earlier values.
+
+    The agent concatenates the lists of its sources, so the earlier values must go.
+    """
+    kept: list[str] = []
+    for flag in flags:
+        old: Any = None
+        if flag.startswith("-hcl={"):
+            with contextlib.suppress(ValueError):
+                old = json.loads(flag.removeprefix("-hcl="))
+        kept.append(settings_flag(_without(old, settings)) if old else flag)
+    return (*kept, settings_flag(settings))
+
+
+def _without(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    given = {_LIST_OF.get(key, key): value for key, value in new.items()}
+    kept: dict[str, Any] = {}
+    for key, value in old.items():
+        name = _LIST_OF.get(key, key)
+        if name not in given:
+            kept[key] = value
+        elif key not in (*_MAPS, *_LIST_OF) and all(
+            isinstance(one, dict) for one in (value, given[name])
+        ):
+            kept[key] = _without(value, given[name])
+    return kept
 
 
 def acl_settings(token: str) -> Mapping[str, Any]:

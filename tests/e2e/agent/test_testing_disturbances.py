@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
+import socket
+import subprocess
+import sys
 import time
 from datetime import datetime
 
@@ -52,7 +57,7 @@ def test_a_partition_and_a_pause_separate_a_leader_from_its_cluster() -> None:
         sees(old, cluster.leader, alive=False)
         assert old.request("GET", "/v1/kv/k?raw&stale") == "old"
         cluster.heal()
-        old.wait_for("/v1/kv/k?raw&stale", "new".__eq__, seconds=60)
+        assert old.request("GET", "/v1/kv/k?raw&stale") == "new"
 
         old = cluster.leader
         old.pause()
@@ -63,6 +68,70 @@ def test_a_partition_and_a_pause_separate_a_leader_from_its_cluster() -> None:
         old.resume()
         old.wait_for("/v1/kv/k?raw&stale", "newer".__eq__, seconds=60)
         cluster.leader.pause()  # A paused agent also ends with the cluster.
+
+
+def test_heal_brings_back_a_restarted_server_that_autopilot_removed() -> None:
+    with run_cluster(3, process=True, election_timeout=0.4) as cluster:
+        lost = cluster.agent("follower")
+        cluster.partition(lost)
+        cluster.leader.wait_for("/v1/status/peers", lambda peers: len(peers) == 2, 60)
+        for step in (lambda: None, lost.restart):
+            cluster.partition(lost)
+            step()
+            value = str(time.monotonic())
+            put(cluster, "k", value.encode())
+            cluster.heal()
+            assert lost.request("GET", "/v1/kv/k?raw&stale") == value
+            raft = lost.request("GET", "/v1/operator/raft/configuration")
+            assert len(raft["Servers"]) == 3
+
+
+def test_heal_fails_without_a_quorum() -> None:
+    settings = {"performance": {"rpc_hold_timeout": "100ms"}}
+    with run_cluster(2, settings=settings) as cluster:
+        cluster.leader.kill()
+        with pytest.raises(TimeoutError, match="has not recovered"):
+            cluster.heal(seconds=0.2)
+
+
+@pytest.mark.parametrize("process", [False, True])
+def test_a_restart_replaces_settings_and_forgets_rejected_ones(process: bool) -> None:
+    first = {"service": {"name": "x"}, "node_meta": {"a": "1"}}
+    with run_agent(settings=first, process=process) as agent:
+        agent.restart(settings={"services": [{"name": "y"}], "node_meta": {"b": "2"}})
+        with pytest.raises(Exception, match="nonsense"):
+            agent.restart(settings={"nonsense": 1, "services": []})
+        agent.start()
+        assert list(agent.request("GET", "/v1/agent/services")) == ["y"]
+        assert {"a", "b"} & set(agent.request("GET", "/v1/agent/self")["Meta"]) == {"b"}
+        agent.restart(settings={"services": []})
+        assert agent.request("GET", "/v1/agent/services") == {}
+
+
+def test_a_partition_takes_only_agents_of_the_cluster() -> None:
+    with run_cluster(1) as cluster:
+        for wrong in ("server-1", cluster.servers):
+            with pytest.raises(ValueError, match="pass agents of this cluster"):
+                cluster.partition(wrong)
+
+
+def test_sigterm_ends_the_agents_and_leaves_their_directory(tmp_path) -> None:
+    code = """
+import time
+from pyconsul.testing import run_agent
+with run_agent(process=True) as agent:
+    print(agent.ports["http"], flush=True)
+    time.sleep(60)
+"""
+    environ = os.environ | {"TMPDIR": str(tmp_path)}
+    command = [sys.executable, "-c", code]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as test:
+        address = "127.0.0.1", int(test.stdout.readline())
+        with socket.create_connection(address, timeout=60) as connection:
+            test.terminate()
+            with contextlib.suppress(ConnectionResetError):
+                assert connection.recv(1) == b""
+    assert len(list(tmp_path.glob("pyconsul-*"))) == 1
 
 
 def test_only_a_wipe_loses_local_state() -> None:
