@@ -32,6 +32,12 @@ pyconsul_support/formats/sockaddr_attributes.py rfc_networks
 pyconsul_client/transport.py _contexts
 pyconsul_toolkit/agent_link.py _logged_at
 
+# A limit caps the number of failing operations, and their errors are shortened.
+lib/operations/__init__.py _failed
+
+# A test's own connections give the keys, and closed ones are dropped.
+testing/network.py _open
+
 # The operator's configuration or the cluster's servers and datacenters give the keys.
 agent/cert_expiry.py _read _warned_at
 agent/cluster/areas.py _logged
