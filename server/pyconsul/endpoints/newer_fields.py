@@ -190,7 +190,9 @@ def _in_binding_rule(args: ACLBindingRuleSetRequest) -> Iterator[_Field]:
 def _in_config_entry(args: ConfigEntryRequest) -> Iterator[_Field]:
     fields = kind_named(args.entry.kind).definitions()
     for field in wire_fields.newer_fields(fields, args.entry.fields):
-        if field.definition is not None and field.name not in wire_fields.TENANCY:
+        if field.definition is None or field.feature:
+            continue
+        if field.name not in wire_fields.TENANCY:
             yield _Field(field.name, replicated=True, label=field.path)
 
 

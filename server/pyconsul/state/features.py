@@ -10,18 +10,24 @@ One ``Feature`` in ``FEATURES`` has these effects:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import starmap
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.entry_kinds.sameness_group import uses_groups
 from pyconsul.serf.consul import ServerInfo
 from pyconsul.state.tables.declared import AUTH_METHODS, SYSTEM_METADATA
 from pyconsul.types.acl import OIDC_KEY_NAME
+from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.consul_versions import Version, entry_kind_since
+from pyconsul.types.field_table import FieldFeature
 from pyconsul.types.messages import TxnRequest
+from pyconsul.types.wire_fields import Field, newer_fields
 
 if TYPE_CHECKING:
     from pyconsul.state.store import StateStore
@@ -53,6 +59,13 @@ class Feature(msgspec.Struct, frozen=True, kw_only=True):
 
     They then stay Raft peers, because an upgrade must not remove them.
     """
+    keeps_consul_peers: bool = False
+    """Whether Consul servers stay Raft peers, because one of them wrote the data."""
+
+    def keeps(self, peer: ServerInfo) -> bool:
+        """Return whether a Raft peer that lacks the feature stays a peer."""
+        is_pyconsul = "nf" in peer.feature_flags
+        return self.predates_support if is_pyconsul else self.keeps_consul_peers
 
     def is_missing_on(self, server: ServerInfo) -> bool:
         """Return whether a server lacks the feature."""
@@ -80,6 +93,47 @@ def _config_entries(name: str, *kinds: str) -> Feature:
         replicated=True,
         predates_support=True,
         consul_since=entry_kind_since(kinds[0]),
+    )
+
+
+def _declared_in(fields: tuple[Field, ...]) -> Iterator[FieldFeature]:
+    for field in fields:
+        if field.feature:
+            yield field.feature
+        if isinstance(field.of, tuple):
+            yield from _declared_in(field.of)
+
+
+def field_features(kinds: Mapping[str, type[Entry]]) -> list[Feature]:
+    """Return a feature for each ``FieldFeature`` in the fields of these entry kinds."""
+    users: dict[FieldFeature, dict[str, type[Entry]]] = {}
+    for name, kind in kinds.items():
+        for declared in _declared_in(kind.definitions()):
+            users.setdefault(declared, {})[name] = kind
+    return [*starmap(_field_feature, users.items())]
+
+
+def _field_feature(declared: FieldFeature, kinds: Mapping[str, type[Entry]]) -> Feature:
+    def is_used_in(entry: ConfigEntry) -> bool:
+        return entry.kind in kinds and any(
+            field.feature == declared
+            for field in newer_fields(kinds[entry.kind].definitions(), entry.fields)
+        )
+
+    return Feature(
+        name=declared.name,
+        level=declared.level,
+        is_used_by={"ConfigEntry.Apply": lambda args: is_used_in(args.entry)},
+        is_stored_in=lambda state: any(
+            is_used_in(row.record)
+            for kind in kinds
+            for row in state.config_entries(kind).value
+        ),
+        loss=f'the setting "{declared.name}" in {" and ".join(kinds)} entries',
+        replicated=True,
+        consul_since=declared.consul_since,
+        predates_support=True,
+        keeps_consul_peers=True,
     )
 
 
@@ -151,6 +205,7 @@ FEATURES: list[Feature] = [
         loss="the KV history",
     ),
     CLOCK_RECORDS,
+    *field_features(KINDS),
 ]
 
 

@@ -55,6 +55,20 @@ class Trait(Flag):
     INTERNAL = NO_BODY | NO_CONFIG | NO_FILTER
 
 
+class FieldFeature(msgspec.Struct, frozen=True):
+    """A feature of a config entry field that some servers would drop or ignore.
+
+    ``state/features.py`` derives a ``Feature`` from it. Several fields can share one.
+    """
+
+    name: str
+    """The subject of an error message, such as ``Routing by locality``."""
+    level: int
+    """The first ``serf.consul.FEATURE_LEVEL`` that implements the field."""
+    consul_since: tuple[int, int] | None = None
+    """The first version of Consul's community edition that accepts it, if any."""
+
+
 class Details(msgspec.Struct, frozen=True):
     """An annotation that gives a struct field extra settings, such as alias names.
 
@@ -72,6 +86,8 @@ class Details(msgspec.Struct, frozen=True):
 
     Such a field accepts only its zero value.
     """
+    feature: FieldFeature | None = None
+    """Rejects a value while a server lacks this feature. It implies ``Newer``."""
 
 
 class ValueType(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from pyconsul.types.field_table import FieldSpec, Trait, fields_of
+from pyconsul.types.field_table import FieldFeature, FieldSpec, Trait, fields_of
 
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
@@ -43,6 +43,7 @@ class Field(msgspec.Struct, frozen=True):
     - ``unsupported`` names the missing feature that the field configures. Such a field
       is stored and shown, but a write cannot give it a new non-zero value.
     - ``struct_name`` is the name of the class that declares a nested struct.
+    - ``feature`` is the feature that the field or one of its parents declares.
     """
 
     name: str
@@ -52,6 +53,7 @@ class Field(msgspec.Struct, frozen=True):
     optional: bool = False
     unsupported: str = ""
     struct_name: str = ""
+    feature: FieldFeature | None = None
 
     @property
     def zero(self) -> Any:
@@ -98,20 +100,27 @@ def wire_name(name: str, default: T) -> T:
 
 
 @cache
-def wire_fields(struct: type[msgspec.Struct], newer: bool = False) -> tuple[Field, ...]:
+def wire_fields(
+    struct: type[msgspec.Struct],
+    newer: bool = False,
+    feature: FieldFeature | None = None,
+) -> tuple[Field, ...]:
     """Return the definitions of a struct's fields; ``newer`` makes all optional."""
     specs = fields_of(struct, Trait.NOT_IN_SCHEMA)
     ordered = sorted(specs, key=lambda spec: Trait.FIRST not in spec.traits)
-    return tuple(_wire_field(spec, newer) for spec in ordered)
+    return tuple(_wire_field(spec, newer, feature) for spec in ordered)
 
 
-def _wire_field(spec: FieldSpec, in_newer: bool) -> Field:
+def _wire_field(spec: FieldSpec, in_newer: bool, parent: FieldFeature | None) -> Field:
     traits, unsupported = spec.traits, spec.details.unsupported
-    all_newer = in_newer or bool(unsupported) or Trait.NEWER_MEMBERS in traits
+    feature = spec.details.feature or parent
+    all_newer = (
+        in_newer or bool(unsupported or feature) or Trait.NEWER_MEMBERS in traits
+    )
     item = spec.type.item or spec.type
     of: Any = "any" if item.item else item.kind
     if item.struct is not None:
-        of = wire_fields(item.struct, all_newer)
+        of = wire_fields(item.struct, all_newer, feature)
     of = next(
         (_BASIC_BY_TRAIT[trait] for trait in traits if trait in _BASIC_BY_TRAIT), of
     )
@@ -126,6 +135,7 @@ def _wire_field(spec: FieldSpec, in_newer: bool) -> Field:
         optional=all_newer or Trait.NEWER in traits,
         unsupported=unsupported,
         struct_name=item.struct.__name__ if item.struct else "",
+        feature=feature,
     )
 
 
@@ -188,6 +198,11 @@ class NewerField(NamedTuple):
     def has_effect(self) -> bool:
         """Whether pyconsul implements the field."""
         return self.definition is not None and not self.definition.unsupported
+
+    @property
+    def feature(self) -> FieldFeature | None:
+        """The declared feature, which replaces the field's Consul version."""
+        return self.definition.feature if self.definition else None
 
 
 def newer_fields(

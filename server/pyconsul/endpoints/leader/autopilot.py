@@ -255,8 +255,8 @@ class Autopilot:
         if older is None:
             return False
         features = stored_features(self._server.state)
-        if is_peer and "nf" in older.feature_flags:
-            features = [feature for feature in features if not feature.predates_support]
+        if is_peer:
+            features = [feature for feature in features if not feature.keeps(older)]
         losses = [feature.loss for feature in features if feature.is_missing_on(older)]
         if losses:
             self._keep_out(
