@@ -25,6 +25,8 @@ from pyconsul.testing.settings import Spec, configuration
 
 T = TypeVar("T")
 _agent: ContextVar[str] = ContextVar("pyconsul.testing.agent", default="")
+_FINISH_ITERATIONS = 10
+_FINISH_S = 5.0
 
 
 class Host(Protocol):
@@ -173,7 +175,15 @@ class ThreadHost:
 
 
 async def _finish() -> None:
-    """Shut down async generators and the executor, as ``asyncio.Runner`` does."""
+    """End tasks, async generators and the executor, as ``asyncio.Runner`` does."""
     loop = asyncio.get_running_loop()
+    # A connection that was accepted as its agent stopped needs several iterations to
+    # reach its handler. Without them, it stays open and warns in a later test.
+    for _ in range(_FINISH_ITERATIONS):
+        await asyncio.sleep(0)
+    if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=_FINISH_S)
     await loop.shutdown_asyncgens()
     await loop.shutdown_default_executor()
