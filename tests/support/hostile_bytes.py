@@ -261,6 +261,7 @@ def _grpc(data: bytes) -> None:
 
         transport = mock.Mock(spec=asyncio.Transport)
         transport.is_closing.return_value = False
+        transport.get_extra_info.side_effect = {"peername": ("127.0.0.1", 1)}.get
         connection = GrpcConnection(streaming_methods={"/a/b": echo})
         connection.connection_made(transport)
         connection.data_received(data)

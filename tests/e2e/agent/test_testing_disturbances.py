@@ -108,13 +108,6 @@ def test_a_restart_replaces_settings_and_forgets_rejected_ones(process: bool) ->
         assert agent.request("GET", "/v1/agent/services") == {}
 
 
-def test_a_partition_takes_only_agents_of_the_cluster() -> None:
-    with run_cluster(1) as cluster:
-        for wrong in ("server-1", cluster.servers):
-            with pytest.raises(ValueError, match="pass agents of this cluster"):
-                cluster.partition(wrong)
-
-
 def test_sigterm_ends_the_agents_and_leaves_their_directory(tmp_path) -> None:
     code = """
 import time
@@ -217,7 +210,10 @@ def test_another_program_replaces_an_agent() -> None:
         assert is_pyconsul()
 
 
-def test_a_thread_cannot_be_paused_or_cut_off(consul_cluster: Cluster) -> None:
+def test_impossible_disturbances_are_rejected(consul_cluster: Cluster) -> None:
+    for wrong in ("server-1", consul_cluster.servers):
+        with pytest.raises(ValueError, match="pass agents of this cluster"):
+            consul_cluster.partition(wrong)
     agent = consul_cluster.leader
     for disturb in (
         agent.pause,

@@ -108,6 +108,10 @@ def test_with_a_token_the_agent_is_locked() -> None:
 def test_a_locked_cluster_answers_its_token_everywhere() -> None:
     with run_cluster(servers=3, clients=1, token="first") as cluster:
         assert cluster.leader in cluster.servers
+        [client] = cluster.clients
+        members = client.wait_for("/v1/agent/members", lambda found: len(found) == 4)
+        names = {"server-1", "server-2", "server-3", "client-1"}
+        assert {one["Name"] for one in members} == names
         for agent in cluster.agents:
             assert agent.request("PUT", "/v1/kv/a", b"1") is True
             with pytest.raises(ApiError, match="Permission denied"):
@@ -206,14 +210,6 @@ def test_a_cluster_survives_its_leader(consul_cluster: Cluster) -> None:
     leader.start()
     # Its own answer, as soon as it has caught up.
     assert leader.wait_for("/v1/kv/kept?raw&stale") == "yes"
-
-
-def test_a_cluster_has_client_agents() -> None:
-    with run_cluster(1, 1) as cluster:
-        [client] = cluster.clients
-        assert client.request("PUT", "/v1/kv/a", b"1") is True
-        members = client.wait_for("/v1/agent/members", lambda found: len(found) == 2)
-        assert {one["Name"] for one in members} == {"server-1", "client-1"}
 
 
 def test_a_cluster_in_a_child_process(consul_child_cluster: Cluster) -> None:

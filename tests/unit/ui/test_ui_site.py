@@ -113,6 +113,7 @@ def instances(states):
         "Catalog.ListNodes": Reply([], 7),
         "Operator.ServerHealth": PermissionDeniedError(),
         "Coordinate.ListNodes": Reply([], 7),
+        "Session.List": Reply([], 7),
     }
 
 
