@@ -114,20 +114,22 @@ def field_features(kinds: Mapping[str, type[Entry]]) -> list[Feature]:
 
 
 def _field_feature(declared: FieldFeature, kinds: Mapping[str, type[Entry]]) -> Feature:
+    roots = {
+        name: tuple(f for f in kind.definitions() if declared in _declared_in((f,)))
+        for name, kind in kinds.items()
+    }
+
     def is_used_in(entry: ConfigEntry) -> bool:
-        return entry.kind in kinds and any(
-            field.feature == declared
-            for field in newer_fields(kinds[entry.kind].definitions(), entry.fields)
-        )
+        fields = roots.get(entry.kind, ())
+        values = {field.name: entry.fields.get(field.name) for field in fields}
+        return any(field.feature == declared for field in newer_fields(fields, values))
 
     return Feature(
         name=declared.name,
         level=declared.level,
         is_used_by={"ConfigEntry.Apply": lambda args: is_used_in(args.entry)},
         is_stored_in=lambda state: any(
-            is_used_in(row.record)
-            for kind in kinds
-            for row in state.config_entries(kind).value
+            is_used_in(row.record) for row in state.config_entries().value
         ),
         loss=f'the setting "{declared.name}" in {" and ".join(kinds)} entries',
         replicated=True,

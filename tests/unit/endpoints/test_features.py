@@ -1,6 +1,7 @@
 """A declared feature keeps its data away from the servers that lack it."""
 
 import asyncio
+from typing import Annotated
 
 import pytest
 from endpoints_fakes import run
@@ -10,11 +11,15 @@ from newer_snapshots import entry, record, state_of
 from pyconsul.cli.commands.migrate.rollback import rollback_limits
 from pyconsul.endpoints.newer_fields import LOCAL_WRITES, check_call
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.serf.member import MemberEvent
-from pyconsul.state.features import FEATURES, Feature
+from pyconsul.state.features import FEATURES, Feature, field_features
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.field_table import Details, FieldFeature
 from pyconsul.types.messages import KVSRequest
-from pyconsul.types.records import DirEntry
+from pyconsul.types.records import DirEntry, Record
 
 CONSUL = {"build": "1.22.0:a", "ft_si": "1"}
 EARLIER = {"build": "1.22.0:", "ft_si": "1", "ft_nf": "1"}
@@ -106,3 +111,43 @@ def test_a_rollback_reports_the_loss():
 def test_no_replicated_feature_uses_a_write_that_is_only_checked_locally():
     replicated = [feature for feature in FEATURES if feature.replicated]
     assert all(LOCAL_WRITES.isdisjoint(feature.is_used_by) for feature in replicated)
+
+
+class Zones(Record, frozen=True, kw_only=True):
+    weight: int = 0
+
+
+class Route(Record, frozen=True, kw_only=True):
+    path: str = ""
+    zones: Annotated[Zones | None, Details(feature=FieldFeature("Zoning", 4))] = None
+    early: Annotated[int, Details(feature=FieldFeature("Haste", 4, (1, 17)))] = 0
+
+
+class Sample(Entry, frozen=True, kw_only=True):
+    routes: list[Route] | None = None
+
+
+@pytest.mark.parametrize(
+    ("route", "tags", "error"),
+    [
+        ({"Zones": {"Weight": 1}}, CONSUL, 'Zoning .* "n2" runs Consul'),
+        ({"Zones": {"Weight": 1}}, {**EARLIER, "ft_nf": "3"}, "an earlier pyconsul"),
+        ({"Zones": {"Weight": 1}}, CURRENT, None),
+        ({"Zones": {"Weight": 0}, "Path": "/"}, CONSUL, None),
+        ({"Early": 1}, {**CONSUL, "build": "1.16.0:a"}, "Haste"),
+        ({"Early": 1}, {**CONSUL, "build": "1.17.0:a"}, None),
+    ],
+)
+def test_a_field_declares_its_feature(route, tags, error, monkeypatch):
+    monkeypatch.setitem(KINDS, "sample", Sample)
+    features = field_features({"sample": Sample})
+    monkeypatch.setattr("pyconsul.endpoints.newer_fields.FEATURES", features)
+    older = OlderServers(tuple)
+    older.on_members(MemberEvent(kind="join", members=[server(2, **tags)]))
+    written = ConfigEntry(kind="sample", name="a", fields={"Routes": [route]})
+    request = ConfigEntryRequest(entry=written)
+    if error is None:
+        check_call(older, "ConfigEntry.Apply", request)
+    else:
+        with pytest.raises(BadRequestError, match=error):
+            check_call(older, "ConfigEntry.Apply", request)

@@ -71,7 +71,7 @@ def _needs(number: int, body: Any) -> Iterator[tuple[str, Version]]:
         yield f"{kind} entries", _OLD_KINDS[kind]
     if kind in KINDS:
         for field in newer_fields(KINDS[kind].definitions(), request["Entry"]):
-            if field.has_effect and field.name not in TENANCY:
+            if field.has_effect and not field.feature and field.name not in TENANCY:
                 yield f"{field.name} in {kind} entries", field_since(field.name)
 
 
