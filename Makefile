@@ -11,6 +11,7 @@
 #   make test-all   long generated tests, end-to-end, interop and cluster conformance tests
 #   make lowest     the unit tests with the lowest supported dependency versions
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
+#   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make lint       ruff and pyright
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
@@ -32,7 +33,7 @@ RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit own-logic conformance conformance-cluster \
-	conformance-security e2e lowest mutate lint format docs docs-site \
+	conformance-security e2e differential lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -95,6 +96,9 @@ conformance-cluster: $(VENV)/.dev
 
 conformance-security: $(VENV)/.dev
 	$(BIN)/python tests/run_conformance.py --area acl-enforce --area acl --area tls
+
+differential: $(VENV)/.dev
+	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev

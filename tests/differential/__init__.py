@@ -1,0 +1,1 @@
+"""Compare pyconsul with Consul on generated writes. See ``CONTRIBUTING.md``."""

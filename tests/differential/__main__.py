@@ -1,0 +1,90 @@
+"""Run generated writes with each program as the leader, and compare the servers."""
+
+import argparse
+import itertools
+import json
+import os
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from running_agent import free_port
+
+from differential.runs import Runner
+from differential.servers import PROGRAMS, MixedCluster
+from differential.writes import sequence
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="differential", description=__doc__)
+    add = parser.add_argument
+    add("--leader", choices=[*PROGRAMS], help="run only one direction")
+    add("--operations", type=int, default=20_000, help="the number in each direction")
+    add("--seed", type=int, default=0, help="the seed of the first sequence")
+    add("--shrink", type=float, default=60, help="seconds for each kind of difference")
+    add("--network", default="127.0.53", help="the first three bytes of the addresses")
+    return parser.parse_args()
+
+
+def mixed_cluster(leader, directory, options):
+    names = ("http", "serf_lan", "serf_wan", "server", "grpc")
+    ports = {name: free_port() for name in names}
+    return MixedCluster(leader, Path(directory), options.network, ports)
+
+
+def compare_state(runner, options):
+    """Run sequences until enough operations have run; return the differences."""
+    kinds, counts = Counter(), runner.counts
+    for seed in itertools.count(options.seed):
+        if counts["operations"] >= options.operations:
+            break
+        operations = sequence(seed)
+        found = runner.run(operations)
+        counts["operations"] += len(runner.results)
+        counts["accepted"] += sum(status == 200 for status, _ in runner.results)
+        # The other fields of a read usually differ for the same reason.
+        for difference in {item.read: item for item in reversed(found)}.values():
+            kinds[difference.kind] += 1
+            if kinds[difference.kind] == 1:
+                report(
+                    runner, seed, *runner.shrink(operations, difference, options.shrink)
+                )
+    runner.cluster.check_leader()
+    return kinds
+
+
+def report(runner, seed, operations, difference):
+    print(f"\nseed {seed}: {difference.read} {difference.field}")
+    print(f"  consul:   {json.dumps(difference.consul)[:500]}")
+    print(f"  pyconsul: {json.dumps(difference.pyconsul)[:500]}")
+    runner.run(operations, [difference.read])
+    for operation, (status, answer) in zip(operations, runner.results, strict=True):
+        error = "" if status == 200 else str(answer)[:300]
+        print(f"    {json.dumps(operation)} -> {status} {error}", flush=True)
+
+
+def main():
+    options = parse_arguments()
+    if not os.environ.get("CONSUL_NEW"):
+        sys.exit("set CONSUL_NEW to the path of Consul 1.20 or later")
+    has_failed = False
+    for leader in [options.leader] if options.leader else PROGRAMS:
+        # Each write is synced to disk twice, which dominates unless it is in memory.
+        parent = "/dev/shm" if os.path.isdir("/dev/shm") else None
+        with (
+            tempfile.TemporaryDirectory(dir=parent) as directory,
+            mixed_cluster(leader, directory, options) as cluster,
+        ):
+            runner = Runner(cluster)
+            kinds = compare_state(runner, options)
+        counts = ", ".join(f"{count} {name}" for name, count in runner.counts.items())
+        print(f"\n{leader} as the leader: {counts}, {kinds.total()} differences")
+        for kind, count in kinds.most_common():
+            print(f"{count:6} {kind}")
+        has_failed |= bool(kinds)
+    sys.exit(has_failed)
+
+
+if __name__ == "__main__":
+    main()

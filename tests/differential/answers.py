@@ -1,0 +1,112 @@
+"""The reads that show a server's state, and the comparison of their answers."""
+
+import json
+
+from differential.values import GATEWAYS, NODES, PEERS, SERVICES
+from pyconsul.entry_kinds import KIND_NAMES
+
+_KINDS = [kind for kind in KIND_NAMES if kind != "sameness-group"]
+_CATALOG = ["internal/ui/nodes", "session/list", "kv/k?recurse", "query"]
+_ACL = ["acl/tokens", "acl/policies", "acl/roles"]
+_AUTH = ["acl/auth-methods", "acl/binding-rules"]
+_TOUCHED = {
+    "catalog": _CATALOG[:2],
+    "txn": _CATALOG[:3],
+    "kv": _CATALOG[2:3],
+    "session": _CATALOG[1:],
+    "query": _CATALOG[3:],
+    "acl/policy": ["acl/policies"],
+    "acl/role": ["acl/roles"],
+    "acl/token": ["acl/tokens"],
+    "acl/auth-method": _AUTH,
+    "acl/binding-rule": _AUTH[1:],
+    "connect/intentions": ["config/service-intentions"],
+    "peering": ["peerings"],
+    "operator": ["operator/autopilot/configuration"],
+    "internal": [],
+}
+RECORDS = [*_CATALOG, *_ACL, *_AUTH, "peerings", *(f"config/{k}" for k in _KINDS)]
+"""The reads that list every record."""
+_DERIVED = {
+    ("catalog", "txn"): [
+        "catalog/services",
+        *(f"catalog/node/{node}" for node in NODES),
+        *(f"health/service/{name}" for name in SERVICES),
+    ],
+    ("catalog", "txn", "config"): [
+        *(f"health/connect/{name}" for name in SERVICES),
+        *(f"catalog/gateway-services/{name}" for name in GATEWAYS),
+    ],
+    ("config", "internal"): [f"discovery-chain/{name}" for name in SERVICES],
+    ("config", "connect"): ["connect/intentions"],
+    ("config", "peering"): ["exported-services"],
+    ("peering",): [f"peering/{name}" for name in PEERS],
+    ("acl",): [
+        f"acl/{kind}/{name}"
+        for kind in ("policy/name", "auth-method")
+        for name in ("one", "two")
+    ],
+}
+_ZERO_TIME = "0001-01-01T00:00:00Z"
+
+
+def touched(operation):
+    """Return the reads of the records that an operation writes."""
+    path = operation["path"]
+    if path.startswith("config"):
+        kind = path.split("/")[1] if "/" in path else operation["body"].get("Kind")
+        return [f"config/{kind}"] if kind in _KINDS else []
+    return next(reads for prefix, reads in _TOUCHED.items() if path.startswith(prefix))
+
+
+def affected(operations):
+    """Return every read that the operations can affect, directly or indirectly."""
+    areas = {op["path"].partition("?")[0].partition("/")[0] for op in operations}
+    reads = [read for operation in operations for read in touched(operation)]
+    if areas & {"catalog", "txn"}:
+        reads += _CATALOG
+    if "acl" in areas:
+        reads += _ACL
+    if any(read.endswith(("api-gateway", "-route")) for read in reads):
+        reads.append("config/bound-api-gateway")
+    for sources, derived in _DERIVED.items():
+        if areas.intersection(sources):
+            reads += derived
+    return [*dict.fromkeys(reads)]
+
+
+def comparable(status, answer):
+    """Reduce an answer to its data. The conformance suite tests the formats."""
+    return _reduced(answer) or None if status == 200 else f"status {status}"
+
+
+def _reduced(value):
+    if isinstance(value, list):
+        return [_reduced(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    kept = {key: _reduced(item) for key, item in value.items()}
+    return {key: item for key, item in kept.items() if item and item != _ZERO_TIME}
+
+
+def differences(consul, pyconsul, where=""):
+    """Yield the path and both values of each field that differs."""
+    if consul == pyconsul:
+        return
+    if isinstance(consul, dict) and isinstance(pyconsul, dict):
+        for key in sorted(consul.keys() | pyconsul.keys()):
+            yield from differences(consul.get(key), pyconsul.get(key), f"{where}.{key}")
+    elif not (isinstance(consul, list) and isinstance(pyconsul, list)):
+        yield where, consul, pyconsul
+    elif len(consul) != len(pyconsul):
+        only = [item for item in consul if item not in pyconsul]
+        yield where, only, [item for item in pyconsul if item not in consul]
+    elif sorted(map(_text, consul)) == sorted(map(_text, pyconsul)):
+        yield f"{where}(order)", consul, pyconsul
+    else:
+        for pair in zip(consul, pyconsul, strict=True):
+            yield from differences(*pair, f"{where}[]")
+
+
+def _text(value):
+    return json.dumps(value, sort_keys=True)

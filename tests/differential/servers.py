@@ -1,0 +1,149 @@
+"""A cluster of one Consul server and one pyconsul server."""
+
+import http.client
+import json
+import os
+import subprocess
+import sys
+import time
+
+ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
+PROGRAMS = {
+    "consul": (os.environ.get("CONSUL_NEW", ""),),
+    "pyconsul": (sys.executable, "-m", "pyconsul.cli.main"),
+}
+_TIMEOUT_S = 120
+
+
+def until(condition, what):
+    """Wait for the first true result of ``condition``, and ignore network errors."""
+    deadline = time.monotonic() + _TIMEOUT_S
+    while time.monotonic() < deadline:
+        try:
+            if result := condition():
+                return result
+        except OSError:
+            pass
+        time.sleep(0.1)
+    raise TimeoutError(f"timed out waiting for {what}")
+
+
+class Server:
+    """One server process, with a persistent HTTP connection."""
+
+    def __init__(self, program, directory, address, ports, **settings):
+        self.program, self.address, self.ports = program, address, ports
+        self.data_dir = directory / program
+        tokens = {"initial_management": ROOT, "agent": ROOT}
+        settings |= {
+            "server": True,
+            "node_name": program,
+            "data_dir": str(self.data_dir),
+            "bind_addr": address,
+            "client_addr": address,
+            "ports": ports | {"dns": -1, "grpc_tls": -1},
+            "disable_update_check": True,
+            "disable_coordinates": True,
+            "log_level": "warn",
+            "connect": {"enabled": True},
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
+            "autopilot": {"server_stabilization_time": "1s"},
+            # A busy host must not cause an election or a failed member.
+            "performance": {"raft_multiplier": 10},
+            "gossip_lan": {"probe_interval": "10s", "probe_timeout": "5s"},
+            "retry_interval": "1s",
+        }
+        config = directory / f"{program}.json"
+        config.write_text(json.dumps(settings))
+        self.log = directory / f"{program}.log"
+        with open(self.log, "ab") as log:
+            command = [*PROGRAMS[program], "agent", f"-config-file={config}"]
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+        self._http = http.client.HTTPConnection(address, ports["http"], _TIMEOUT_S)
+
+    def send(self, method, path, data=None):
+        """Return the status and the bytes of a response."""
+        try:
+            self._http.request(method, f"/v1/{path}", data, {"X-Consul-Token": ROOT})
+            response = self._http.getresponse()
+            return response.status, response.read()
+        except (OSError, http.client.HTTPException):
+            self._http.close()
+            if self.process.poll() is not None:
+                tail = self.log.read_text()[-3000:]
+                raise RuntimeError(f"{self.program} has exited:\n{tail}") from None
+            raise
+
+    def request(self, method, path, body=None):
+        """Return the status and the decoded JSON or the text of a response."""
+        data = None if body is None else json.dumps(body).encode()
+        status, content = self.send(method, path, data)
+        try:
+            return status, json.loads(content)
+        except ValueError:
+            return status, content.decode(errors="replace")
+
+    def read(self, path):
+        """Read this server's own copy of the state."""
+        return self.request("GET", f"{path}{'&' if '?' in path else '?'}stale")
+
+    def stop(self):
+        self._http.close()
+        self.process.kill()
+        self.process.wait()
+
+
+class MixedCluster:
+    """Two servers, of which ``leader`` names the program that leads."""
+
+    def __init__(self, leader, directory, network, ports):
+        self.servers, self._syncs = {}, 0
+        self._place = directory, network, ports
+        self._leader_program = leader
+
+    def __enter__(self):
+        directory, network, ports = self._place
+        first = self._leader_program
+        second = next(program for program in PROGRAMS if program != first)
+        try:
+            self.leader = self.servers[first] = Server(
+                first, directory, f"{network}.1", ports, bootstrap=True
+            )
+            until(lambda: self.leader.request("PUT", "kv/sync")[0] == 200, "a leader")
+            self.follower = self.servers[second] = Server(
+                second, directory, f"{network}.2", ports, retry_join=[f"{network}.1"]
+            )
+            until(self._is_ready, "the second server")
+            self.sync()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        for server in self.servers.values():
+            server.stop()
+
+    def _is_ready(self):
+        status, peers = self.leader.request("GET", "operator/raft/configuration")
+        return (
+            status == 200
+            and sum(peer["Voter"] for peer in peers["Servers"]) == 2
+            and self.follower.read("kv/sync")[0] == 200
+        )
+
+    def sync(self):
+        """Wait until the follower has applied every write so far."""
+        self._syncs += 1
+        deadline = time.monotonic() + _TIMEOUT_S
+        # The second write tells the follower that the first one is committed.
+        for key in ("sync", "sync-commit"):
+            self.leader.request("PUT", f"kv/{key}", self._syncs)
+        while self.follower.read("kv/sync?raw")[1] != self._syncs:
+            assert time.monotonic() < deadline, "the follower does not apply the log"
+            time.sleep(0.003)
+
+    def check_leader(self):
+        """Fail if the other program has become the leader."""
+        address = self.leader.request("GET", "status/leader")[1]
+        assert address.startswith(f"{self.leader.address}:"), "the leader has changed"
