@@ -3,26 +3,48 @@
 from __future__ import annotations
 
 import re
-from typing import ClassVar
+from typing import Annotated, ClassVar
+
+from msgspec.structs import replace
 
 from pyconsul.entry_kinds.attachments import (
     GATEWAY,
     EntryWithStatus,
-    GatewayJWT,
     ResourceReference,
     check_hostname,
 )
+from pyconsul.entry_kinds.base import check_range
 from pyconsul.entry_kinds.file_system_certificate import FileSystemCertificate
+from pyconsul.entry_kinds.gateway_policies import (
+    NO_TOKEN,
+    TLS_SETTING,
+    GatewayLimits,
+    GatewayPolicy,
+    GatewaySDS,
+    ListenerPolicy,
+    accepted_tokens,
+    check_limits,
+    secret_discovery,
+)
+from pyconsul.entry_kinds.ingress_gateway import ListenerTLS, SecretDiscovery
 from pyconsul.entry_kinds.inline_certificate import InlineCertificate
 from pyconsul.entry_kinds.malformed import UNUSABLE
-from pyconsul.entry_kinds.tls import TLSVersions
+from pyconsul.entry_kinds.service_intentions import check_jwt
+from pyconsul.entry_kinds.tls import TLS_1_3, TLSVersions
 from pyconsul.types.errors import ConsulError
+from pyconsul.types.field_table import Details, FieldFeature, Trait
+from pyconsul.types.intentions import IntentionJWTProvider
 from pyconsul.types.records import Record
-from pyconsul.types.wire_fields import Plain, Shown, is_zero, wire_name
+from pyconsul.types.wire_fields import Plain, Shown, is_zero, overlaid, wire_name
 
 _INLINE, _FILES = InlineCertificate.KIND, FileSystemCertificate.KIND
 _LISTENER_NAME = re.compile(r"[A-Za-z0-9-]+")
 _PORT_MAX = 65535
+HEADERS_KB_MAX = 8192
+"""The highest limit for request headers that Envoy accepts."""
+_HEADER_SIZE = Details(
+    feature=FieldFeature("MaxRequestHeadersKB", level=4, consul_since=(1, 22))
+)
 
 
 class APIGatewayTLSConfiguration(Record, frozen=True, kw_only=True):
@@ -30,8 +52,8 @@ class APIGatewayTLSConfiguration(Record, frozen=True, kw_only=True):
 
     certificates: Shown[list[ResourceReference] | None] = None
     """The certificates, among which the client's SNI selects. `Kind` is
-    `inline-certificate` (the default) or `file-system-certificate`. A listener without
-    certificates serves plaintext.
+    `inline-certificate` (the default) or `file-system-certificate`. Without
+    certificates, `SDS` or the gateway's `TLS`, a listener serves plaintext.
     """
     max_version: Shown[str] = ""
     """The maximum TLS version. It accepts the same values as `MinVersion`."""
@@ -39,6 +61,8 @@ class APIGatewayTLSConfiguration(Record, frozen=True, kw_only=True):
     """`TLS_AUTO` (Envoy's default), `TLSv1_0`, `TLSv1_1`, `TLSv1_2` or `TLSv1_3`."""
     cipher_suites: Shown[list[str] | None] = None
     """The allowed cipher suites for TLS 1.2 and earlier, by IANA name."""
+    sds: GatewaySDS = wire_name("SDS", None)
+    """Fetches the certificate from an SDS server, instead of `Certificates`."""
 
     @property
     def versions(self) -> TLSVersions:
@@ -65,13 +89,26 @@ class APIGatewayListener(Record, frozen=True, kw_only=True):
         "TLS", APIGatewayTLSConfiguration()
     )
     """TLS for connections from clients."""
-    override: GatewayJWT = None
-    default: GatewayJWT = None
+    max_request_headers_kb: Annotated[int | None, Trait.UINT32, _HEADER_SIZE] = (
+        wire_name("MaxRequestHeadersKB", None)
+    )
+    """The size limit for a request's headers, in KiB. The default is 60. A larger
+    request gets status 431.
+    """
+    override: GatewayPolicy = None
+    """Requirements that take precedence over those of routes."""
+    default: GatewayPolicy = None
+    """Requirements that routes can replace."""
 
-    @property
-    def requires_jwt(self) -> bool:
-        """Whether the listener has a JWT policy from Consul Enterprise."""
-        return not (is_zero(self.override) and is_zero(self.default))
+    def accepted_tokens(self, *route: Plain | None) -> list[IntentionJWTProvider]:
+        """Return the JWTs that a request can present, given a route's ``JWT`` blocks.
+
+        The list is empty if the request needs no token.
+        """
+        first, last = (
+            (policy or ListenerPolicy()).jwt for policy in (self.default, self.override)
+        )
+        return accepted_tokens((first, *route, last))
 
     def hostnames(self, wanted: list[str] | None) -> list[str]:
         """Return the host names that are served for a route's ``Hostnames``."""
@@ -94,19 +131,51 @@ class APIGateway(EntryWithStatus, frozen=True, kw_only=True):
         "Listeners": [{"Name": "http", "Port": 8080, "Protocol": "http"}]
     }
     STRICTEST: ClassVar[Plain] = {
-        "Listeners.TLS": {"Certificates": [{"Kind": _INLINE, "Name": UNUSABLE}]}
+        "Listeners.TLS": {"Certificates": [{"Kind": _INLINE, "Name": UNUSABLE}]},
+        "Listeners.Default.JWT": NO_TOKEN,
+        "Listeners.Override.JWT": NO_TOKEN,
+        "TLS": {"Enabled": True, "TLSMinVersion": TLS_1_3},
     }
 
     name: Shown[str] = ""
     """Required. The service name of the gateway."""
     listeners: Shown[list[APIGatewayListener] | None] = None
     """Required. The ports on which the gateway listens."""
+    tls: Annotated[ListenerTLS | None, TLS_SETTING] = wire_name("TLS", None)
+    """The [TLS defaults](how-to/mesh/api-gateway.md#tls-certificates) of all listeners.
+    """
+    defaults: GatewayLimits = None
+    """The limits for calls to each service."""
+
+    def tls_versions(self, listener: APIGatewayListener) -> TLSVersions:
+        """Return a listener's TLS versions and cipher suites, with inherited ones."""
+        shared, own = self.tls or ListenerTLS(), listener.tls.versions
+        if own.min_version == TLS_1_3:  # Cipher suites apply up to TLS 1.2.
+            shared = replace(shared, cipher_suites=None)
+        return overlaid(shared, own)
+
+    def certificate(self, listener: APIGatewayListener) -> SecretDiscovery:
+        """Return a listener's SDS settings, with inherited ones."""
+        shared = secret_discovery(self.tls and self.tls.sds)
+        return overlaid(shared, secret_discovery(listener.tls.sds))
+
+    def uses_tls(self, listener: APIGatewayListener) -> bool:
+        """Return whether a listener serves TLS."""
+        shared, own = self.tls or ListenerTLS(), listener.tls
+        return bool(
+            own.certificates
+            or not is_zero(own.sds)
+            or shared.enabled
+            or secret_discovery(shared.sds).cert_resource
+        )
 
     def validate(self) -> None:
         """Validate each listener, and those that share a port."""
         super().validate()
         if not self.listeners:
             raise ConsulError("api gateway must have at least one listener")
+        (self.tls or ListenerTLS()).validate("TLS.")
+        check_limits("Defaults.", self.defaults)
         names: set[str] = set()
         by_port: dict[int, APIGatewayListener] = {}
         for at, listener in enumerate(self.listeners):
@@ -125,7 +194,23 @@ class APIGateway(EntryWithStatus, frozen=True, kw_only=True):
                     f'listeners "{first.name}" and "{name}" cannot be merged'
                 )
             _check_listener(listener)
-            listener.tls.versions.validate(f"Listeners[{at}].TLS.", prefix="")
+            _check_requirements(f"Listeners[{at}].", listener)
+            self._check_tls(f"Listeners[{at}].TLS.", listener)
+
+    def _check_tls(self, where: str, listener: APIGatewayListener) -> None:
+        self.tls_versions(listener).validate(where, prefix="")
+        has_sds, certificate = not is_zero(listener.tls.sds), self.certificate(listener)
+        if listener.tls.certificates:
+            if has_sds:
+                raise ConsulError(f"{where}SDS cannot be combined with Certificates")
+        elif certificate.cert_resource and not certificate.cluster_name:
+            raise ConsulError(
+                f"{where}SDS.ClusterName is required if CertResource is set"
+            )
+        elif has_sds and not certificate.cert_resource:
+            raise ConsulError(
+                f"{where}SDS.CertResource is required if ClusterName is set"
+            )
 
     def normalize(self) -> None:
         """Store the protocols in lower case, and fill in the certificates' kind."""
@@ -138,6 +223,20 @@ class APIGateway(EntryWithStatus, frozen=True, kw_only=True):
 
 def _merge_key(listener: APIGatewayListener) -> tuple[str, str]:
     return listener.protocol.lower(), listener.hostname.lower()
+
+
+def _check_requirements(where: str, listener: APIGatewayListener) -> None:
+    size = listener.max_request_headers_kb
+    check_range(f"{where}MaxRequestHeadersKB", size, HEADERS_KB_MAX)
+    for name, policy in (
+        ("Default", listener.default),
+        ("Override", listener.override),
+    ):
+        check_jwt(f"{where}{name}.JWT", policy and policy.jwt)
+    if listener.protocol.lower() != "http" and (size or listener.accepted_tokens()):
+        raise ConsulError(
+            f"{where}Protocol must be http for JWT and MaxRequestHeadersKB"
+        )
 
 
 def _check_listener(listener: APIGatewayListener) -> None:

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 from pyconsul.entry_kinds.base import Entry, Role
+from pyconsul.entry_kinds.gateway_policies import Backend
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Details, Trait
+from pyconsul.types.field_table import Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Plain, Shown
 
 GATEWAY = "api-gateway"
-GatewayJWT = Annotated[
-    Plain | None,
-    Details(block=Any, unsupported="JWT checks on an API gateway (use intentions)"),
-]
 _HOSTNAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 _HOSTNAME_LENGTH = 255
 
@@ -87,14 +85,17 @@ class Route(EntryWithStatus, frozen=True, kw_only=True):
     `SectionName`, the route is bound to every listener that matches it.
     """
 
-    def service_names(self) -> list[str]:
-        """Return the services that the route sends traffic to, each once."""
+    def backends(self) -> Iterator[tuple[str, Backend]]:
+        """Yield the name and the settings of each service, with repetitions."""
         raise NotImplementedError
 
-    @property
-    def requires_jwt(self) -> bool:
-        """Whether the route has a JWT filter from Consul Enterprise."""
-        return False
+    def service_names(self) -> list[str]:
+        """Return the services that the route sends traffic to, each once."""
+        return [*dict.fromkeys(name for name, _ in self.backends())]
+
+    def jwt_providers(self) -> list[str]:
+        """Return the names of the JWT providers in the route's filters."""
+        return []
 
     def validate(self) -> None:
         """Validate the parents and the names of the services."""

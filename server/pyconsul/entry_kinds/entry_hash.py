@@ -84,6 +84,9 @@ _NEVER_NIL = {
 }
 """The nullable fields that are not pointers in Consul."""
 _AFTER_1_20 = {
+    *("APIGateway.Defaults", "APIGateway.TLS", "APIGatewayTLSConfiguration.SDS"),
+    "APIGatewayListener.MaxRequestHeadersKB",
+    *("HTTPService.Limits", "HTTPService.TLS", "TCPService.Limits", "TCPService.TLS"),
     "MeshHTTP.Incoming",
     "PermissionHeader.Contains",
     "PermissionHeader.IgnoreCase",

@@ -5,18 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, ClassVar
 
-from pyconsul.entry_kinds.attachments import GatewayJWT, Route, check_hostname
+from pyconsul.entry_kinds.attachments import Route, check_hostname
+from pyconsul.entry_kinds.gateway_policies import (
+    NO_TOKEN,
+    Backend,
+    GatewayJWT,
+    accepted_tokens,
+)
 from pyconsul.entry_kinds.http import (
     METHODS,
     HTTPHeaderModifiers,
     check_modifiers,
     check_retry_conditions,
 )
+from pyconsul.entry_kinds.service_intentions import check_jwt
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.field_table import Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import (
+    First,
     Nanoseconds,
     Plain,
     Shown,
@@ -37,7 +45,7 @@ class HTTPPathMatch(Record, frozen=True, kw_only=True):
     match: Shown[str] = ""
     """`exact`, `prefix` or `regex`."""
     value: Shown[str] = ""
-    """The path, prefix or regular expression."""
+    """The path, the regular expression, or a prefix of whole path segments."""
 
 
 class HTTPHeaderMatch(Record, frozen=True, kw_only=True):
@@ -100,7 +108,8 @@ class URLRewrite(Record, frozen=True, kw_only=True):
     """A change of the path."""
 
     path: Shown[str] = ""
-    """The string that replaces the part of the path that matched."""
+    """[Replaces](how-to/mesh/api-gateway.md#routing) the part of the path that matched.
+    """
 
 
 class RetryFilter(Record, frozen=True, kw_only=True):
@@ -137,6 +146,7 @@ class HTTPFilters(Record, frozen=True, kw_only=True):
     timeout_filter: Shown[Annotated[TimeoutFilter | None, Trait.NEWER]] = None
     """Sets timeouts. A negative value means no limit."""
     jwt: Shown[GatewayJWT] = wire_name("JWT", None)
+    """The [JWT](how-to/mesh/api-gateway.md#require-a-jwt) that requests must have."""
 
 
 class HTTPResponseFilters(Record, frozen=True, kw_only=True):
@@ -149,18 +159,18 @@ class HTTPResponseFilters(Record, frozen=True, kw_only=True):
 _ResponseFilters = Shown[Annotated[HTTPResponseFilters, Trait.NEWER]]
 
 
-class HTTPService(Record, frozen=True, kw_only=True):
+class HTTPService(Backend, frozen=True, kw_only=True):
     """A destination of a rule."""
 
-    name: Shown[str] = ""
+    name: First[Shown[str]] = ""
     """The name of a service with the protocol `http`, `http2` or `grpc`."""
-    weight: Shown[int] = 0
+    weight: First[Shown[int]] = 0
     """The service's relative share of the requests. A value below 1 becomes 1."""
-    filters: Shown[HTTPFilters] = HTTPFilters()
+    filters: First[Shown[HTTPFilters]] = HTTPFilters()
     """Filters for this service. If the rule has several services, only `Headers` can be
     set.
     """
-    response_filters: _ResponseFilters = HTTPResponseFilters()
+    response_filters: First[_ResponseFilters] = HTTPResponseFilters()
     """Changes the responses of this service."""
 
 
@@ -176,6 +186,13 @@ class HTTPRouteRule(Record, frozen=True, kw_only=True):
     services: Shown[list[HTTPService] | None] = None
     """The destinations. A rule without one responds with status 500."""
 
+    def jwt_levels(self) -> list[Plain | None]:
+        """Return the ``JWT`` blocks of the rule and its service, the service's last."""
+        own = [service.filters.jwt for service in self.services or ()]
+        if len(own) > 1 and not all(map(is_zero, own)):
+            own = [NO_TOKEN]  # Envoy selects a service after it has checked the token.
+        return [self.filters.jwt, *own]
+
 
 class HTTPRoute(Route, frozen=True, kw_only=True):
     """Routes the requests of an [API gateway](how-to/mesh/api-gateway.md)'s `http`
@@ -188,6 +205,10 @@ class HTTPRoute(Route, frozen=True, kw_only=True):
         "Parents": [{"Name": "edge"}],
         "Rules": [{"Services": [{"Name": "web"}]}],
     }
+    STRICTEST: ClassVar[Plain] = {
+        "Rules.Filters.JWT": NO_TOKEN,
+        "Rules.Services.Filters.JWT": NO_TOKEN,
+    }
 
     rules: Shown[list[HTTPRouteRule] | None] = None
     """The rules. The [most specific match](how-to/mesh/api-gateway.md#routing) applies.
@@ -197,19 +218,18 @@ class HTTPRoute(Route, frozen=True, kw_only=True):
     listener's `Hostname`, or any host.
     """
 
-    def _services(self) -> Iterator[HTTPService]:
+    def backends(self) -> Iterator[tuple[str, Backend]]:
+        """Yield the services of all rules."""
         for rule in self.rules or ():
-            yield from rule.services or ()
+            yield from ((service.name, service) for service in rule.services or ())
 
-    def service_names(self) -> list[str]:
-        """Return the services of all rules."""
-        return [*dict.fromkeys(service.name for service in self._services())]
-
-    @property
-    def requires_jwt(self) -> bool:
-        """Whether a rule or a service has a JWT filter."""
-        holders = (*(self.rules or ()), *self._services())
-        return not all(is_zero(holder.filters.jwt) for holder in holders)
+    def jwt_providers(self) -> list[str]:
+        """Return the names of the JWT providers in the route's filters."""
+        return [
+            provider.name
+            for rule in self.rules or ()
+            for provider in accepted_tokens(rule.jwt_levels())
+        ]
 
     def validate(self) -> None:
         """Validate the host names, and each rule's matches and filters."""
@@ -218,6 +238,18 @@ class HTTPRoute(Route, frozen=True, kw_only=True):
         super().validate()
         for at, rule in enumerate(self.rules or ()):
             _check_rule(f"Rule[{at}], ", rule)
+        certificates = {
+            backend.certificate
+            for _, backend in self.backends()
+            if backend.certificate.cert_resource
+        }
+        if certificates and not self.hostnames:
+            raise ConsulError("a route with TLS.SDS in a service needs Hostnames")
+        if len(certificates) > 1:
+            raise ConsulError(
+                "the services of a route must have the same TLS.SDS, because the host "
+                "name selects the certificate; use one route for each certificate"
+            )
 
     def normalize(self) -> None:
         """Fill in the default path and weight, and store methods in upper case."""
@@ -238,17 +270,19 @@ def _check_rule(where: str, rule: HTTPRouteRule) -> None:
     services = rule.services or []
     for at, service in enumerate(services):
         _check_filters(f"{where}Service[{at}], ", service)
+        service.validate(f"{where}Service[{at}], ")
         own = service.filters
-        for_all = own.url_rewrite, own.retry_filter, own.timeout_filter
+        for_all = own.url_rewrite, own.retry_filter, own.timeout_filter, own.jwt
         if len(services) > 1 and not all(map(is_zero, for_all)):
             raise ConsulError(
-                f"{where}Service[{at}], URLRewrite, RetryFilter and TimeoutFilter "
+                f"{where}Service[{at}], URLRewrite, RetryFilter, TimeoutFilter and JWT "
                 "apply to all services of a rule; move them to the rule's Filters"
             )
 
 
 def _check_filters(where: str, holder: HTTPRouteRule | HTTPService) -> None:
     filters = holder.filters
+    check_jwt(f"{where}JWT", filters.jwt)
     for changes in filters.headers or ():
         check_modifiers(where, changes.modifiers, None)
     for changes in holder.response_filters.headers or ():

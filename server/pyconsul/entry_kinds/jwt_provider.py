@@ -6,7 +6,7 @@ import base64
 from typing import Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
-from pyconsul.entry_kinds.base import Entry, check_choice, check_range
+from pyconsul.entry_kinds.base import Entry, Role, check_choice, check_range
 from pyconsul.entry_kinds.http import count_set
 from pyconsul.entry_kinds.malformed import UNUSABLE
 from pyconsul.entry_kinds.proxies import UINT32_MAX
@@ -196,6 +196,7 @@ class JWTProvider(Entry, frozen=True, kw_only=True):
         "JSONWebKeySet": {"Remote": {"URI": "https://id.example.com/keys"}},
     }
     READ_PERMISSION = "proxy"
+    ROLES = Role.API_GATEWAY
     WRITE_ORDER = 8
     STRICTEST: ClassVar[Plain] = {"Issuer": UNUSABLE, "Audiences": [UNUSABLE]}
 

@@ -186,7 +186,7 @@ class ServiceIntentions(Entry, frozen=True, kw_only=True):
         """Validate the destination and each source."""
         super().validate()
         check_no_partial_wildcard("Name", self.name)
-        _check_jwt("JWT", self.jwt)
+        check_jwt("JWT", self.jwt)
         if not self.sources:
             raise ConsulError("At least one source is required")
         for at, source in enumerate(self.sources):
@@ -278,7 +278,8 @@ def check_providers(names: Iterable[str], find: Find) -> None:
             )
 
 
-def _check_jwt(where: str, stored: Plain | None) -> None:
+def check_jwt(where: str, stored: Plain | None) -> None:
+    """Raise ``ConsulError`` unless the ``JWT`` block at the path ``where`` is valid."""
     for at, provider in enumerate(jwt_requirement(stored).providers or ()):
         if not provider.name:
             raise ConsulError(f"{where}.Providers[{at}].Name is required")
@@ -331,7 +332,7 @@ def _check_pattern(where: str, pattern: str) -> None:
 
 def _check_permission(where: str, permission: Permission) -> None:
     _check_action(where, permission.action)
-    _check_jwt(f"{where}.JWT", permission.jwt)
+    check_jwt(f"{where}.JWT", permission.jwt)
     http, where = permission.http, f"{where}.HTTP"
     if http is None:
         raise ConsulError(f"{where} is required")

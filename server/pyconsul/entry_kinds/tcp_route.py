@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import ClassVar
 
 from pyconsul.entry_kinds.attachments import Route
+from pyconsul.entry_kinds.gateway_policies import Backend
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.records import Record
-from pyconsul.types.wire_fields import Plain, Shown
+from pyconsul.types.wire_fields import First, Plain, Shown
 
 
-class TCPService(Record, frozen=True, kw_only=True):
+class TCPService(Backend, frozen=True, kw_only=True):
     """The destination of a TCP route."""
 
-    name: Shown[str] = ""
+    name: First[Shown[str]] = ""
     """The name of a service with the protocol `tcp`."""
 
 
@@ -32,12 +33,14 @@ class TCPRoute(Route, frozen=True, kw_only=True):
     services: Shown[list[TCPService] | None] = None
     """The destination. The list has one item."""
 
-    def service_names(self) -> list[str]:
-        """Return the destination."""
-        return [service.name for service in self.services or ()]
+    def backends(self) -> Iterator[tuple[str, Backend]]:
+        """Yield the destination."""
+        return ((service.name, service) for service in self.services or ())
 
     def validate(self) -> None:
         """Validate that the route has at most one service."""
         if len(self.services or ()) > 1:
             raise ConsulError("tcp-route currently only supports one service")
         super().validate()
+        for service in self.services or ():
+            service.validate("Services[0].")

@@ -1,12 +1,14 @@
 """Bind routes to the listeners of API gateways, and compute their status conditions.
 
 The messages of conditions that report success equal Consul's, so that a new leader
-does not rewrite the entries of a migrated cluster.
+does not rewrite the entries of a migrated cluster. For the same reason, a route has a
+``ResolvedRefs`` condition only while a part of it fails.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -20,6 +22,7 @@ from pyconsul.entry_kinds.attachments import (
 from pyconsul.entry_kinds.bound_api_gateway import BoundAPIGateway
 from pyconsul.entry_kinds.http import HTTP_FAMILY
 from pyconsul.entry_kinds.http_route import HTTPRoute
+from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.malformed import as_map, maps_in
 from pyconsul.entry_kinds.registry import decoded
 from pyconsul.lib.timeslice import SlicedWork
@@ -33,7 +36,7 @@ ProtocolOf = Callable[[str], str]
 """Returns the protocol of a service's chain, or raises ``ConsulError``."""
 
 _WHOLE_ENTRY = ResourceReference()
-_NO_JWT = "pyconsul does not check JWTs on API gateways; require them in intentions"
+_NAMED_PROBLEMS_MAX = 10
 
 
 def reconcile(
@@ -41,23 +44,31 @@ def reconcile(
 ) -> SlicedWork[list[ConfigEntryRequest]]:
     """Return the writes that update all statuses and ``bound-api-gateway`` entries.
 
-    ``entries`` has the gateways, routes and certificates by their ``entry_key``. Each
-    write is a check-and-set, so it cannot undo a concurrent change.
+    ``entries`` has the gateways, routes, certificates and JWT providers by their
+    ``entry_key``. Each write is a check-and-set, so it cannot undo a concurrent change.
     """
     gateways: dict[str, _Gateway] = {}
     for (kind, name), entry in entries.items():
         if kind == APIGateway.KIND:
             gateways[name] = _Gateway(APIGateway.of(entry), entries)
             yield
-    statuses: list[ConfigEntryRequest | None] = []
-    for entry in entries.values():
+    routes: list[tuple[ConfigEntry, Route, list[Condition]]] = []
+    for entry in sorted(entries.values(), key=attrgetter("create_index")):
         if isinstance(route := decoded(entry), Route):
-            accepted = yield from _accepted(route, protocol_of)
-            bound = [
-                _bind(route, accepted, parent, gateways.get(parent.name.lower()))
-                for parent in route.parents or ()
-            ]
-            statuses.append(_status_write(entry, route, [accepted, *bound], now_ns))
+            conditions = yield from _validity(route, protocol_of, entries)
+            routes.append((entry, route, conditions))
+            for parent in route.parents or ():
+                gateway = gateways.get(parent.name.lower())
+                if gateway and conditions[0].status == "True":
+                    gateway.attach(route, parent.section_name)
+        yield
+    statuses: list[ConfigEntryRequest | None] = []
+    for entry, route, conditions in routes:
+        conditions += [
+            _bound(route, conditions[0], parent, gateways.get(parent.name.lower()))
+            for parent in route.parents or ()
+        ]
+        statuses.append(_status_write(entry, route, conditions, now_ns))
         yield
     # The bindings come first, so that traffic flows when a status reports it.
     writes = [
@@ -68,7 +79,7 @@ def reconcile(
     for name, gateway in gateways.items():
         entry, conditions = entries[APIGateway.KIND, name], [*gateway.conditions()]
         statuses.append(_status_write(entry, gateway.content, conditions, now_ns))
-        writes += _bound_write(gateway, entries.get((BoundAPIGateway.KIND, name)))
+        writes += _bound_write(gateway)
         yield
     return [*writes, *filter(None, statuses)]
 
@@ -86,61 +97,94 @@ def _condition(
 
 
 class _Gateway:
-    """A gateway, and the routes that were bound to each of its listeners so far."""
+    """A gateway, and the routes that were attached to each of its listeners so far."""
 
     def __init__(self, content: APIGateway, entries: Entries) -> None:
         self.content = content
         self.listeners = content.listeners or []
-        self.routes: dict[str, dict[str, Route]] = {}
+        self.stored = entries.get(entry_key(BoundAPIGateway.KIND, content.name))
+        """The ``bound-api-gateway`` entry of the previous pass."""
+        self._entries = entries
+        self._previous = _bindings(self.stored.fields) if self.stored else {}
+        self._routes: dict[str, dict[str, Route]] = {}
+        self._on_tcp_port: dict[int, dict[str, bool]] = {}
+        """Each port's routes, oldest first, and whether they were bound before."""
         self.missing: dict[str, list[ResourceReference]] = {}
         for listener in self.listeners:
-            self.routes[listener.name] = {}
+            self._routes[listener.name] = {}
             self.missing[listener.name] = [
                 certificate
                 for certificate in listener.tls.certificates or ()
                 if entry_key(certificate.kind, certificate.name) not in entries
             ]
-        self.accepted = _condition("Accepted", True, "Accepted", "gateway is valid")
-        if missing := [name for names in self.missing.values() for name in names]:
-            problem = "InvalidCertificates", _not_found(missing)
-            self.accepted = _condition("Accepted", False, *problem)
-        elif any(listener.requires_jwt for listener in self.listeners):
-            self.accepted = _condition(
-                "Accepted", False, "InvalidJWTProviders", _NO_JWT
-            )
 
-    def bind(self, route: Route, section: str) -> str:
-        """Bind a route to the listeners that match; return why there is none."""
-        if self.accepted.status != "True":
-            return f"the gateway is not accepted: {self.accepted.message}"
-        problems: list[str] = []
-        for listener in self.listeners:
-            if section in ("", listener.name):
-                problems.append(_mismatch(route, listener))
-                if not problems[-1]:
-                    self.routes[listener.name][route.name] = route
+    def _selected(self, section: str) -> list[APIGatewayListener]:
+        return [item for item in self.listeners if section in ("", item.name)]
+
+    def attach(self, route: Route, section: str) -> None:
+        """Attach a route to the listeners that match. Older routes must come first."""
+        for listener in self._selected(section):
+            if self._mismatch(route, listener):
+                continue
+            self._routes[listener.name][route.name] = route
+            if listener.protocol == "tcp":
+                previous = self._previous.get(("Routes", listener.name), ())
+                names = self._on_tcp_port.setdefault(listener.port, {})
+                was_bound = (route.kind, route.name) in previous
+                names[route.name] = names.get(route.name) or was_bound
+
+    def problem(self, route: Route, section: str) -> str:
+        """Return why no listener serves an attached route, or an empty string."""
+        problems = [
+            self._mismatch(route, listener) or self._conflict(route, listener)
+            for listener in self._selected(section)
+        ]
         if not problems:
             return f'the gateway has no listener "{section}"'
         return "; ".join(problems) if all(problems) else ""
 
+    def _mismatch(self, route: Route, listener: APIGatewayListener) -> str:
+        """Return why a listener cannot serve a route, or an empty string."""
+        where = f'listener "{listener.name}"'
+        if listener.protocol != ("http" if isinstance(route, HTTPRoute) else "tcp"):
+            return f'{where} has the protocol "{listener.protocol}"'
+        if isinstance(route, HTTPRoute) and not listener.hostnames(route.hostnames):
+            return f'{where} serves only the hostname "{listener.hostname}"'
+        if listener.protocol == "tcp" and listener.accepted_tokens():
+            return f"{where} requires a JWT, which needs the protocol http"
+        missing = self.missing[listener.name]
+        if missing and missing == listener.tls.certificates:
+            return f"{where}: {_not_found(missing)}"
+        return ""
+
+    def _conflict(self, route: Route, listener: APIGatewayListener) -> str:
+        """Return an error if another route has the listener's TCP port."""
+        if not (names := self._on_tcp_port.get(listener.port)):
+            return ""
+        # A route keeps its port, so that a write to another route cannot take it.
+        owner = max(names, key=names.__getitem__)
+        text = f'listener "{listener.name}" already serves the route "{owner}"'
+        return "" if owner == route.name else text
+
     def conditions(self) -> Iterator[Condition]:
         """Yield the conditions of the gateway and of each listener."""
-        yield self.accepted
-        on_tcp_port: dict[int, set[str]] = {}
-        for listener in self.listeners:
-            if listener.protocol == "tcp":
-                names = on_tcp_port.setdefault(listener.port, set())
-                names.update(self.routes[listener.name])
+        accepted = True, "Accepted", "gateway is valid"
+        if missing := [name for names in self.missing.values() for name in names]:
+            accepted = False, "InvalidCertificates", _not_found(missing)
+        yield _condition("Accepted", *accepted)
         for listener in self.listeners:
             about = ResourceReference(
                 kind=APIGateway.KIND, name=self.content.name, section_name=listener.name
             )
             conflict = False, "NoConflict", "listener has no route conflicts"
-            if len(names := sorted(on_tcp_port.get(listener.port, ()))) > 1:
+            if len(names := sorted(self._on_tcp_port.get(listener.port, ()))) > 1:
                 text = f"a TCP port can have only one route, but has {', '.join(names)}"
                 conflict = True, "RouteConflict", text
             yield _condition("Conflicted", *conflict, about)
             resolved = True, "ResolvedRefs", "resolved refs"
+            providers = (provider.name for provider in listener.accepted_tokens())
+            if problems := _missing_providers(providers, self._entries):
+                resolved = False, "InvalidJWTProviders", _joined(problems)
             if missing := self.missing[listener.name]:
                 resolved = False, "InvalidCertificateRef", _not_found(missing)
             yield _condition("ResolvedRefs", *resolved, about)
@@ -151,7 +195,9 @@ class _Gateway:
         services: dict[str, dict[tuple[str, str], Plain]] = {}
         for listener in self.listeners:
             routes: list[Plain] = []
-            for route in self.routes[listener.name].values():
+            for route in self._routes[listener.name].values():
+                if self._conflict(route, listener):
+                    continue
                 routes.append(ResourceReference(kind=route.kind, name=route.name).plain)
                 for service in route.service_names():
                     users = services.setdefault(service, {})
@@ -172,52 +218,74 @@ def _not_found(certificates: list[ResourceReference]) -> str:
     return f"certificate not found: {', '.join(names)}"
 
 
-def _mismatch(route: Route, listener: APIGatewayListener) -> str:
-    """Return why a listener cannot serve a route, or an empty string."""
-    where = f'listener "{listener.name}"'
-    if listener.protocol != ("http" if isinstance(route, HTTPRoute) else "tcp"):
-        return f'{where} has the protocol "{listener.protocol}"'
-    if isinstance(route, HTTPRoute) and not listener.hostnames(route.hostnames):
-        return f'{where} serves only the hostname "{listener.hostname}"'
-    return ""
+def _missing_providers(names: Iterable[str], entries: Entries) -> list[str]:
+    return [
+        f'{JWTProvider.KIND} "{name}" does not exist, so its tokens are denied'
+        for name in dict.fromkeys(names)
+        if entry_key(JWTProvider.KIND, name) not in entries
+    ]
 
 
-def _accepted(route: Route, protocol_of: ProtocolOf) -> SlicedWork[Condition]:
+def _joined(problems: list[str]) -> str:
+    """Return a message of bounded length, because it is stored in the entry."""
+    more = len(problems) - _NAMED_PROBLEMS_MAX
+    return "; ".join(problems[:_NAMED_PROBLEMS_MAX] + [f"{more} more"] * (more > 0))
+
+
+def _validity(
+    route: Route, protocol_of: ProtocolOf, entries: Entries
+) -> SlicedWork[list[Condition]]:
+    """Return a route's ``Accepted`` condition, and one for its failing references."""
     if not (services := route.service_names()):
         text = "route must target at least one upstream service"
-        return _condition("Accepted", False, "NoUpstreamServicesTargeted", text)
-    if route.requires_jwt:
-        return _condition("Accepted", False, "JWTProviderNotFound", _NO_JWT)
-    allowed = sorted(HTTP_FAMILY) if isinstance(route, HTTPRoute) else ["tcp"]
+        return [_condition("Accepted", False, "NoUpstreamServicesTargeted", text)]
+    problems: list[str] = []
     for service in services:
-        try:
-            protocol = protocol_of(service)
-        except ConsulError as error:
-            text = f'the discovery chain of service "{service}" is invalid: {error}'
-            return _condition("Accepted", False, "InvalidDiscoveryChain", text)
-        if protocol not in allowed:
-            text = (
-                f'service "{service}" has the protocol "{protocol}", but the route '
-                f"needs {' or '.join(allowed)}; set Protocol in its service-defaults"
-            )
-            return _condition("Accepted", False, "InvalidDiscoveryChain", text)
+        if problem := _backend_problem(route, service, protocol_of):
+            problems.append(problem)
         yield
-    return _condition("Accepted", True, "Accepted", "route is valid")
+    reason = "InvalidDiscoveryChain" if problems else "JWTProviderNotFound"
+    if len(problems) == len(services):
+        return [_condition("Accepted", False, reason, _joined(problems))]
+    conditions = [_condition("Accepted", True, "Accepted", "route is valid")]
+    if problems := problems + _missing_providers(route.jwt_providers(), entries):
+        conditions.append(_condition("ResolvedRefs", False, reason, _joined(problems)))
+    return conditions
 
 
-def _bind(
+def invalid_chain_prefix(service: str) -> str:
+    """Return the words by which agents recognize an invalid chain in a condition."""
+    return f'the discovery chain of service "{service}" is invalid'
+
+
+def _backend_problem(route: Route, service: str, protocol_of: ProtocolOf) -> str:
+    """Return why a route cannot send traffic to a service, or an empty string."""
+    try:
+        protocol = protocol_of(service)
+    except ConsulError as error:
+        return f"{invalid_chain_prefix(service)}: {error}"
+    allowed = sorted(HTTP_FAMILY) if isinstance(route, HTTPRoute) else ["tcp"]
+    if protocol in allowed:
+        return ""
+    return (
+        f'service "{service}" has the protocol "{protocol}", but the route '
+        f"needs {' or '.join(allowed)}; set Protocol in its service-defaults"
+    )
+
+
+def _bound(
     route: Route,
     accepted: Condition,
     parent: ResourceReference,
     gateway: _Gateway | None,
 ) -> Condition:
-    """Bind a route to one of its parents, and return the ``Bound`` condition."""
+    """Return a route's ``Bound`` condition for one of its parents."""
     if gateway is None:
         text = f'api-gateway "{parent.name}" does not exist'
         return _condition("Bound", False, "GatewayNotFound", text, parent)
     problem = "route has not been accepted"
     if accepted.status == "True":
-        problem = gateway.bind(route, parent.section_name)
+        problem = gateway.problem(route, parent.section_name)
     if problem:
         text = f"failed to bind route to gateway {parent.name}: {problem}"
         return _condition("Bound", False, "FailedToBind", text, parent)
@@ -253,10 +321,8 @@ def _state(condition: Condition) -> Condition:
     return replace(condition, message="", last_transition_time=None)
 
 
-def _bound_write(
-    gateway: _Gateway, stored: ConfigEntry | None
-) -> list[ConfigEntryRequest]:
-    fields = gateway.bound_fields()
+def _bound_write(gateway: _Gateway) -> list[ConfigEntryRequest]:
+    fields, stored = gateway.bound_fields(), gateway.stored
     if stored is not None and _bindings(stored.fields) == _bindings(fields):
         return []
     entry = ConfigEntry(

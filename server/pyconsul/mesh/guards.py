@@ -25,8 +25,6 @@ _FIELDS = {
     "proxy-defaults": {},
     "service-intentions": {"Contains": True, "IgnoreCase": True},
     "jwt-provider": {"CaCertificateProviderInstance": True},
-    "api-gateway": {"JWT": True},
-    "http-route": {"JWT": True},
 }
 """The unsupported restrictions of each kind, and whether their traffic is denied."""
 KINDS = tuple(_FIELDS)

@@ -1,20 +1,26 @@
 """Traffic through a real Envoy that runs as an API gateway, with ACLs enabled."""
 
+import base64
 import contextlib
 import http.client
 import json
+import socket
 import ssl
 import threading
+import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 
+import jwt
 import pytest
 from certificates import server_files
 from foreign import eventually
 from real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
+from sds_server import sds_server
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")
 
@@ -28,9 +34,12 @@ class Handler(BaseHTTPRequestHandler):
     wbufsize = -1
 
     def do_GET(self):
+        if self.path == "/hold":
+            self.server.holding.set()
+            self.server.released.wait(60)
         parts = self.server.name, self.path, self.headers["x-added"]
         body = " ".join(filter(None, parts)).encode()
-        self.send_response(200)
+        self.send_response(502 if self.path == "/fail" else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -67,12 +76,13 @@ def mesh(tmp_path_factory):
         def write(kind, name, **fields):
             agent.put("/v1/config", {"Kind": kind, "Name": name, **fields})
 
+        holding, released = threading.Event(), threading.Event()
         start = stack.enter_context(
             envoys(directory, f"127.0.0.1:{agent.ports['http']}")
         )
         for name, protocol in (("web", "http"), ("canary", "http"), ("db", "tcp")):
             app = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
-            app.name = name
+            app.name, app.holding, app.released = name, holding, released
             threading.Thread(
                 target=app.serve_forever, args=(0.01,), daemon=True
             ).start()
@@ -91,6 +101,17 @@ def mesh(tmp_path_factory):
         disk = {"Certificate": files[3].cert_file, "PrivateKey": files[3].key_file}
         write("file-system-certificate", "disk", **disk)
         ports = {name: free_port() for name in ("plain", "secure", "sql", "disk")}
+        pairs = {f"dc{at + 1}": (f.cert_file, f.key_file) for at, f in enumerate(files)}
+        cluster = stack.enter_context(
+            sds_server(
+                "sds", {"dc1": pairs["dc1"], "dc2": pairs["dc2"], "dc3": pairs["dc3"]}
+            )
+        )
+        write(
+            "proxy-defaults",
+            "global",
+            Config={"envoy_extra_static_clusters_json": cluster},
+        )
         certificates = {
             "secure": [{"Name": "shop"}, {"Name": "other"}],
             "disk": [{"Kind": "file-system-certificate", "Name": "disk"}],
@@ -110,6 +131,13 @@ def mesh(tmp_path_factory):
             fields |= {"Rules": rules} if rules else {}
             write(kind, name, Parents=[{"Name": "edge"}], **fields)
 
+        def listen(shared=None, **fields):
+            """Write the gateway with one more listener, and return its port."""
+            port = free_port()
+            extra = {"Name": "extra", "Port": port, "Protocol": "http", **fields}
+            write("api-gateway", "edge", Listeners=[*listeners, extra], **shared or {})
+            return port
+
         route("any", to("web"))
         route("sql", kind="tcp-route", **to("db"))
         variables = {"TemplateVariables": {"Name": "edge"}}
@@ -123,7 +151,14 @@ def mesh(tmp_path_factory):
         )
         wait_for_response(ports["plain"], "/", "localhost", "web /")
         yield SimpleNamespace(
-            agent=agent, write=write, route=route, files=files, **ports
+            agent=agent,
+            write=write,
+            route=route,
+            listen=listen,
+            files=files,
+            holding=holding,
+            released=released,
+            **ports,
         )
 
 
@@ -198,12 +233,237 @@ def test_weights_rewrites_and_headers(mesh):
     assert get(mesh.plain, "/v1/x", "split")[1]["x-gateway"] == "edge"
 
 
-def test_a_tcp_port_is_closed_while_its_routes_conflict(mesh):
+REWRITES = [  # The table of the Gateway API, and then its neighbors.
+    ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
+    ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),
+    ("/foo/bar", "/foo/", "/xyz", "/xyz/bar"),
+    ("/foo/bar", "/foo/", "/xyz/", "/xyz/bar"),
+    ("/foo", "/foo", "/xyz", "/xyz"),
+    ("/foo/", "/foo", "/xyz", "/xyz/"),
+    ("/foo/bar", "/foo", "", "/bar"),
+    ("/foo/", "/foo", "", "/"),
+    ("/foo", "/foo", "", "/"),
+    ("/foo/", "/foo", "/", "/"),
+    ("/foo", "/foo", "/", "/"),
+    ("/foo?a=/b", "/foo/", "/", "/?a=/b"),
+    ("/foo/bar?a", "/", "/xyz", "/xyz/foo/bar?a"),
+    ("/foobar", "/foo", "/xyz", None),
+    ("/foo../admin", "/foo", "/xyz/", None),
+]
+
+
+def test_prefixes_and_rewrites_follow_the_gateway_api(mesh):
+    rules = [
+        to(
+            "web",
+            Matches=[
+                path(prefix)
+                | {"Headers": [{"Match": "exact", "Name": "case", "Value": str(at)}]}
+            ],
+            Filters={"URLRewrite": {"Path": rewrite}},
+        )
+        for at, (_, prefix, rewrite, _) in enumerate(REWRITES)
+    ]
+    rules += [
+        to("web", Matches=[path("/e/")]),
+        to("canary", Matches=[path("/e", "exact")]),
+    ]
+    mesh.route("table", *rules, Hostnames=["table"])
+    wait_for_response(mesh.plain, "/e", "table", "canary /e")
+    for at, (target, *_, expected) in enumerate(REWRITES):
+        result = get(mesh.plain, target, "table", case=str(at))[0]
+        assert result == (f"web {expected}" if expected else 404), REWRITES[at]
+
+
+def condition(mesh, kind, name, type_):
+    status = mesh.agent.get(f"/v1/config/{kind}/{name}")["Status"]
+    listed = [item for item in status["Conditions"] or () if item["Type"] == type_]
+    return listed[0] if listed else {}
+
+
+def delete(mesh, kind, name):
+    assert mesh.agent.request("DELETE", f"/v1/config/{kind}/{name}")[0] == 200
+
+
+def test_a_retired_service_fails_only_its_own_requests(mesh):
+    mesh.write("service-defaults", "old", Protocol="http")
+    split = [{"Name": "old"}, {"Name": "web", "Weight": 2}, {"Name": "canary"}]
+    rules = (
+        to("old", Matches=[path("/old")]),
+        {"Matches": [path("/split")], "Services": split},
+    )
+    mesh.route("retire", *rules, to("web"), Hostnames=["retire"])
+    mesh.route("only-old", to("old", Matches=[path("/only")]), Hostnames=["retire"])
+    wait_for_response(mesh.plain, "/only", "retire", "503")  # It has no instance.
+    delete(mesh, "service-defaults", "old")
+
+    def is_reported():
+        assert fetch(mesh.plain, "/", "retire") == "web /"
+        assert fetch(mesh.plain, "/only", "retire") in ("503", "500")
+        return condition(mesh, "http-route", "retire", "ResolvedRefs")
+
+    eventually(is_reported)
+    assert 'service "old" has the protocol "tcp"' in is_reported()["Message"]
+    wait_for_response(mesh.plain, "/old", "retire", "500")
+    counts = Counter(fetch(mesh.plain, "/split", "retire") for _ in range(200))
+    assert counts.keys() == {"500", "web /split", "canary /split"}
+    assert 15 <= counts["500"] <= 85  # 50, with a deviation of 6.1
+    assert condition(mesh, "http-route", "only-old", "Accepted")["Status"] == "False"
+    assert fetch(mesh.plain, "/only", "retire") == "500"
+    mesh.write("service-defaults", "old", Protocol="http")
+    wait_for_response(mesh.plain, "/old", "retire", "503")
+    eventually(lambda: not is_reported())
+
+
+def test_a_second_tcp_route_does_not_take_the_port(mesh):
     wait_for_response(mesh.sql, "/", "localhost", "db /")
-    mesh.route("second", kind="tcp-route", **to("db"))
-    wait_for_response(mesh.sql, "/", "localhost", "ConnectionRefusedError")
-    assert mesh.agent.request("DELETE", "/v1/config/tcp-route/second")[0] == 200
-    wait_for_response(mesh.sql, "/", "localhost", "db /")
+    mesh.route("second", kind="tcp-route", **to("nobody"))
+    eventually(lambda: condition(mesh, "tcp-route", "second", "Bound"))
+    message = condition(mesh, "tcp-route", "second", "Bound")["Message"]
+    assert 'already serves the route "sql"' in message
+    port = mesh.listen()  # Its port shows that Envoy has the later configuration.
+    wait_for_response(port, "/", "localhost", "web /")
+    assert fetch(mesh.sql, "/") == "db /"
+    delete(mesh, "tcp-route", "second")
+
+
+def test_a_deleted_certificate_closes_only_the_port_that_has_no_other(mesh):
+    port = mesh.listen(TLS={"Certificates": [{"Name": "other"}]})
+    eventually(lambda: serves(mesh, port, "server.dc3.consul", "web /"))
+    delete(mesh, "inline-certificate", "other")
+    wait_for_response(port, "/", "localhost", "ConnectionRefusedError")
+    eventually(
+        lambda: condition(mesh, "api-gateway", "edge", "Accepted")["Status"] == "False"
+    )
+    eventually(lambda: not serves(mesh, mesh.secure, "server.dc3.consul", "web /"))
+    assert serves(mesh, mesh.secure, "server.dc1.consul", "web /")
+    assert fetch(mesh.plain, "/") == "web /"
+    mesh.write("inline-certificate", "other", **inline(mesh.files[2]))
+    eventually(lambda: serves(mesh, port, "server.dc3.consul", "web /"))
+
+
+SECRET = b"s" * 32
+
+
+def needs(name, **claims):
+    listed = [{"Path": [key], "Value": value} for key, value in claims.items()]
+    return {"JWT": {"Providers": [{"Name": name, "VerifyClaims": listed}]}}
+
+
+def test_tokens_are_checked_by_listener_and_rule(mesh):
+    key = {
+        "kty": "oct",
+        "alg": "HS256",
+        "k": base64.urlsafe_b64encode(SECRET).decode().rstrip("="),
+    }
+    keys = {
+        "Local": {
+            "JWKS": base64.b64encode(json.dumps({"keys": [key]}).encode()).decode()
+        }
+    }
+    mesh.write("jwt-provider", "corp", JSONWebKeySet=keys)
+    down = {"Remote": {"URI": f"http://127.0.0.1:{free_port()}/keys"}}
+    mesh.write("jwt-provider", "down", Issuer="down", JSONWebKeySet=down)
+    rules = [
+        to("canary", Matches=[path(f"/{name}")], Filters=filters)
+        for name, filters in {
+            "admin": needs("corp", role="admin"),
+            "down": needs("down"),
+            "gone": needs("gone"),
+        }.items()
+    ]
+    mesh.route("jwt", *rules, to("web"), Hostnames=["jwt"])
+    port = mesh.listen(Default=needs("corp", role="user", team="a"))
+
+    def ask(port, target, secret=SECRET, **claims):
+        token = jwt.encode({"iss": "corp", "exp": time.time() + 3600} | claims, secret)
+        return get(port, target, "jwt", Authorization=f"Bearer {token}")[0]
+
+    eventually(lambda: ask(port, "/", role="user", team="a") == "web /")
+    eventually(lambda: ask(mesh.plain, "/admin", role="admin") == "canary /admin")
+    assert get(mesh.plain, "/", "jwt")[0] == "web /"
+    status, headers = get(mesh.plain, "/admin/x", "jwt")
+    assert (status, headers["www-authenticate"]) == (401, "Bearer")
+    assert get(mesh.plain, "/x/../admin", "jwt")[0] == 401
+    assert ask(mesh.plain, "/admin", role=["x", "admin"]) == "canary /admin"
+    assert ask(mesh.plain, "/admin", role="user") == 403
+    assert ask(mesh.plain, "/admin", b"x" * 32, role="admin") == 401
+    assert ask(mesh.plain, "/admin", role="admin", exp=1) == 401
+    assert ask(mesh.plain, "/down", iss="down") == ask(mesh.plain, "/gone") == 401
+    assert "gone" in condition(mesh, "http-route", "jwt", "ResolvedRefs")["Message"]
+    # A rule replaces the listener's claim with the same path, and keeps the other.
+    assert get(port, "/", "jwt")[0] == 401
+    assert ask(port, "/admin", role="admin", team="a") == "canary /admin"
+    assert (
+        ask(port, "/admin", role="admin")
+        == ask(port, "/", role="admin", team="a")
+        == 403
+    )
+
+    port = mesh.listen(Override=needs("corp", role="root"))
+    eventually(lambda: ask(port, "/admin", role="root") == "canary /admin")
+    assert ask(port, "/admin", role="admin") == 403
+    delete(mesh, "jwt-provider", "corp")
+    eventually(lambda: ask(port, "/", role="root") == 401)
+    delete(mesh, "http-route", "jwt")
+    wait_for_response(mesh.listen(), "/", "jwt", "web /")
+
+
+def test_header_size_and_upstream_limits(mesh):
+    big = {"x-big": "a" * 3000}
+    limits = {"Defaults": {"MaxConcurrentRequests": 1}}
+    mesh.route("limits", to("canary"), Hostnames=["limits"])
+    port = mesh.listen(limits, MaxRequestHeadersKB=2)
+    wait_for_response(port, "/", "limits", "canary /")
+    assert get(port, "/", "limits", **big)[0] == "Request Header Fields Too Large"
+    eventually(lambda: get(mesh.plain, "/", "limits", **big)[0] == "canary /")
+    with ThreadPoolExecutor(1) as pool:
+        held = pool.submit(fetch, port, "/hold", "limits")
+        try:
+            assert mesh.holding.wait(60)
+            assert fetch(port, "/", "limits") == "503"
+        finally:
+            mesh.released.set()
+        assert held.result() == "canary /hold"
+
+    check = {"MaxFailures": 1, "MaxEjectionPercent": 100}
+    service = {"Name": "canary", "Limits": {"PassiveHealthCheck": check}}
+    mesh.route("limits", {"Services": [service]}, Hostnames=["limits"])
+    mesh.route("after", to(), to("web", Matches=[path("/x")]), Hostnames=["after"])
+    wait_for_response(port, "/", "after", "500")
+    assert [fetch(port, "/fail", "limits") for _ in range(2)] == ["502", "503"]
+    delete(mesh, "http-route", "limits")
+    mesh.listen()
+
+
+def test_tls_defaults_and_sds_certificates(mesh):
+    def sds(name, **fields):
+        return {"SDS": {"CertResource": name, **fields}}
+
+    own = {"Services": [{"Name": "web", "TLS": sds("dc3")}]}
+    mesh.route("sni", own, Hostnames=["server.dc3.consul"])
+    shared = {"TLS": sds("dc1", ClusterName="sds") | {"TLSMaxVersion": "TLSv1_2"}}
+    port = mesh.listen(shared, TLS=sds("dc2"))
+    eventually(lambda: serves(mesh, port, "server.dc2.consul", "web /"))
+    assert serves(mesh, port, "server.dc3.consul", "web /")
+    eventually(lambda: serves(mesh, mesh.plain, "server.dc1.consul", "web /"))
+    with contextlib.closing(connect(mesh, port, "server.dc2.consul")) as client:
+        assert client.sock.version() == "TLSv1.2"
+    delete(mesh, "http-route", "sni")
+
+    port = mesh.listen({"TLS": {"Enabled": True}}, Hostname="mesh.example.com")
+    root = mesh.agent.get("/v1/connect/ca/roots")["Roots"][0]["RootCert"]
+    context = ssl.create_default_context(cadata=root)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+    def has_mesh_certificate():
+        with socket.create_connection(("127.0.0.1", port), 10) as plain:
+            context.wrap_socket(plain, server_hostname="mesh.example.com").close()
+        return True
+
+    eventually(has_mesh_certificate)
+    mesh.listen()
+    wait_for_response(mesh.plain, "/", "localhost", "web /")
 
 
 def test_certificate_files_are_read_again_after_a_move(mesh, tmp_path):

@@ -259,10 +259,10 @@ def test_no_prefix_rewrite_creates_a_dot_segment(mesh):
     ends += ["..", "..?a", "..;/admin", "..%2fadmin", ".", ".?a", "./admin"]
     for port in (api, ingress, outbound):
         eventually(lambda port=port: fetch(port, "/v1") == "app /pub/")
-        assert fetch(port, "/v1.json") == "app /pub/.json"
+        assert fetch(port, "/v1.json") == ("404" if port == api else "app /pub/.json")
+        assert fetch(port, "/v1/cart?n=1") == "app /pub/cart?n=1"
         results = {end: fetch(port, f"/v1{end}") for end in ends}
         assert results == dict.fromkeys(ends, "404")
-    assert fetch(api, "/v1/cart?n=1") == "app /pub/cart?n=1"
 
 
 def test_a_mesh_gateway_normalizes_the_paths_of_a_peer(tmp_path):

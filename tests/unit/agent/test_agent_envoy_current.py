@@ -28,17 +28,13 @@ def captured(name):
     return scenario, resources
 
 
-def guarded(route):
-    """Add the routes that keep a rewrite of ``/v1`` from creating ``//`` or ``..``."""
-    if "prefix_rewrite" not in route["route"]:
+def by_segment(route):
+    """Return the routes that match a prefix by whole path segments."""
+    conditions = dict(route["match"])
+    if (prefix := conditions.pop("prefix", "/")) == "/":
         return [route]
-    conditions = {k: v for k, v in route["match"].items() if k != "prefix"}
-    paths = [{"prefix": f"/v1{end}"} for end in ("..", "./", ".%2", "%2e", "%2E")]
-    rejections = [
-        {"match": path | conditions, "direct_response": {"status": 404}}
-        for path in (*paths, {"path": "/v1."})
-    ]
-    return [route | {"match": conditions | {"prefix": "/v1/"}}, *rejections, route]
+    paths = {"path": prefix}, {"prefix": f"{prefix}/"}
+    return [route | {"match": conditions | path} for path in paths]
 
 
 def differences_from(scenario, **how):
@@ -77,7 +73,7 @@ def test_an_api_gateway(node):
     for table in resources["routes"].values():
         table["validate_clusters"] = True
         for host in table["virtual_hosts"]:
-            host["routes"] = [new for old in host["routes"] for new in guarded(old)]
+            host["routes"] = [new for old in host["routes"] for new in by_segment(old)]
     assert differences_from(scenario, node=node) == []
 
 

@@ -14,6 +14,8 @@ from newer_snapshots import older_server, state_of
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.entry_kinds.api_gateway import APIGateway
+from pyconsul.entry_kinds.malformed import UNUSABLE
 from pyconsul.entry_kinds.registry import written_fields
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.lib.timeslice import run_to_end
@@ -74,23 +76,39 @@ def test_a_restored_consul_snapshot_is_used_and_needs_no_write():
     state = snapshot_state("extras.snap")
     leader = Leader(state)
     assert leader.plan({"shop": "http", "raw": "tcp"}.get) == []
-    assert len(leader.store.api_gateway_entries().value) == 5
+    assert len(leader.store.api_gateway_entries().value) == 6
     report = report_state([state])
     assert not any(word in str(report.without_effect) for word in ("route", "gateway"))
     assert report.readable_since == leader.store.readable_since == (1, 19)
 
 
 @pytest.mark.parametrize(
-    ("services", "reason"),
+    ("services", "expected"),
     [
-        (("grpc", "http2", "http"), "Accepted"),
-        (("tcp", "http"), "InvalidDiscoveryChain"),
+        (("grpc", "http2", "http"), ["Accepted", "Bound"]),
+        (("tcp", "http"), ["Accepted", "InvalidDiscoveryChain", "Bound"]),
+        (("tcp",), ["InvalidDiscoveryChain", "FailedToBind"]),
     ],
 )
-def test_every_service_of_an_http_route_needs_an_http_protocol(services, reason):
+def test_an_http_route_is_bound_if_any_service_has_an_http_protocol(services, expected):
     leader = Leader()
+    leader.write("api-gateway", "edge", Listeners=[HTTP])
     leader.route("r", *services)
-    assert leader.reasons("http-route", "r") == [reason, "GatewayNotFound"]
+    assert leader.reasons("http-route", "r") == expected
+
+
+def test_a_tcp_route_keeps_its_port_against_an_older_route():
+    leader = Leader()
+    leader.write("api-gateway", "edge", Listeners=[HTTP | {"Protocol": "tcp"}])
+    services = {"Services": [{"Name": "tcp"}]}
+    leader.write("tcp-route", "older", **services)
+    leader.write("tcp-route", "serving", Parents=EDGE, **services)
+    assert leader.reasons("tcp-route", "serving") == ["Accepted", "Bound"]
+    leader.write("tcp-route", "older", Parents=EDGE, **services)
+    assert leader.reasons("tcp-route", "older") == ["Accepted", "FailedToBind"]
+    assert "RouteConflict" in leader.reasons("api-gateway", "edge")
+    [listener] = leader.read("bound-api-gateway", "edge")["Listeners"]
+    assert [route["Name"] for route in listener["Routes"]] == ["serving"]
 
 
 @pytest.mark.parametrize(
@@ -138,20 +156,52 @@ def test_a_submitted_status_is_ignored_and_is_not_replicated():
     assert written_fields(again).keys() == written_fields(stored).keys() - {"Status"}
 
 
+def test_a_listener_with_malformed_certificates_binds_nothing():
+    listeners = [HTTP | {"TLS": {"Certificates": "shop"}}]
+    leader = Leader(state_of(record("api-gateway", "edge", Listeners=listeners)))
+    leader.route("r", "http")
+    assert leader.reasons("api-gateway", "edge")[0] == "InvalidCertificates"
+    assert leader.reasons("http-route", "r") == ["Accepted", "FailedToBind"]
+
+
 @pytest.mark.parametrize(
-    ("listener", "reason"),
+    "policy",
     [
-        ({"Default": {"JWT": {"Providers": [{"Name": "p"}]}}}, "InvalidJWTProviders"),
-        ({"TLS": {"Certificates": "shop"}}, "InvalidCertificates"),
+        "text",
+        {"JWT": {"Providers": "p"}},
+        {"JWT": {"Providers": [{"Name": "p", "VerifyClaims": [{"Path": "a"}]}]}},
+        {"JWT": {"Providers": [{"Name": "p", "NewCondition": "a"}]}},
     ],
 )
-def test_a_restored_restriction_that_cannot_be_enforced_binds_nothing(listener, reason):
-    leader = Leader(
-        state_of(record("api-gateway", "edge", Listeners=[HTTP | listener]))
-    )
-    leader.route("r", "http")
-    assert leader.reasons("api-gateway", "edge")[0] == reason
-    assert leader.reasons("http-route", "r") == ["Accepted", "FailedToBind"]
+def test_a_restored_jwt_policy_that_is_not_understood_accepts_no_token(policy):
+    listeners = [HTTP | {"Override": policy}]
+    leader = Leader(state_of(record("api-gateway", "edge", Listeners=listeners)))
+    assert "InvalidJWTProviders" in leader.reasons("api-gateway", "edge")
+    stored = leader.store.config_entry("api-gateway", "edge").value.record
+    [listener] = APIGateway.of(stored).listeners
+    tokens = listener.accepted_tokens({"Providers": [{"Name": "p"}]})
+    assert [token.name for token in tokens] == [UNUSABLE]
+
+
+SDS = {"SDS": {"CertResource": "a"}}
+
+
+@pytest.mark.parametrize(
+    ("listener", "error"),
+    [
+        ({"MaxRequestHeadersKB": 8193}, "MaxRequestHeadersKB must be from 0 to 8192"),
+        (
+            {"Protocol": "tcp", "Default": {"JWT": {"Providers": [{"Name": "p"}]}}},
+            "must be http",
+        ),
+        ({"Override": {"JWT": {"Providers": [{"Name": ""}]}}}, "Name is required"),
+        ({"TLS": SDS}, "ClusterName is required"),
+        ({"TLS": SDS | {"Certificates": [{"Name": "c"}]}}, "cannot be combined"),
+    ],
+)
+def test_a_listener_that_envoy_would_reject_or_ignore_is_invalid(listener, error):
+    with pytest.raises(ConsulError, match=error):
+        valid("api-gateway", "edge", Listeners=[HTTP | listener])
 
 
 REWRITTEN = {"Name": "a", "Filters": {"URLRewrite": {"Path": "/"}}}
@@ -165,6 +215,7 @@ REWRITTEN = {"Name": "a", "Filters": {"URLRewrite": {"Path": "/"}}}
         ({"Filters": {"Headers": [{"Set": {"Host": "a"}}]}}, "cannot modify the Host"),
         ({"Filters": {"RetryFilter": {"RetryOn": ["x"]}}}, "RetryOn must be among"),
         ({"Services": [{"Weight": 1}]}, "must have the Name of one service"),
+        ({"Services": [{"Name": "a", "TLS": SDS}]}, "needs Hostnames"),
         ({"Services": [REWRITTEN, {"Name": "b"}]}, "move them to the rule's Filters"),
     ],
 )

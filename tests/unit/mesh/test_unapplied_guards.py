@@ -74,13 +74,6 @@ LOOSE = {"Permissions": [{"HTTP": {"Header": [{"Name": "a", "Contains": "b"}]}}]
 @pytest.mark.parametrize(
     ("kind", "fields", "expected"),
     [
-        ("api-gateway", {"Listeners": [{"Default": JWT}]}, [("JWT", True)]),
-        ("http-route", {"Rules": [{"Filters": JWT}]}, [("JWT", True)]),
-        (
-            "http-route",
-            {"Rules": [{"Filters": {"JWT": None}}], "Meta": {"JWT": "a"}},
-            [],
-        ),
         ("service-intentions", JWT, []),
         ("service-intentions", {"Sources": [LOOSE]}, [("Contains", True)]),
         (

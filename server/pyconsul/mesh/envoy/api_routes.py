@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from operator import attrgetter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from pyconsul.entry_kinds.api_gateway import APIGatewayListener
 from pyconsul.entry_kinds.http import ServiceRouteHTTPMatchHeader
@@ -18,7 +17,6 @@ from pyconsul.entry_kinds.http_route import (
     HTTPService,
     RetryFilter,
     TimeoutFilter,
-    URLRewrite,
 )
 from pyconsul.entry_kinds.service_router import (
     ServiceRouteDestination,
@@ -27,28 +25,39 @@ from pyconsul.entry_kinds.service_router import (
 )
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
-from pyconsul.mesh.envoy import routes
+from pyconsul.mesh.envoy import jwt_authn, routes
 from pyconsul.mesh.envoy.inputs import Plain
+from pyconsul.types.intentions import IntentionJWTProvider
 
 Chains = Mapping[str, CompiledDiscoveryChain]
+"""The chains of the valid backends. Requests for any other service get status 500."""
+Attached = tuple[HTTPRoute, APIGatewayListener]
 _ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _TOTAL_WEIGHT = 10_000
+_MILLION = 1_000_000
+_INVALID_BACKEND: Plain = {"direct_response": {"status": 500}}
+_FORBIDDEN: Plain = {"direct_response": {"status": 403}}
+_UNAUTHORIZED: Plain = {
+    "direct_response": {"status": 401},
+    "response_headers_to_add": [
+        {"header": {"key": "www-authenticate", "value": "Bearer"}}
+    ],
+}
 
 
 def virtual_hosts(
-    gateway: str, listener: APIGatewayListener, bound: list[HTTPRoute], chains: Chains
+    gateway: str, port: APIGatewayListener, attached: Iterable[Attached], chains: Chains
 ) -> Iterator[Plain]:
-    """Yield a virtual host for each host name, with the rules of all of its routes."""
+    """Yield a virtual host for each host name, with the rules of all of its routes.
+
+    ``port`` is the first of the listeners that share the port.
+    """
     by_host: dict[str, list[tuple[HTTPMatch, Plain]]] = {}
-    for route in sorted(bound, key=attrgetter("name")):
+    for route, listener in sorted(attached, key=lambda pair: pair[0].name):
         translated = [
-            (match, envoy_route)
+            pair
             for rule in route.rules or ()
-            for action in [_rule_action(rule, chains)]
-            for match in rule.matches or [_ANY_REQUEST]
-            # One invalid pattern would make Envoy reject all routes of the port.
-            if not any(map(pattern_problem, match.patterns()))
-            for envoy_route in _routes(routes.request_match(_match(match)), action)
+            for pair in _rule_routes(rule, listener, chains)
         ]
         for host in listener.hostnames(route.hostnames):
             by_host.setdefault(host, []).extend(translated)
@@ -56,24 +65,81 @@ def virtual_hosts(
         listed.sort(key=lambda pair: _specificity(pair[0]), reverse=True)
         checksum = zlib.crc32(host.encode(errors="replace"))
         yield {
-            "name": f"{gateway}-{listener.name}-{checksum:x}",
-            "domains": [host, f"{host}:{listener.port}"],
+            "name": f"{gateway}-{port.name}-{checksum:x}",
+            "domains": [host, f"{host}:{port.port}"],
             "routes": [route for _, route in listed],
         }
 
 
-def _routes(match: Plain, action: Plain) -> Iterator[Plain]:
-    """Yield the Envoy routes for one match of a rule."""
-    prefix = match.get("prefix", "/")
-    rewrite = action.get("route", {}).get("prefix_rewrite", "")
-    if rewrite.endswith("/") and not prefix.endswith("/"):
-        # As in the Kubernetes Gateway API, the slash after the prefix is not doubled.
-        yield {"match": match | {"prefix": f"{prefix}/"}, **action}
-    yield from routes.without_dot_segments({"match": match, **action})
+def _rule_routes(
+    rule: HTTPRouteRule, listener: APIGatewayListener, chains: Chains
+) -> Iterator[tuple[HTTPMatch, Plain]]:
+    """Yield a rule's Envoy routes in order, each with the match that it implements."""
+    services = rule.services or []
+    holders = [rule, *services] if len(services) == 1 else [rule]
+    rewrites = [holder.filters.url_rewrite for holder in holders]
+    paths = [rewrite.path for rewrite in rewrites if rewrite is not None]
+    rewrite = next(filter(None, reversed(paths)), "") if paths else None
+    outcomes = _outcomes(services, holders, chains)
+    if tokens := listener.accepted_tokens(*rule.jwt_levels()):
+        outcomes = _with_tokens(outcomes, tokens)
+    for match in rule.matches or [_ANY_REQUEST]:
+        # One invalid pattern would make Envoy reject all routes of the port.
+        if any(map(pattern_problem, match.patterns())):
+            continue
+        for conditions, path in _by_segment(
+            routes.request_match(_match(match)), rewrite
+        ):
+            for outcome in outcomes:
+                route = outcome | {"match": conditions | outcome.get("match", {})}
+                if path and "route" in route:
+                    route["route"] = route["route"] | {"prefix_rewrite": path}
+                yield match, route
 
 
-def _specificity(match: HTTPMatch) -> tuple[int, int, int]:
-    return len(match.path.value), len(match.headers or ()), len(match.query or ())
+def _by_segment(match: Plain, rewrite: str | None) -> Iterator[tuple[Plain, str]]:
+    """Yield Envoy's matches for whole path segments, and what replaces each one.
+
+    As in the Kubernetes Gateway API, a trailing slash in the prefix or the rewrite
+    makes no difference to the segments that follow, and an empty rewrite removes the
+    prefix. Segments are kept whole, so a rewrite cannot create a dot segment.
+    """
+    conditions = dict(match)
+    if (prefix := conditions.pop("prefix", None)) is None:
+        yield match, rewrite or ""
+        return
+    if prefix := prefix.rstrip("/"):
+        yield conditions | {"path": prefix}, "" if rewrite is None else rewrite or "/"
+    below = "" if rewrite is None else rewrite.rstrip("/") + "/"
+    yield conditions | {"prefix": f"{prefix}/"}, below
+
+
+def _with_tokens(
+    outcomes: list[Plain], tokens: list[IntentionJWTProvider]
+) -> list[Plain]:
+    """Let only requests with an accepted JWT reach the outcomes, and deny the others.
+
+    The conditions are in the routes and not in a filter's per-route settings. A
+    connection that an older listener without the JWT filter accepted is thus denied.
+    """
+    alternatives = [jwt_authn.route_conditions(provider) for provider in tokens]
+    allowed = [
+        outcome | {"match": outcome.get("match", {}) | {"dynamic_metadata": matchers}}
+        for matchers in alternatives
+        for outcome in outcomes
+    ]
+    verified = [
+        _FORBIDDEN | {"match": {"dynamic_metadata": matchers[:1]}}
+        for matchers in alternatives
+        if matchers[1:]
+    ]
+    return [*allowed, *verified, _UNAUTHORIZED]
+
+
+def _specificity(match: HTTPMatch) -> tuple[int, bool, int, int]:
+    how, value = match.path.match, match.path.value
+    length = len(value.rstrip("/") if how == "prefix" else value)
+    return length, how == "exact", len(match.headers or ()), len(match.query or ())
 
 
 def _match(match: HTTPMatch) -> ServiceRouteHTTPMatch:
@@ -104,17 +170,32 @@ def _test(test: HTTPPathMatch | HTTPHeaderMatch | HTTPQueryMatch) -> Plain:
     return {"present": True}
 
 
-def _rule_action(rule: HTTPRouteRule, chains: Chains) -> Plain:
-    """Return the fields of an Envoy route, except its match."""
-    if not rule.services:
-        return {"direct_response": {"status": 500}}
-    if len(rule.services) > 1:
-        holders, action = [rule], _split(rule.services, chains)
-    else:
-        holders = [rule, *rule.services]
-        action = _service_action(chains[rule.services[0].name])
+def _outcomes(
+    services: list[HTTPService],
+    holders: Sequence[HTTPRouteRule | HTTPService],
+    chains: Chains,
+) -> list[Plain]:
+    """Return the Envoy routes for a rule's requests, without the rule's own match."""
+    valid = [service for service in services if service.name in chains]
+    if not valid:
+        return [_INVALID_BACKEND]
+    is_split = len(services) > 1
+    action = (
+        _split(valid, chains) if is_split else _service_action(chains[valid[0].name])
+    )
     action |= routes.destination_options(_destination(holders))
-    return {"route": action, **_header_changes({}, *holders)}
+    forward: Plain = {"route": action, **_header_changes({}, *holders)}
+    if len(valid) == len(services):
+        return [forward]
+    # Envoy takes this fraction and the split from one random number. The denominator
+    # must be much larger than the total weight to keep the two independent.
+    failing = round(_MILLION * (1 - _weight(valid) / _weight(services)))
+    fraction = {"default_value": {"numerator": failing, "denominator": "MILLION"}}
+    return [_INVALID_BACKEND | {"match": {"runtime_fraction": fraction}}, forward]
+
+
+def _weight(services: list[HTTPService]) -> int:
+    return sum(max(service.weight, 1) for service in services)
 
 
 def _service_action(chain: CompiledDiscoveryChain) -> Plain:
@@ -128,7 +209,7 @@ def _service_action(chain: CompiledDiscoveryChain) -> Plain:
 
 def _split(services: list[HTTPService], chains: Chains) -> Plain:
     """Return the action that divides requests among services and their own splits."""
-    total = sum(max(service.weight, 1) for service in services)
+    total = _weight(services)
     shares: list[Plain] = []
     options: Plain = {}
     for service in services:
@@ -145,14 +226,12 @@ def _split(services: list[HTTPService], chains: Chains) -> Plain:
 def _destination(
     holders: Sequence[HTTPRouteRule | HTTPService],
 ) -> ServiceRouteDestination:
-    """Return the rewrite, timeouts and retries; later holders override earlier ones."""
-    rewrite, retry, timeouts = URLRewrite(), RetryFilter(), TimeoutFilter()
+    """Return the timeouts and retries; later holders override earlier ones."""
+    retry, timeouts = RetryFilter(), TimeoutFilter()
     for holder in holders:
-        rewrite = holder.filters.url_rewrite or rewrite
         retry = holder.filters.retry_filter or retry
         timeouts = holder.filters.timeout_filter or timeouts
     return ServiceRouteDestination(
-        prefix_rewrite=rewrite.path,
         request_timeout=timeouts.request_timeout,
         idle_timeout=timeouts.idle_timeout,
         num_retries=retry.num_retries,

@@ -8,6 +8,7 @@ denied. Envoy would otherwise reject the listener and keep the previous intentio
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from pyconsul.entry_kinds.jwt_provider import (
@@ -24,7 +25,7 @@ from pyconsul.mesh.envoy.listeners import typed_filter
 from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, seconds
 from pyconsul.types.durations import MILLISECOND
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.intentions import IntentionJWTRequirement
+from pyconsul.types.intentions import IntentionJWTProvider, IntentionJWTRequirement
 from pyconsul.types.wire_fields import is_zero
 from pyconsul_support.bounded import memoize
 
@@ -41,7 +42,17 @@ class _Provider(NamedTuple):
 
 def http_filters(inputs: Inputs, service: str) -> list[Plain]:
     """Return the filter for the tokens that a service's intentions require, if any."""
-    providers = _providers(inputs, service)
+    return verifying_filters(inputs, _of_intentions(inputs, service))
+
+
+def verifying_filters(
+    inputs: Inputs, names: Iterable[str], *, for_routes: bool = False
+) -> list[Plain]:
+    """Return the filter that verifies the tokens of the named providers, if any.
+
+    With ``for_routes``, Envoy selects the route again after it has verified a token.
+    """
+    providers = _providers(inputs, names)
     if not providers:
         return []
     optional: list[Plain] = [
@@ -53,14 +64,20 @@ def http_filters(inputs: Inputs, service: str) -> list[Plain]:
         "match": {"prefix": "/"},
         "requires": requires if optional[1:] else optional[0],
     }
-    configs = {name: provider.config for name, provider in providers.items()}
+    more = {"clear_route_cache": True} if for_routes else {}
+    configs = {name: provider.config | more for name, provider in providers.items()}
     message = "http.jwt_authn.v3.JwtAuthentication"
     return [typed_filter(FILTER, message, providers=configs, rules=[rule])]
 
 
 def key_server_clusters(inputs: Inputs, service: str) -> list[Plain]:
     """Return the clusters from which a service's proxy fetches remote key sets."""
-    providers = _providers(inputs, service).values()
+    return provider_clusters(inputs, _of_intentions(inputs, service))
+
+
+def provider_clusters(inputs: Inputs, names: Iterable[str]) -> list[Plain]:
+    """Return the clusters of the named providers' key servers."""
+    providers = _providers(inputs, names).values()
     return [provider.cluster for provider in providers if provider.cluster]
 
 
@@ -82,12 +99,30 @@ def conditions(
     return alternatives
 
 
+def route_conditions(provider: IntentionJWTProvider) -> list[Plain]:
+    """Return a route's metadata matchers for a verified token and for each claim.
+
+    A claim must equal the value, or be a list that contains it.
+    """
+    payload = _payload_key(provider.name)
+    matchers = [_metadata([payload], {"present_match": True})]
+    for claim in provider.verify_claims or ():
+        equal = {"string_match": {"exact": claim.value}}
+        tests = [equal, {"list_match": {"one_of": equal}}]
+        path = [payload, *(key or "\x01" for key in claim.path or ())]
+        matchers.append(_metadata(path, {"or_match": {"value_matchers": tests}}))
+    return matchers
+
+
+def _metadata(path: list[str], test: Plain) -> Plain:
+    return {"filter": FILTER, "path": [{"key": key} for key in path], "value": test}
+
+
 def _claim(path: list[str], value: str | None = None) -> Plain:
     test = (
         {"present_match": True} if value is None else {"string_match": {"exact": value}}
     )
-    keys = [{"key": key} for key in path]
-    return {"metadata": {"filter": FILTER, "path": keys, "value": test}}
+    return {"metadata": _metadata(path, test)}
 
 
 def _any_of(*requirements: Plain) -> Plain:
@@ -98,15 +133,15 @@ def _payload_key(provider: str) -> str:
     return f"jwt_payload_{provider.lower()}"
 
 
-def _providers(inputs: Inputs, service: str) -> dict[str, _Provider]:
-    """Return the usable providers of a service's intentions, and report the others."""
-    names = {
-        name.lower(): None
-        for intention in inputs.intentions(service)
-        for name in intention.jwt_providers()
-    }
+def _of_intentions(inputs: Inputs, service: str) -> list[str]:
+    intentions = inputs.intentions(service)
+    return [name for intention in intentions for name in intention.jwt_providers()]
+
+
+def _providers(inputs: Inputs, names: Iterable[str]) -> dict[str, _Provider]:
+    """Return the usable providers among the named ones, and report the others."""
     providers: dict[str, _Provider] = {}
-    for name in filter(None, names):
+    for name in filter(None, dict.fromkeys(map(str.lower, names))):
         try:
             providers[name] = _provider(inputs, inputs.entry(JWTProvider, name))
         except (ConsulError, ValueError) as error:

@@ -80,7 +80,7 @@ def of_chain(chain: CompiledDiscoveryChain, name: str, domains: list[str]) -> Pl
         routes = [
             guarded
             for route in filter(_can_match, start.routes)
-            for guarded in without_dot_segments(_route(chain, route))
+            for guarded in _with_safe_rewrite(_route(chain, route))
         ]
     else:
         routes = [{"match": _ALL, "route": action(chain, start)}]
@@ -178,8 +178,8 @@ def _route(chain: CompiledDiscoveryChain, route: DiscoveryRoute) -> Plain:
     }
 
 
-def without_dot_segments(route: Plain) -> list[Plain]:
-    """Return a route, after routes that reject what it would rewrite to a dot segment.
+def _with_safe_rewrite(route: Plain) -> list[Plain]:
+    """Return a route, after routes that keep its rewrite from adding ``//`` or ``..``.
 
     Envoy rewrites after it normalizes. If the prefix ``/v1`` becomes ``/public/``, then
     ``/v1../admin`` becomes ``/public/../admin``. The matches are literal, because a
@@ -196,6 +196,12 @@ def without_dot_segments(route: Plain) -> list[Plain]:
         {"match": path | conditions, "direct_response": {"status": 404}}
         for path in (*paths, {"path": f"{prefix}."})
     ]
+    if rewrite.endswith("/"):  # The slash after the prefix must not be doubled.
+        return [
+            route | {"match": {"prefix": f"{prefix}/"} | conditions},
+            *rejections,
+            route,
+        ]
     return [*rejections, route]
 
 

@@ -304,7 +304,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return {kind for kind, _ in self.rows}
 
     def api_gateway_entries(self) -> Read:
-        """Read the entries of API gateways, routes and certificates."""
+        """Read the entries of API gateways and what they refer to."""
         return self.as_read([*self.where(_API_GATEWAYS, True)])
 
     def sameness_group(self, name: str) -> Read:
