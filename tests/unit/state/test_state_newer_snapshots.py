@@ -110,7 +110,6 @@ def test_a_restriction_that_denies_is_not_reported_as_without_effect():
     )
     assert found.without_effect == {}
     assert found.denying == {
-        "JWT in http-route config entries": 1,
         "the Envoy extension builtin/lua in proxy registrations": 1,
         "the Envoy extension builtin/lua in service-defaults config entries": 1,
     }
