@@ -272,15 +272,18 @@ class DnsProbe:
     def __init__(self, world, name):
         self.world, self.name = world, name
         self.packet = bytes(DNSRecord.question(name, "SRV").pack())
+        self.answers = {}  # The cache keeps only the encoding of each entry.
 
     async def check(self):
         world, query = self.world, parse_query(self.packet)
         resolved = await world.dns.resolve(query)
         if (cached := world.dns_cache.entries.get(self.packet[2:])) is not None:
             world.counts["DNS cache hits"] += 1
-            is_same = cached.resolved.answer.answers == resolved.answer.answers
+            is_same = self.answers[cached] == resolved.answer.answers
             world.expect(is_same, self.name, "outdated in the DNS cache")
         world.dns_cache.put(self.packet, query, resolved, 0.0)
+        entry = world.dns_cache.entries.get(self.packet[2:])
+        self.answers.setdefault(entry, resolved.answer.answers)
 
 
 async def explore(seed):
