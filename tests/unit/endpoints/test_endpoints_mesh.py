@@ -304,7 +304,9 @@ def test_the_ingress_gateways_that_expose_a_service():
         later = args("api", min_query_index=reply.index, max_query_time=10**11)
         waiting = waits(cluster.call("Health.ServiceNodes", later))
         await add(cluster, "n1", "api", port=1)
-        await add(cluster, "n1", "web", port=1)
+        assert await gateways("api") == []  # it is not in the mesh
+        await add(cluster, "n1", "api", port=1, connect={"Native": True})
+        await add(cluster, "n1", "web", port=1, connect={"Native": True})
         assert await gateways("api") == ["all"]
         assert await gateways("web") == ["all", "one"]
         assert await gateways("web", filter="Service.ID == one") == ["one"]

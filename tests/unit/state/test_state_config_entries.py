@@ -164,6 +164,40 @@ def test_a_wildcard_stands_for_the_typical_services_of_the_catalog():
     assert log.store.gateway_services("term").value[1].ca_file == "ca"
 
 
+@pytest.mark.parametrize(
+    ("instances", "gateways"),  # As observed in Consul 1.20.
+    [
+        ("plain", ["out"]),
+        ("native", ["in"]),
+        ("proxy", ["in"]),
+        ("plain proxy", ["in", "out"]),
+        ("plain native", ["in", "out"]),
+    ],
+)
+def test_which_services_a_wildcard_covers(instances, gateways):
+    log, services = Log(), [{"Name": "*"}]
+    write(log, "proxy-defaults", "global", Config={"protocol": "http"})
+    write(log, "terminating-gateway", "out", Services=services)
+    listener = {"Port": 80, "Protocol": "http", "Services": services}
+    write(log, "ingress-gateway", "in", Listeners=[listener])
+    log.service("g", "in", kind="ingress-gateway")
+    log.service("g", "out", kind="terminating-gateway")
+    proxy = {"DestinationServiceName": "Web"}
+    for shape in instances.split():
+        if shape == "proxy":
+            log.service(shape, "px", kind="connect-proxy", proxy=proxy)
+        else:
+            log.service(shape, "Web", connect={"Native": shape == "native"})
+    links = log.store.all_gateway_services().value
+    assert [(link.gateway, link.service) for link in links] == [
+        (gateway, "Web") for gateway in gateways
+    ]
+    rows = (
+        log.store.ingress_nodes("web").value + log.store.terminating_nodes("web").value
+    )
+    assert [row.record.service.service for row in rows] == gateways
+
+
 def test_a_service_outside_is_connected_to_by_its_terminating_gateway():
     log = Log()
 
@@ -355,8 +389,9 @@ def test_a_service_that_enters_or_leaves_a_wildcard_raises_the_index(kind):
     else:
         assert write(log, kind, "gate", Services=services) is True
         read = partial(log.store.check_service_nodes, connect=True)
+    connect = {"Native": True} if kind == "ingress-gateway" else None
     for change, gateways in (
-        (lambda: log.service("ext", "billing"), 1),
+        (lambda: log.service("ext", "billing", connect=connect), 1),
         (lambda: log.deregister("ext"), 0),
     ):
         waiter = Counter(read("billing"))

@@ -70,6 +70,7 @@ from pyconsul.types.gomsgpack import (
 )
 from pyconsul.types.messages import Row
 from pyconsul.types.proxy_config import BlockError, validate_free_form
+from pyconsul.types.records import NodeService
 from pyconsul.types.wire_fields import fill_zero_values, is_zero, without_hash
 
 CONFIG_ENTRY = 22
@@ -418,8 +419,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
             if entry.kind == IngressGateway.KIND:
                 keys = {service_key(link.service) for link in _declared_links(entry)}
                 if service in keys - {_ANY_SERVICE} or (
-                    _ANY_SERVICE in keys
-                    and read.depend_on(self._matches_wildcard(service))
+                    _ANY_SERVICE in keys and read.depend_on(self._is_in_mesh(service))
                 ):
                     read.value.append(entry.name)
         return read
@@ -438,12 +438,26 @@ class ConfigEntryTable(Table[ConfigEntry]):
         names = {entry.name for entry in self.where(_LINKS, service)}
         wildcards = self.where(_LINKS, _ANY_SERVICE)
         if wildcards and (
-            read.depend_on(self._matches_wildcard(service))
+            read.depend_on(self._needs_gateway(service))
             or read.depend_on(self._has_destination(service))
         ):
             names.update(entry.name for entry in wildcards)
         read.value = sorted(names)
         return read
+
+    def gateway_keeps_address(self, service: ServiceKey) -> bool:
+        """Return whether a terminating gateway keeps a service's virtual IP assigned.
+
+        Here ``*`` also covers Connect-native services, because the result is part of
+        the effect of released Raft commands.
+        """
+        if self.where(_LINKS, service):
+            return True
+        group = self._catalog.groups.get(service) if service != _CONSUL else None
+        return bool(self.where(_LINKS, _ANY_SERVICE)) and (
+            any(not i.svc.kind for i in (group.members.values() if group else ()))
+            or self._has_destination(service).value
+        )
 
     def _has_destination(self, service: ServiceKey) -> Read:
         entry = self.find((ServiceDefaults.KIND, service))
@@ -455,33 +469,51 @@ class ConfigEntryTable(Table[ConfigEntry]):
         journal = self.journal
         return Read(value, journal.index(GATEWAYS), journal.table_cells(GATEWAYS))
 
-    def _matches_wildcard(self, service: ServiceKey) -> Read:
-        """Read whether a gateway's ``*`` covers a service: it must not be a proxy."""
+    def _is_in_mesh(self, service: ServiceKey) -> Read:
+        """Read whether an ingress gateway's ``*`` covers a service."""
+        is_covered = service != _CONSUL and service in self._catalog.connect
+        return self._catalog.service_read(is_covered, service, connect=True)
+
+    def _needs_gateway(self, service: ServiceKey) -> Read:
+        """Read whether a terminating gateway's ``*`` covers a registered service."""
         group = self._catalog.groups.get(service) if service != _CONSUL else None
         instances = group.members.values() if group else ()
-        is_typical = any(not instance.svc.kind for instance in instances)
-        return self._catalog.service_read(is_typical, service)
+        is_covered = any(_lacks_mesh_tls(instance.svc) for instance in instances)
+        return self._catalog.service_read(is_covered, service)
 
     def _expand_wildcard(
         self, wildcard: GatewayService, named: set[tuple[ServiceKey, int]]
     ) -> Iterator[GatewayService]:
-        for key, group in self._catalog.groups.items():
+        is_ingress = wildcard.gateway_kind == IngressGateway.KIND
+        groups = self._catalog.connect if is_ingress else self._catalog.groups
+        for key, group in groups.items():
             if key == _CONSUL or (key, wildcard.port) in named:
                 continue
-            typical = [
+            created = [
                 member.svc.create_index
                 for member in group.members.values()
-                if not member.svc.kind
+                if is_ingress or _lacks_mesh_tls(member.svc)
             ]
-            if typical:
-                index = max(wildcard.modify_index, min(typical))
+            if created:
+                index = max(wildcard.modify_index, min(created))
+                name = group.name
+                if service_key(name) != key:
+                    name = group.first.proxy_destination
                 yield replace(
                     wildcard,
-                    service=group.name,
+                    service=name,
                     from_wildcard=True,
                     create_index=index,
                     modify_index=index,
                 )
+
+
+def _lacks_mesh_tls(service: NodeService) -> bool:
+    """Return whether an instance is no proxy or gateway and is not Connect-native.
+
+    As observed in Consul 1.20, a sidecar proxy does not change the result.
+    """
+    return not (service.kind or (service.connect and service.connect.get("Native")))
 
 
 def configured_services(entry: ConfigEntry) -> list[str]:

@@ -141,6 +141,6 @@ class VirtualIPRules:
             return
         if not (
             self._covers_gateways()
-            and self._config.terminating_gateways(service_key(name)).value
+            and self._config.gateway_keeps_address(service_key(name))
         ):
             self._table.free(index, service)
