@@ -665,7 +665,7 @@ def _connection_parsers() -> dict[str, Parser]:
         ),
         "peering service": Parser(
             modules="peering/instances",
-            parse=partial(decode_service, "web", peer="east"),
+            parse=partial(decode_service, "web", peer="east", skip=peering_inputs.fail),
             errors=(ValueError,),
             samples=[peering_inputs.instance()],
             largest=[

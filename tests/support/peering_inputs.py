@@ -70,3 +70,8 @@ def largest_record():
             manual_server_addresses=addresses,
         )
     )
+
+
+def fail(error):
+    """Turn a skipped instance into an error of the whole message."""
+    raise error

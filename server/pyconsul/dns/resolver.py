@@ -319,13 +319,14 @@ class Resolver:
             resolved.answer.answers = servers
         return resolved
 
-    def _uses_wan(self, datacenter: str) -> bool:
-        """Return whether DNS responses use WAN addresses for ``datacenter``.
+    def _uses_wan(self, datacenter: str, peer: str) -> bool:
+        """Return whether DNS responses use WAN addresses for a datacenter or peer.
 
-        This is true for a remote datacenter if ``translate_wan_addrs`` is enabled.
+        This is true for any other cluster if ``translate_wan_addrs`` is enabled.
         """
         o = self._options
-        return o.translate_wan_addrs and datacenter not in ("", o.datacenter)
+        is_remote = bool(peer) or datacenter not in ("", o.datacenter)
+        return o.translate_wan_addrs and is_remote
 
     # -- nodes
 
@@ -348,7 +349,7 @@ class Resolver:
         if services is None:
             return self._negative_response(codec.NXDOMAIN, resolved)
         answer = resolved.answer
-        seen = wan_node if self._uses_wan(lookup.datacenter) else lan_node
+        seen = wan_node if self._uses_wan(lookup.datacenter, lookup.peer) else lan_node
         node = seen(services.node, ip_versions(qtype))
         if qtype != codec.TXT:
             answer.answers = await self._target_records(
@@ -515,8 +516,10 @@ class Resolver:
         qtype: int,
         resolved: Resolved,
     ) -> list[CheckServiceNode]:
+        # A query or sameness group chooses one peer, which only its result names.
+        peer = instances[0].node.peer_name if instances else ""
         seen = translate_addresses(
-            instances, ip_versions(qtype), is_far=self._uses_wan(datacenter)
+            instances, ip_versions(qtype), is_far=self._uses_wan(datacenter, peer)
         )
         return await resolved.await_sliced(seen)
 

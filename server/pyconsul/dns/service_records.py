@@ -186,7 +186,8 @@ def service_records(
             target = f"{address.packed.hex()}.addr.{locality}{o.domain}"
         else:
             target = owner
-        if not codec.is_encodable(target):
+        # The catalog accepts any integer as a port.
+        if not (codec.is_encodable(target) and 0 <= service.port < 1 << 16):
             continue
         data = SrvData(1, weight(instance), service.port, target)
         answers.append(Record(None, codec.SRV, ttl, data))

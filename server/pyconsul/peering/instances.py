@@ -8,7 +8,7 @@ nor read.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any
 
 from pyconsul.lib import protobuf
@@ -17,6 +17,7 @@ from pyconsul.lib.protobuf_structs import decode_untrusted, encode_struct
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.peering.sizes import (
     IMPORT_BYTES_MAX,
+    SKIPPED_BYTES,
     check_total,
     instance_bytes,
     node_bytes,
@@ -32,24 +33,23 @@ from pyconsul.types.records import (
     ServiceAddress,
     Weights,
 )
+from pyconsul.types.service_validation import weights_problem
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
 from pyconsul_support.limits import Limit
 
 INSTANCE_BYTES_MAX = Limit(128 << 10, "peering_instance_bytes")
-"""Size of one instance that a cluster peer exports; the update of its service is
-rejected.
-"""
+"""Size of one instance that a cluster peer exports; the instance is skipped."""
 SERVICES_MAX = Limit(50_000, "peering_services")
 """Names in the list of services that a cluster peer exports; the list is rejected."""
 SIDECAR_SUFFIX = "-sidecar-proxy"
 PROXY = "connect-proxy"
 MAINTENANCE = "maintenance"
 _INSTANCE_FIELDS_MAX = 4096
-_NAME_LENGTH_MAX = 256
 _SEVERITY = {"passing": 0, "warning": 1, "critical": 2, MAINTENANCE: 3}
 _MAINTENANCE_IDS = ("_node_maintenance", "_service_maintenance:")
 _PROTOCOLS = ("", "tcp", "http", "http2", "grpc")
-_ADDRESS = re.compile(r"[\w.:%/\[\]-]{0,255}", re.ASCII)
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
+"""A catalog accepts these, but a peer must not add lines to logs or rendered files."""
 _NODE_ID = re.compile(r"(?:[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12})?")
 
 
@@ -206,59 +206,75 @@ def decode_names(body: bytes) -> SlicedWork[list[str]]:
 
 
 def decode_service(
-    name: str, body: bytes, peer: str, limit: int = IMPORT_BYTES_MAX
+    name: str,
+    body: bytes,
+    peer: str,
+    skip: Callable[[ValueError], None],
+    limit: int = IMPORT_BYTES_MAX,
 ) -> SlicedWork[list[CheckServiceNode]]:
-    """Decode an ``ExportedService`` to records of a peer; raises ``ValueError``."""
+    """Decode an ``ExportedService`` to records of a peer; raises ``ValueError``.
+
+    ``skip`` gets the problem of each instance that is left out. Rejecting the whole
+    update instead would freeze the health of the other instances.
+    """
     if not _is_service_name(name):
         raise ValueError("the service name is invalid")
     instances: dict[tuple[str, str], CheckServiceNode] = {}
     size = 0  # One message can decode to several times the limit.
     for field, value in protobuf.each_field(body):
         if field == 1:
-            if not isinstance(value, bytes):
-                raise DecodeError("an instance is not a message")
-            if INSTANCE_BYTES_MAX.is_below(len(value)):
-                raise ValueError(f"an instance exceeds {INSTANCE_BYTES_MAX} bytes")
-            message = decode_untrusted(value, _Instance, _INSTANCE_FIELDS_MAX)
-            _validate(message, name)
-            key = message.node.name.lower(), message.service.id.lower()
-            if key in instances:
-                raise ValueError(f"the instance {key[1]!r} is listed twice")
-            new = instances[key] = _imported(message, peer)
-            size += instance_bytes(new.service) + node_bytes(new.node)
+            try:
+                message = _decode_instance(value, name)
+                key = message.node.name.lower(), message.service.id.lower()
+                if key in instances:
+                    where = describe_instance(message.node.name, message.service.id)
+                    raise ValueError(f"{where} is listed twice")
+            except ValueError as error:
+                skip(error)
+                size += SKIPPED_BYTES
+            else:
+                new = instances[key] = _imported(message, peer)
+                size += instance_bytes(new.service) + node_bytes(new.node)
             check_total(size, limit)
         yield
     return [*instances.values()]
 
 
+def describe_instance(node: str, service_id: str) -> str:
+    """Name an instance of a peer in a message."""
+    return f"the instance {service_id[:64]!r} on the node {node[:64]!r}"
+
+
 def _is_name(name: str) -> bool:
-    return 0 < len(name) <= _NAME_LENGTH_MAX and name.isprintable()
+    return bool(name) and not _CONTROL.search(name)
 
 
 def _is_service_name(name: str) -> bool:
-    return _is_name(name) and "/" not in name and "*" not in name
+    return name not in ("", "*") and name.isprintable()
 
 
-def _validate(message: _Instance, name: str) -> None:
+def _decode_instance(data: bytes | int, name: str) -> _Instance:
+    if not isinstance(data, bytes):
+        raise DecodeError("an instance is not a message")
+    if INSTANCE_BYTES_MAX.is_below(len(data)):
+        raise ValueError(f"an instance exceeds {INSTANCE_BYTES_MAX} bytes")
+    message = decode_untrusted(data, _Instance, _INSTANCE_FIELDS_MAX)
     node, service = message.node, message.service
-    tagged = [item.value for item in service.tagged_addresses or ()]
-    addresses = [node.address, service.address, *(item.address for item in tagged)]
-    addresses += (node.tagged_addresses or {}).values()
-    weights = service.weights or _Weights()
+    addresses = [node.address, service.address, *(node.tagged_addresses or {}).values()]
+    addresses += (item.value.address for item in service.tagged_addresses or ())
     for field, is_valid in (
         ("node name", _is_name(node.name)),
         ("node ID", _NODE_ID.fullmatch(node.id)),
-        ("datacenter", _ADDRESS.fullmatch(node.datacenter)),
+        ("datacenter", not _CONTROL.search(node.datacenter)),
         ("service ID", _is_name(service.id)),
         ("service name", service.name.lower() == name.lower()),
-        ("address", all(map(_ADDRESS.fullmatch, addresses))),
-        ("port", all(item.port < 1 << 16 for item in (service, *tagged))),
-        ("weight", max(weights.passing, weights.warning) < 1 << 31),
+        ("address", not _CONTROL.search("".join(addresses))),
         ("kind or proxy block", not service.kind or _is_stand_in(service)),
     ):
         if not is_valid:
-            where = f"{service.id[:64]!r} on the node {node.name[:64]!r}"
-            raise ValueError(f"the instance {where} has an invalid {field}")
+            where = describe_instance(node.name, service.id)
+            raise ValueError(f"{where} has an invalid {field}")
+    return message
 
 
 def _is_stand_in(service: _Service) -> bool:
@@ -268,7 +284,9 @@ def _is_stand_in(service: _Service) -> bool:
         service.kind == PROXY
         and proxy is not None
         and meta is not None
-        and _is_service_name(proxy.destination_name)
+        and _is_name(proxy.destination_name)
+        # The name becomes a part of SNIs and SPIFFE IDs.
+        and {"/", "*"}.isdisjoint(proxy.destination_name)
         and (proxy.destination_name + SIDECAR_SUFFIX).lower() == service.name.lower()
         and meta.protocol in _PROTOCOLS
         and _are_printable((*(meta.sni or ()), *(meta.spiffe_id or ())))
@@ -309,9 +327,12 @@ def _imported(message: _Instance, peer: str) -> CheckServiceNode:
             peer_name=peer,
         )
         checks.append(check)
-    weights = service.weights or _Weights(passing=1, warning=1)
+    sent = service.weights or _Weights()
+    weights = Weights(passing=sent.passing, warning=sent.warning)
     tagged = {
-        item.tag: ServiceAddress(address=item.value.address, port=item.value.port)
+        item.tag: ServiceAddress(
+            address=item.value.address, port=_signed(item.value.port)
+        )
         for item in service.tagged_addresses or ()
         if not item.tag.startswith(ASSIGNED_VIRTUAL)
     }
@@ -334,8 +355,8 @@ def _imported(message: _Instance, peer: str) -> CheckServiceNode:
             address=service.address,
             tagged_addresses=tagged or None,
             meta=service.meta,
-            port=service.port,
-            weights=Weights(passing=weights.passing, warning=weights.warning),
+            port=_signed(service.port),
+            weights=Weights() if weights_problem(weights) else weights,
             enable_tag_override=bool(service.enable_tag_override),
             proxy=proxy,
             connect=connect,
@@ -344,6 +365,10 @@ def _imported(message: _Instance, peer: str) -> CheckServiceNode:
         ),
         checks=checks,
     )
+
+
+def _signed(number: int) -> int:
+    return number - (1 << 64) if number >> 63 else number
 
 
 def _locality(place: RemoteLocality | None) -> Locality | None:

@@ -20,6 +20,8 @@ applied have the same limit, or 64 MiB if that is more, at which the stream is c
 """
 SERVICE_BYTES = 1024
 """The indexes of a service name."""
+SKIPPED_BYTES = 1024
+"""The charge for an invalid instance while a message is decoded, to bound the work."""
 _NODE_BYTES = 1024
 _INSTANCE_BYTES = 2816
 """The indexes of an instance, and its check. The check has a fixed size here, so that a

@@ -46,13 +46,16 @@ def encode_token(token: Token) -> str:
 
 def decode_token(text: str) -> Token:
     """Decode and validate a token; raises ``ConsulError``."""
+    if len(text) > _TOKEN_LENGTH_MAX:
+        raise _undecodable("it is too long")
     try:
-        if len(text) > _TOKEN_LENGTH_MAX:
-            raise ValueError("it is too long")
         data = base64.b64decode("".join(text.split()), validate=True)
+    except ValueError:
+        raise _undecodable("it is incomplete or is not base64") from None
+    try:
         token = msgspec.json.decode(data, type=Token)
-    except (ValueError, RecursionError, msgspec.DecodeError) as error:
-        raise ConsulError(f"failed to decode token: {error}") from None
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        raise _undecodable("it is incomplete or has other content") from None
     if not (token.server_addresses or token.manual_server_addresses):
         raise ConsulError("peering token server addresses value is empty")
     check_addresses(token.server_addresses or [])
@@ -67,6 +70,13 @@ def decode_token(text: str) -> Token:
         raise ConsulError("peering token server name value is empty or invalid")
     check_remote(token.remote)
     return token
+
+
+def _undecodable(reason: str) -> ConsulError:
+    return ConsulError(
+        f"failed to decode token: the peering token is invalid, because {reason}. Use "
+        "the whole output of 'peering generate-token' in the other cluster"
+    )
 
 
 def check_peer_name(name: str) -> None:

@@ -693,6 +693,35 @@ def test_the_wan_addresses_of_another_datacenter(catalog: Catalog) -> None:
     assert srv.split()[2] == "443"
 
 
+@pytest.mark.parametrize(
+    "name", ["db.service.east.peer", "db.query", "n.node.east.peer"]
+)
+@pytest.mark.parametrize("translate", [False, True])
+def test_a_peer_is_reached_at_its_wan_address(name: str, translate: bool) -> None:
+    tagged = {"wan": "192.0.2.1"}
+    node = Node(node="n", address="10.0.0.1", tagged_addresses=tagged, peer_name="east")
+    nodes = [CheckServiceNode(node=node, service=NodeService(service="db"), checks=[])]
+    found: dict[str, Any] = {
+        "Catalog.NodeServices": NodeServices(node=node, services=[]),
+        "Health.ServiceNodes": [Row(nodes[0])],
+        "PreparedQuery.Execute": QueryResult(
+            service="db", nodes=nodes, dns=QueryDns(), datacenter="", peer_name="east"
+        ),
+    }
+    options = replace(OPTIONS, translate_wan_addrs=translate)
+    answers = answers_from(found, f"{name}.consul", "A", options)
+    assert answers == ["192.0.2.1" if translate else "10.0.0.1"]
+
+
+def test_an_impossible_port_does_not_break_the_other_srv_records() -> None:
+    node = Node(node="n", address="10.0.0.1")
+    services = [NodeService(service="db", port=port) for port in (70000, -1, 80)]
+    rows = [Row(CheckServiceNode(node=node, service=s, checks=[])) for s in services]
+    found = {"Health.ServiceNodes": rows}
+    (srv,) = answers_from(found, "db.service.consul", "SRV", OPTIONS)
+    assert srv.split()[2] == "80"
+
+
 def test_addresses_of_both_versions() -> None:
     node = Node(
         node="both",

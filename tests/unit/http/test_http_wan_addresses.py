@@ -55,7 +55,11 @@ class Far:
             ),
             "Health.ServiceNodes": lambda: [Row(CHECKED)],
             "PreparedQuery.Execute": lambda: QueryResult(
-                service="db", nodes=[CHECKED], dns=QueryDns(), datacenter="dc2"
+                service="db",
+                nodes=[CHECKED],
+                dns=QueryDns(),
+                datacenter="" if args.query_id_or_name == "peer" else "dc2",
+                peer_name="east" if args.query_id_or_name == "peer" else "",
             ),
         }[method]()
         return Reply(value, 1)
@@ -91,6 +95,11 @@ CASES: list[tuple[str, Callable[[Any], list[Any]], list[Any]]] = [
         "/v1/health/service/db",
         lambda r: [r[0]["Node"]["Address"], r[0]["Service"]["Address"]],
         ["198.51.100.9", "198.51.100.10"],
+    ),
+    (
+        "/v1/query/peer/execute",
+        lambda r: [r["Nodes"][0]["Service"]["Port"]],
+        [443],
     ),
     (
         "/v1/query/db/execute",

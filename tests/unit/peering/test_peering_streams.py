@@ -5,6 +5,7 @@ import base64
 import dataclasses
 import gc
 import json
+import random
 import time
 import tracemalloc
 from pathlib import Path
@@ -30,6 +31,7 @@ from pyconsul.peering.tokens import decode_token
 from pyconsul.state import commands
 from pyconsul.state.tables.peerings import TRUST_BUNDLES
 from pyconsul.types.catalog_keys import LOCAL, Scope
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import RegisterRequest, ServiceSpecificRequest
 from pyconsul.types.peering.calls import EstablishRequest, PeeringDeleteRequest
 from pyconsul.types.peering.records import UNHEALTHY_AFTER_S, PeeringState, PeerMeta
@@ -80,24 +82,24 @@ def test_the_stream_of_two_consul_servers_is_understood():
         event = session.next_event(0)
         assert not isinstance(event, core.Rejected | core.Nacked | None)
         if isinstance(event, core.Resource) and event.type == SERVICE:
-            for record in run_to_end(decode_service(event.id, event.body, "east")):
+            work = decode_service(event.id, event.body, "east", pytest.fail)
+            for record in run_to_end(work):
                 statuses += [(record.service.kind, c.status) for c in record.checks]
     assert {("", "passing"), ("connect-proxy", "passing")} <= set(statuses)
 
 
 PROXY = {"DestinationServiceName": "db"}
 BAD_SERVICES = {
-    "service name is invalid": ("a/b", instance("a/b")),
+    "service name is invalid": ("*", instance("*")),
     "invalid service name": ("web", instance("db")),
     "invalid node name": ("web", instance(node="a\nb")),
-    "invalid address": ("web", instance(address="a b;")),
-    "invalid port": ("web", instance(port=70000)),
+    "invalid address": ("web", instance(address="a\nb")),
+    "invalid service ID": ("web", instance(id="a\x1b")),
     "invalid kind": ("web", instance(kind="mesh-gateway")),
     "invalid kind or proxy": (
         "web",
         instance(kind="connect-proxy", proxy=PROXY, peer_meta=PeerMeta()),
     ),
-    "listed twice": ("web", instance() * 2),
     "exceeds 131072": ("web", instance(tags=["x" * 200_000])),
     "too many fields": ("web", instance(tags=["x"] * 5000)),
     "not valid UTF-8": ("web", instance(tags=["\udcff"])),
@@ -122,6 +124,62 @@ def test_a_bad_service_is_rejected_and_the_others_are_imported(reason, caplog):
         assert east.peering("west").state == PeeringState.ACTIVE
 
     run(main)
+
+
+BAD_INSTANCES = {
+    reason: body
+    for reason, (name, body) in BAD_SERVICES.items()
+    if name == "web" and reason != "truncated"
+} | {"listed twice": instance(node="n2")}
+
+
+@pytest.mark.parametrize("reason", BAD_INSTANCES)
+def test_a_bad_instance_does_not_freeze_its_service(reason):
+    async def main():
+        east, west, network = await peered()
+        stream = await take_over(west, network)
+        await send(stream, (SERVICE, "web", instance(node="n2") + instance(node="n3")))
+        failed = instance(node="n2", status="critical")
+        await send(stream, (SERVICE, "web", failed + BAD_INSTANCES[reason]))
+        assert east.instances("west") == {("web", "n2", "web", 0, "critical")}
+        [rejected] = east.peering("west").stream_status.rejected
+        assert rejected.startswith("import of 'web': skipped 1 instance: ")
+        assert reason in rejected
+        await send(stream, (SERVICE, "web", failed))
+        assert east.peering("west").stream_status.rejected is None
+
+    run(main)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_whatever_a_catalog_accepts_is_imported(seed):
+    rng = random.Random(seed)
+
+    def text():
+        parts = [*" \t/*:;[]%é\u00a0\u200b", "A", "b", "10.1.0.2", "x" * 300]
+        return "".join(rng.choices(parts, k=rng.randint(1, 4)))
+
+    async def main():
+        east, west, _ = await peered()
+        for name in ("web", "a/b c", "n" * 300):
+            for _ in range(20):
+                port = rng.choice([0, 80, 70000, -1, 1 << 40])
+                tagged = {"wan": ServiceAddress(address=text(), port=port)}
+                fields = {"address": text(), "port": port, "tagged_addresses": tagged}
+                status = rng.choice(["passing", "critical"])
+                west.register(name, text(), name + text(), status, **fields)
+        west.export("east", "*")
+        await until(lambda: len(east.instances("west")) == len(west.instances()))
+        assert east.instances("west") == west.instances()
+        assert east.peering("west").stream_status.rejected is None
+
+    run(main)
+
+
+@pytest.mark.parametrize("text", ["abc", "a!b=", "YWJj", "é", "eyJDQSI6MX0="])
+def test_a_bad_token_is_called_invalid(text):
+    with pytest.raises(ConsulError, match=r"peering token is invalid.*generate-token"):
+        decode_token(text)
 
 
 @pytest.mark.parametrize("case", ["oversized", "malformed", "unrequested"])
@@ -167,9 +225,10 @@ def test_the_imports_of_a_peer_are_limited_in_bytes(monkeypatch, has_election):
             east.log.lead(True)
             await asyncio.sleep(1)
             stream = await take_over(west, network)
-        await send(
-            stream, c, (SERVICE, "a", instance("a", tags=tags, status="critical"))
-        )
+        # The new instance does not fit, which must not hide the old one's failure.
+        grown = instance("a", tags=tags, status="critical") + instance("a", "n2")
+        await send(stream, c, (SERVICE, "a", grown))
+        assert len(east.instances("west")) == 2
         statuses = {row[0]: row[-1] for row in east.instances("west")}
         assert statuses == {"a": "critical", "b": "passing"}
         await send(stream, (SERVICE, "a", b""), c)

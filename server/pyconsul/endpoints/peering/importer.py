@@ -16,7 +16,12 @@ from pyconsul.lib.protobuf_structs import decode_untrusted
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.peering import tokens
 from pyconsul.peering.core import Resource
-from pyconsul.peering.instances import SIDECAR_SUFFIX, decode_names, decode_service
+from pyconsul.peering.instances import (
+    SIDECAR_SUFFIX,
+    decode_names,
+    decode_service,
+    describe_instance,
+)
 from pyconsul.peering.messages import ResourceType, Strings
 from pyconsul.state import commands
 from pyconsul.state.tables.catalog import Catalog, metadata_problem
@@ -48,6 +53,22 @@ class _Queued(NamedTuple):
     @property
     def size(self) -> int:
         return len(self.resource.body) + _QUEUED_BYTES_MIN
+
+
+class _Skipped:
+    """The instances of one service that are not imported."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first = ""
+
+    def add(self, problem: object, count: int = 1) -> None:
+        self._count += count
+        self._first = self._first or str(problem)
+
+    def describe(self) -> str:
+        noun = "instance" if self._count == 1 else "instances"
+        return f"skipped {self._count} {noun}: {self._first}" if self._count else ""
 
 
 class Importer:
@@ -163,7 +184,7 @@ class Importer:
     # -- services
 
     async def _apply_services(self, resources: list[Resource]) -> dict[str, str]:
-        """Apply services and return the problem of each rejected one, by ID."""
+        """Apply services and return, by ID, why one is not imported in full."""
         problems: dict[str, str] = {}
         # Until the batch is applied, the budget differs from the state store.
         budget, self._budget = self._budget, None
@@ -171,7 +192,7 @@ class Importer:
             budget = ImportBudget(self._scope, self.limit)
             await await_sliced(budget.load(self._catalog))
         services = await await_sliced(self._decode(resources, budget, problems))
-        rejected = len(problems)
+        failures: dict[str, str] = {}
         has_proxies = any(new[0].service.kind for new in services.values() if new)
         # Only Consul's rules give virtual IPs to the services of peers.
         allocator = self._server.virtual_ips
@@ -179,13 +200,13 @@ class Importer:
             await switch
         # Registrations come first, so that a service is never empty in between. Each
         # step reads the result of the last, because an ID can move between services.
-        await self._commit(self._registrations(services), problems)
+        await self._commit(self._registrations(services), failures)
         nodes: set[NodeKey] = set()
-        await self._commit(self._removals(services, nodes), problems)
-        await self._commit(self._empty_nodes(nodes, budget), problems)
-        if len(problems) == rejected:
+        await self._commit(self._removals(services, nodes), failures)
+        await self._commit(self._empty_nodes(nodes, budget), failures)
+        if not failures:
             self._budget = budget
-        return problems
+        return problems | failures
 
     async def retain(self, names: Sequence[str]) -> None:
         """Remove all imported services except those with these names."""
@@ -215,20 +236,41 @@ class Importer:
     ) -> SlicedWork[dict[str, list[CheckServiceNode]]]:
         services: dict[str, list[CheckServiceNode]] = {}
         for _, name, body, _ in resources:
+            skipped = _Skipped()
             try:
-                instances = yield from decode_service(
-                    name, body, self._scope.peer, self.limit
-                )
-                for instance in instances:
-                    if problem := metadata_problem(instance.service.meta or {}):
-                        raise ValueError(problem)
-                    yield
-                yield from budget.reserve(name, instances)
+                services[name] = yield from self._admit(name, body, budget, skipped)
+                problems[name] = skipped.describe()
             except ValueError as error:
                 problems[name] = str(error)
-            else:
-                services[name] = instances
         return services
+
+    def _admit(
+        self, name: str, body: bytes, budget: ImportBudget, skipped: _Skipped
+    ) -> SlicedWork[list[CheckServiceNode]]:
+        """Return the instances of a service to import; raises ``ValueError``."""
+        scope = self._scope
+        sent = yield from decode_service(
+            name, body, scope.peer, skipped.add, self.limit
+        )
+        valid: list[CheckServiceNode] = []
+        known: list[CheckServiceNode] = []
+        for instance in sent:
+            node, service = instance.node.node, instance.service
+            if problem := metadata_problem(service.meta or {}):
+                skipped.add(f"{describe_instance(node, service.id)}: {problem}")
+            else:
+                valid.append(instance)
+                if self._catalog.get_service(scope.node_key(node), service.id):
+                    known.append(instance)
+            yield
+        try:
+            yield from budget.reserve(name, valid)
+        except ValueError as error:
+            # At the limit, the imported instances must still follow their health.
+            yield from budget.reserve(name, known)
+            skipped.add(error, len(valid) - len(known))
+            return known
+        return valid
 
     def _registrations(
         self, services: dict[str, list[CheckServiceNode]]

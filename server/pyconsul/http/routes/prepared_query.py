@@ -287,7 +287,8 @@ def _execute_or_explain(request: Request, name: str, action: str) -> HandlerResu
         else:
             result: QueryResult = reply.value
             options = request.app.options
-            is_remote = result.datacenter not in ("", options.datacenter)
+            is_local = result.datacenter in ("", options.datacenter)
+            is_remote = bool(result.peer_name) or not is_local
             body = _result_dict(result, is_remote and options.translate_wan_addrs)
         body |= meta_fields(reply, consistency)
         return json_response(request, body, headers)
