@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import time
 from collections.abc import Callable, Coroutine
@@ -16,6 +17,7 @@ from endpoints_fakes import Cluster, settle
 from rpc_arguments import args_reader
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect import ca_manager
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
@@ -138,6 +140,27 @@ def test_a_leader_that_stops_early_leaves_a_whole_authority_to_the_next() -> Non
             cluster.server.stop()
 
     run(main)
+
+
+def test_a_lack_of_descriptors_only_delays_the_first_root(monkeypatch) -> None:
+    make_issuer = ca_manager._make_issuer
+
+    def fail_once(*_: Any) -> None:
+        monkeypatch.setattr(ca_manager, "_make_issuer", make_issuer)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def main() -> None:
+        cluster = Cluster(connect=ON)
+        cluster.log.lead(True)
+        async with asyncio.timeout(30):
+            while not cluster.state.table(CA_ROOTS).all():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        cluster.log.lead(False)
+
+    monkeypatch.setattr(ca_manager, "_RETRY_S", 0.01)
+    monkeypatch.setattr(ca_manager, "_make_issuer", fail_once)
+    run(main)
+    assert ca_manager._make_issuer is make_issuer
 
 
 def test_the_log_says_that_the_root_ends_soon(caplog: Any) -> None:

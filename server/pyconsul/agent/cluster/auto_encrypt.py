@@ -22,7 +22,7 @@ from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.tls_files import AgentTls, ReceivedTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
-from pyconsul.lib.operations import Operation
+from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import HOUR, SECOND
@@ -249,7 +249,7 @@ async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
                 ca_roots = await roots.get()
                 tls.apply_received(replace(tls.given, agents=pem_of(ca_roots)))
                 root = ca_roots.active_root_id
-            except ConsulError as error:
+            except RETRYABLE as error:
                 updates.failed(error)
                 await asyncio.sleep(1.0)
             else:

@@ -27,7 +27,7 @@ from pyconsul.endpoints.connect.ca_vault import (
 )
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
-from pyconsul.lib.operations import Operation
+from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.mesh.settings import (
     BUILT_IN,
@@ -203,7 +203,7 @@ class CAManager:
                 await self.prune()
                 await self.renew()
                 self.warn_if_root_expires()
-            except (ConsulError, ValueError) as error:
+            except (*RETRYABLE, ValueError) as error:
                 maintenance.failed(error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None

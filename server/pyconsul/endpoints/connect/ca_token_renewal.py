@@ -7,11 +7,10 @@ import logging
 from collections.abc import Callable
 
 from pyconsul.endpoints.connect.ca_vault import TokenNotRenewableError, Vault
-from pyconsul.lib.operations import Operation
+from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_CONFIG
-from pyconsul.types.errors import ConsulError
 from pyconsul_client.backoff import backoff_delay
 
 _log = logging.getLogger("server.connect")
@@ -69,7 +68,7 @@ class TokenRenewal:
                 self._renewal.forget()
                 return _INTERVAL_MAX_S
             wait_s = await asyncio.to_thread(provider.renew_token)
-        except (ConsulError, ValueError) as error:
+        except (*RETRYABLE, ValueError) as error:
             self._renewal.failed(error)
             if isinstance(error, TokenNotRenewableError):
                 return _INTERVAL_MAX_S

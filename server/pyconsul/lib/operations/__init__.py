@@ -24,6 +24,8 @@ from pyconsul_support.limits import Limit
 
 T = TypeVar("T")
 Errors = type[Exception] | tuple[type[Exception], ...]
+RETRYABLE = (ConsulError, OSError)
+"""The errors that must not end a loop. Even an import can run out of descriptors."""
 Lifetime = Literal["task", "owner", "idle"]
 """When a failure is forgotten without a success: when the task that reported it ends,
 when the owner calls ``forget``, or after ``IDLE_S`` without another attempt.
@@ -204,7 +206,7 @@ class Operation:
         self._registry.remove(self)
 
     @contextlib.contextmanager
-    def attempt(self, errors: Errors = ConsulError) -> Generator[None]:
+    def attempt(self, errors: Errors = RETRYABLE) -> Generator[None]:
         """Record the outcome of a block in a periodic loop, and suppress ``errors``."""
         try:
             yield
@@ -217,7 +219,7 @@ class Operation:
         self,
         work: Callable[[], Awaitable[T]],
         delay_s: Callable[[int], float],
-        errors: Errors = ConsulError,
+        errors: Errors = RETRYABLE,
     ) -> T:
         """Call ``work`` until it succeeds, and return its result.
 
