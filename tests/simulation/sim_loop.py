@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
@@ -19,6 +20,9 @@ from sim_network import Clock
 
 TURN_LIMIT = 20_000
 """More calls than this without time passing: the server spins."""
+LONG_TURN, LONG_TURN_CPU_S = 200, 1.5
+"""So does a server that makes this many calls, and then uses this much CPU time."""
+SPINS = "the server spins: time does not pass"
 
 
 class SimLoop(asyncio.AbstractEventLoop):
@@ -221,7 +225,7 @@ class SimMachine:
             return
         self._running = True
         before = asyncio._get_running_loop()
-        count = 0
+        count, cpu_limit = 0, 0.0
         try:
             asyncio._set_running_loop(self.loop)
             while self.ready:
@@ -229,9 +233,13 @@ class SimMachine:
                 if not handle.cancelled():
                     handle._run()
                 count += 1
-                if count > TURN_LIMIT:
+                if count == LONG_TURN:
+                    cpu_limit = time.thread_time() + LONG_TURN_CPU_S
+                elif count > LONG_TURN and (
+                    count > TURN_LIMIT or time.thread_time() > cpu_limit
+                ):
                     self.ready.clear()
-                    self.on_error("the server spins: time does not pass")
+                    self.on_error(SPINS)
         finally:
             asyncio._set_running_loop(before)
             self._running = False

@@ -18,6 +18,7 @@ from scenario import EXPECTS, Run, ScenarioError, load, parse
 from sim_checks import Violation
 from sim_clients import NODE, Asking, Outcome
 from sim_disturbances import ACTIONS
+from sim_loop import SPINS
 from soak import DATA, FILES, run_cluster, scenario
 
 from pyconsul.acl.resolver import AllowAllResolver
@@ -329,10 +330,13 @@ def two_holders(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
 
 
 def expire_early(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
-    push = KeyExpiry._push
-    monkeypatch.setattr(
-        KeyExpiry, "_push", lambda self, at: push(self, (at[0] - 0.5, *at[1:]))
-    )
+    """A TTL is measured half a second too short."""
+    add = KeyExpiry._add
+
+    def shorten(self: KeyExpiry, entry: Any, *, is_recent: bool) -> None:
+        add(self, replace(entry, ttl=entry.ttl - 500_000_000), is_recent=is_recent)
+
+    monkeypatch.setattr(KeyExpiry, "_add", shorten)
 
 
 def ignore_tokens(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
@@ -472,6 +476,8 @@ def test_a_broken_rule_is_seen(
                 print(seed, str(found)[:300])
                 if not what or any(part in str(found) for part in what.split("|")):
                     return
+                if SPINS in str(found):
+                    raise
     pytest.fail(f"{BOUND} seeds did not see it")
 
 

@@ -11,6 +11,8 @@ from test_kv_history_guards import intercept, write
 from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.lib.cluster_clock import SETTLE_TIME
 from pyconsul.types.durations import HOUR, SECOND
+from pyconsul.types.messages import TxnResponse
+from pyconsul.types.records import TxnError
 
 
 def expiry_of(cluster):
@@ -57,17 +59,21 @@ def test_keys_that_expire_close_together_share_a_transaction():
     test()
 
 
-@pytest.mark.parametrize("has_result", [False, True])
-def test_a_failed_deletion_is_logged_and_retried_twice_a_second(has_result, caplog):
+@pytest.mark.parametrize(
+    "result", ["raises", None, TxnResponse(), TxnResponse(errors=[TxnError()])]
+)
+def test_a_failed_deletion_is_logged_and_retried_twice_a_second(result, caplog):
     @with_history
     async def test(cluster):
         await cluster.put("a", ttl=TTL)
         propose = cluster.log.propose
-        if has_result:
-            intercept(cluster, None)
-        else:
+        if result == "raises":
             cluster.log.failures = 3
-        await asyncio.sleep(101.25)
+            await asyncio.sleep(101.25)
+        else:
+            proposals = intercept(cluster, result)
+            await asyncio.sleep(101.25)
+            assert len(proposals) == 3
         cluster.log.propose = propose
         await expires_in(cluster, 0.25)
         assert "failed to delete expired keys" in caplog.text

@@ -128,6 +128,8 @@ class KeyExpiry:
             due = self._pop_due()
             try:
                 await self._delete([*due.values()])
+                if due and all(map(self._current, due)):
+                    raise ConsulError("the transaction deleted no key")
             except ConsulError as error:
                 deletion.failed(error)
                 await asyncio.sleep(_RETRY_S)
