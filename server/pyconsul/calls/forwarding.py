@@ -31,7 +31,12 @@ from pyconsul.calls.methods import (
 )
 from pyconsul.lib.futures import EagerFuture, fail, when_done
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import RELAY_PREFIX, ConsulError, NoLeaderError
+from pyconsul.types.errors import (
+    RELAY_PREFIX,
+    ConsulError,
+    NoLeaderError,
+    NoServersError,
+)
 from pyconsul.types.messages import Reply
 
 RPC_HOLD_TIMEOUT_S = 7.0
@@ -53,6 +58,7 @@ LEADERSHIP_LOST = "leadership lost while committing log"
 """The error text for a write whose outcome the server does not know."""
 
 _CONNECTION_ERRORS = ("EOF", "keepalive timeout", "i/o deadline reached")
+_NO_CLIENT = "rpc error getting client"
 _NOT_APPLIED_ERRORS = (
     "No cluster leader",
     "Not ready to serve consistent reads",
@@ -494,6 +500,22 @@ def _relayed(error: BaseException) -> BaseException:
     return relayed
 
 
+def is_unreachable(error: BaseException) -> bool:
+    """Return whether a call failed because no server could handle it.
+
+    An error that another agent has relayed keeps only its text.
+    """
+    text = str(error)
+    return (
+        isinstance(error, NoLeaderError | NoServersError)
+        or hasattr(error, "sent")
+        or text.endswith(_CONNECTION_ERRORS)
+        or any(
+            part in text for part in (_NO_CLIENT, LEADERSHIP_LOST, *_NOT_APPLIED_ERRORS)
+        )
+    )
+
+
 def _client_error(error: BaseException) -> BaseException:
     """Return the error as clients see it, with a prefix for connection failures."""
     sent: bool | None = getattr(error, "sent", None)
@@ -505,4 +527,4 @@ def _client_error(error: BaseException) -> BaseException:
         return ConsulError(RELAY_PREFIX + text)
     if sent is None:
         return error
-    return ConsulError(f"rpc error getting client: failed to get conn: {text}")
+    return ConsulError(f"{_NO_CLIENT}: failed to get conn: {text}")

@@ -199,13 +199,23 @@ async def test_a_check_that_is_registered_again_uses_the_new_token() -> None:
 
 
 @pytest.mark.anyio
-async def test_without_a_leader_nothing_more_is_tried() -> None:
+@pytest.mark.parametrize(
+    "error",
+    [
+        NoLeaderError(),
+        ConsulError("rpc error making call: EOF"),
+        ConsulError("i/o deadline reached"),
+        ConsulError("rpc error getting client: failed to get conn: connection refused"),
+    ],
+)
+async def test_without_a_leader_nothing_more_is_tried(error: ConsulError) -> None:
     it = Pushing(*map(str, range(200)))
     push = await it.begin()
     assert len(it.servers.calls) == 64
     while it.servers.calls:
-        await it.servers.answer(NoLeaderError())
+        await it.servers.answer(error)
     assert not await push
+    assert (it.pusher.was_unreachable, it.pusher.replies) == (True, 0)
     assert next(it.state.steps(), None) is not None
 
 

@@ -21,6 +21,7 @@ from pyconsul.acl.denial_log import explain_hint
 from pyconsul.acl.envoy_overrides import envoy_overrides
 from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.state import LocalState
+from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import succeed
 from pyconsul.lib.operations import Operation
@@ -28,8 +29,6 @@ from pyconsul.lib.tasks import Timer, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.errors import (
     ConsulError,
-    NoLeaderError,
-    NoServersError,
     PermissionDeniedError,
 )
 from pyconsul.types.messages import (
@@ -67,11 +66,6 @@ def size_factor(members: int) -> int:
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
-
-
-def _is_unreachable(error: BaseException) -> bool:
-    """Return whether a call failed because no server could handle it."""
-    return isinstance(error, NoLeaderError | NoServersError) or hasattr(error, "sent")
 
 
 class AntiEntropy:
@@ -211,7 +205,7 @@ class AntiEntropy:
             await self._compare()
         except ConsulError as error:
             self._reads.failed(error)
-            if not _is_unreachable(error):
+            if not is_unreachable(error):
                 self._set_synced(True)  # A rejected agent must not stay critical.
             return False
         self._reads.succeeded()
@@ -441,7 +435,7 @@ class Pusher:
         self._calls -= 1
         self._busy -= keys
         self._moved = True
-        self.was_unreachable = error is not None and _is_unreachable(error)
+        self.was_unreachable = error is not None and is_unreachable(error)
         self.replies += not self.was_unreachable
         ok = True
         if error is None:
