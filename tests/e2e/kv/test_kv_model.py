@@ -37,6 +37,9 @@ from kv_model import Entry, Keys, Model, Op, contents
 from pyconsul.testing import KINDS, Agent, run_cluster
 from pyconsul_client import ApiError, TransportError
 
+EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "4"))
+CLUSTER_S = 300
+"""The time limit for the steps on one cluster, which take 25 s on an idle machine."""
 PATIENCE_S = 60.0
 CLOCK_MARGIN_S = 1.0
 """A server knows the others' clocks to within half a round trip."""
@@ -518,11 +521,12 @@ def replayed(changes, index: int) -> dict[str, tuple[str, int]]:
     return found
 
 
+@pytest.mark.timeout(CLUSTER_S * EXAMPLES)
 def test_generated_steps_agree_with_the_model() -> None:
     run_state_machine_as_test(
         seed(int(os.environ.get("MODEL_SEED", "1")))(KvMachine),
         settings=settings(
-            max_examples=int(os.environ.get("MODEL_EXAMPLES", "4")),
+            max_examples=EXAMPLES,
             stateful_step_count=25,
             # Shrinking would start hundreds of clusters.
             phases=[Phase.generate],
@@ -541,6 +545,7 @@ def machine():
         yield made
 
 
+@pytest.mark.timeout(CLUSTER_S)
 def test_every_rule_once(machine: KvMachine) -> None:
     """A short generated run can omit a rule, so this run has all of them."""
     put = [("set", "m/a/1", True, True, 0), ("set", "m/b", False, True, 1)]

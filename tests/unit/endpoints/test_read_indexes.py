@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from dnslib import DNSRecord
+from dnslib import EDNS0, DNSRecord
 from endpoints_fakes import Cluster, run
 from msgspec.structs import replace
 from random_writes import NARROW, ROOT, RandomWrites
@@ -28,7 +28,7 @@ from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import METHODS, READ_METHODS
 from pyconsul.calls.query_cache import UNWATCHED_TTL_S, CacheResult, QueryCache
 from pyconsul.calls.watch import await_call
-from pyconsul.dns.codec import Packing, parse_query
+from pyconsul.dns.codec import Packing, pack, parse_query
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
@@ -271,19 +271,26 @@ class DnsProbe:
 
     def __init__(self, world, name):
         self.world, self.name = world, name
-        self.packet = bytes(DNSRecord.question(name, "SRV").pack())
-        self.answers = {}  # The cache keeps only the encoding of each entry.
+        question = DNSRecord.question(name, "SRV")
+        question.add_ar(EDNS0(udp_len=4096))
+        self.packet = bytes(question.pack())
+
+    @staticmethod
+    def content(packet):
+        """Return a response's status and records, without their order."""
+        response = DNSRecord.parse(packet)
+        assert not response.header.tc
+        return response.header.rcode, sorted(map(str, response.rr + response.ar))
 
     async def check(self):
         world, query = self.world, parse_query(self.packet)
         resolved = await world.dns.resolve(query)
-        if (cached := world.dns_cache.entries.get(self.packet[2:])) is not None:
+        if (cached := world.dns_cache.get(self.packet, 0.0)) is not None:
             world.counts["DNS cache hits"] += 1
-            is_same = self.answers[cached] == resolved.answer.answers
+            fresh = pack(query, resolved.answer, Packing(), None, tcp=False)
+            is_same = self.content(cached) == self.content(fresh)
             world.expect(is_same, self.name, "outdated in the DNS cache")
         world.dns_cache.put(self.packet, query, resolved, 0.0)
-        entry = world.dns_cache.entries.get(self.packet[2:])
-        self.answers.setdefault(entry, resolved.answer.answers)
 
 
 async def explore(seed):
