@@ -155,6 +155,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reached the limit {{ $labels.limit }}."
           description: The limits reference describes the effect.
+      - alert: ConsulOperationFailing
+        expr: consul_agent_operations_failures > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The operation {{ $labels.operation }} keeps failing on {{ $labels.instance }}."
+          description: Run pyconsul doctor to see its error.
 
   - name: consul-certificates
     rules:

@@ -78,6 +78,9 @@ def prometheus(tmp_path_factory):
     cluster = Cluster(folder, 3, 1, network=disks, settings=settings, tcp=True)
     for node in cluster.servers:
         node.flags = [*node.flags, f"-data-dir={folder}/disk{node.number}"]
+    # Nothing listens there, so the operation retry-join keeps failing.
+    nowhere = f"-retry-join-wan={cluster.clients[0].address}:8302"
+    cluster.servers[0].flags += [nowhere, "-retry-interval-wan=1s"]
     # The manual's configuration and the shipped rules, with shorter waits.
     page = "docs/how-to/operate/monitoring.md"
     ((_, config),) = blocks(page, "Prometheus alerts and Grafana dashboard")
@@ -128,6 +131,7 @@ def prometheus(tmp_path_factory):
         too_many = [{"KV": {"Verb": "get", "Key": "a"}}] * 200
         assert cluster.clients[0].request("PUT", "/v1/txn", too_many)[0] == 413
         eventually(lambda: found.has_data("consul_limits_reached"))
+        eventually(lambda: found.has_data("consul_agent_operations_failures"))
         yield found
 
 
@@ -166,6 +170,7 @@ def test_every_query_returns_data(prometheus):
     eventually(without_data, lambda left: not left)
     eventually(lambda: prometheus.has_data("consul_raft_rpc_installSnapshot_sum > 0"))
     eventually(lambda: ("ConsulLimitReached", "c1") in prometheus.firing())
+    eventually(lambda: ("ConsulOperationFailing", "s1") in prometheus.firing())
     assert {rule["health"] for rule in prometheus.rules()} == {"ok"}
 
 
