@@ -110,6 +110,7 @@ class Lifecycle:
         """
         request_queue(asyncio.get_running_loop()).limit()
         Registry().install()
+        self._output.report_failures()
         async with contextlib.AsyncExitStack() as closing:
             try:
                 parts = await self._started(closing)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from pyconsul.doctor.cluster import Cluster
@@ -19,8 +20,15 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     """Report each operation that keeps failing, with the agents on which it fails."""
     found: dict[str, dict[str, dict[str, FailingOperation]]] = {}
     for node, report in sorted(cluster.reports.items()):
+        seen = Counter[tuple[str, str]]()
         for each in report.operations:
-            found.setdefault(each.name, {}).setdefault(each.subject, {})[node] = each
+            # One agent can have several operations with the same subject.
+            seen[each.name, each.subject] += 1
+            count = seen[each.name, each.subject]
+            subject = each.subject + (
+                f" #{count}" if count > 1 and each.subject else ""
+            )
+            found.setdefault(each.name, {}).setdefault(subject, {})[node] = each
     for name, subjects in sorted(found.items()):
         ordered = sorted(subjects)
         for subject in ordered[:_SUBJECTS_SHOWN]:

@@ -18,10 +18,11 @@ from dataclasses import dataclass
 from typing import IO, Any, Protocol, TypeVar
 
 from pyconsul.agent.lifecycle import Lifecycle
-from pyconsul.agent.logs.output import LogOutput
+from pyconsul.agent.logs.output import LogOutput, open_logs
 from pyconsul.agent.main import loop_factory
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.testing.settings import Spec, configuration
+from pyconsul.types.errors import ConfigError
 
 T = TypeVar("T")
 _agent: ContextVar[str] = ContextVar("pyconsul.testing.agent", default="")
@@ -76,12 +77,13 @@ class LoopAgents:
         config = configuration(spec)
         gc.collect()  # a server calls gc.freeze(), which must not pin garbage
         file = open(spec.log, "a", buffering=1, encoding="utf-8")  # noqa: ASYNC230, SIM115
-        output = LogOutput(
-            config.log_level,
-            config.log_json,
-            [logging.StreamHandler(file)],
-            accept=lambda record: _agent.get() == spec.name,
-        )
+        try:
+            output = open_logs(
+                config, logging.StreamHandler(file), lambda _: _agent.get() == spec.name
+            )
+        except (OSError, ValueError) as error:
+            file.close()
+            raise ConfigError(f"cannot open the log: {error}") from None
         clock = SystemClock()
         clock.step(spec.clock_offset_s)
         life = Lifecycle(

@@ -1,6 +1,7 @@
 """``pyconsul doctor`` names operations that fail on real agents, until they recover."""
 
 import asyncio
+import json
 import shutil
 
 import pytest
@@ -11,6 +12,7 @@ from pyconsul.dns.exchange import exchange
 from pyconsul.doctor import operations
 from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Thresholds
+from pyconsul.testing import run_agent
 
 SETTINGS = {
     "raft_snapshot_interval": "1s",
@@ -18,6 +20,7 @@ SETTINGS = {
     "gossip_wan": {"probe_interval": "500ms", "probe_timeout": "250ms"},
     "recursors": ["127.0.0.1:1"],
 }
+HANDLERS = ["/nonexistent"], ["false"], ["false", "hidden-argument"]
 QUESTION = b"\0\1\1\0\0\1\0\0\0\0\0\0\7example\4test\0\0\1\0\1"
 
 
@@ -111,3 +114,38 @@ def test_a_server_that_is_kept_out_of_raft_is_named_with_the_reason(cluster):
     eventually(lambda: findings(client), lambda text: expected in text)
     stranger.kill()
     eventually(lambda: findings(client), lambda text: "stranger" not in text)
+
+
+def test_the_log_file_and_each_watch_are_named(tmp_path):
+    logs = tmp_path / "logs"
+    watch = {"type": "key", "key": "w"}
+    settings = {
+        "log_file": f"{logs}/agent.log",
+        "watches": [watch | {"args": args} for args in HANDLERS],
+    }
+    with run_agent(settings=settings) as agent:
+        assert "Consul agent running" in (logs / "agent.log").read_text()
+        logs.rename(tmp_path / "moved")
+        logs.touch()
+        values = map(str, range(10_000))
+
+        def get(path):
+            return 200, {}, json.dumps(agent.request("GET", path)).encode()
+
+        def provoke():
+            agent.request("PUT", "/v1/kv/w", next(values).encode())
+            found = operations.check(Cluster(get), Thresholds(now=0))
+            return "\n".join(finding.message for finding in found)
+
+        expected = {
+            "log-write (output=file) fails on node-1: cannot rotate or reopen": 1,
+            "watch-handler (type=key key=w handler=/nonexistent)": 1,
+            "watch-handler (type=key key=w handler=false)": 2,
+        }
+        text = eventually(
+            provoke, lambda text: all(text.count(k) == n for k, n in expected.items())
+        )
+        assert "hidden-argument" not in text
+        assert "Failed to write the log: output=file" in agent.log
+        logs.unlink()
+        eventually(provoke, lambda text: "log-write" not in text)

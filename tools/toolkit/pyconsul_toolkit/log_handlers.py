@@ -74,7 +74,22 @@ class StandardStream(logging.Handler):
         self._output.flush()
 
 
-class RotatingFile(logging.Handler):
+class FallibleHandler(logging.Handler):
+    """A handler that reports its failures instead of raising them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_result: Callable[[str], None] = lambda error: None
+        """Receives each error, and ``""`` after a recovery. It must not log."""
+        self._is_failing = False
+
+    def _report(self, error: str) -> None:
+        if error or self._is_failing:
+            self._is_failing = bool(error)
+            self.on_result(error)
+
+
+class RotatingFile(FallibleHandler):
     """A logging handler that writes to a file and rotates it by size or age.
 
     The constructor raises OSError if the file cannot be opened. Its arguments are:
@@ -118,6 +133,7 @@ class RotatingFile(logging.Handler):
         self._clock = clock
         self._created: list[str] = []
         """This handler's newest files, whose names a clock step can misorder."""
+        self._prune_problem = ""
         self.lost = 0
         """The number of lines that could not be written."""
         self._fd = -1
@@ -126,11 +142,13 @@ class RotatingFile(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record as one line, first rotating a file that is too big or old."""
         data = self.format(record).encode("utf-8", "backslashreplace") + b"\n"
-        self._rotate_if_due(len(data) if self._exact else 1)
+        problem = self._rotate_if_due(len(data) if self._exact else 1)
         try:
             os.write(self._fd, data)
-        except OSError:
+        except OSError as error:
             self.lost += 1
+            problem = f"cannot write: {error}"
+        self._report(problem or self._prune_problem)
 
     def reopen(self) -> None:
         """Reopen the log file now if it has been moved or deleted."""
@@ -151,11 +169,11 @@ class RotatingFile(logging.Handler):
             self.release()
         super().close()
 
-    def _rotate_if_due(self, more: int) -> None:
-        """Reopen or rotate the file if necessary before writing ``more`` bytes."""
+    def _rotate_if_due(self, more: int) -> str:
+        """Reopen or rotate the file before writing ``more`` bytes; return any error."""
         if self._fd < 0 or not stat.S_ISREG(self._opened.st_mode):
-            return  # Devices and pipes are never rotated.
-        with suppress(OSError):
+            return ""  # Devices and pipes are never rotated.
+        try:
             try:
                 current = os.stat(self._path)
             except FileNotFoundError:
@@ -166,7 +184,14 @@ class RotatingFile(logging.Handler):
                 if not self._stamped:
                     os.rename(self._path, self._free_path())
                 self._open()
-                self._prune()
+                self._prune_problem = ""
+                try:
+                    self._prune()
+                except OSError as error:
+                    self._prune_problem = f"cannot delete old files: {error}"
+        except OSError as error:
+            return f"cannot rotate or reopen the file: {error}"
+        return ""
 
     def _is_due(self, size: int, more: int) -> bool:
         if self._max_bytes > 0 and size + more > self._max_bytes:
@@ -214,7 +239,7 @@ class RotatingFile(logging.Handler):
             os.unlink(path)
 
 
-class SyslogHandler(logging.Handler):
+class SyslogHandler(FallibleHandler):
     """A handler that sends each record to syslog with the severity of its level."""
 
     def __init__(
@@ -227,7 +252,9 @@ class SyslogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Send a record to syslog."""
         severity = self._severities.get(record.levelno, syslog.DEBUG)
+        lost = self._target.lost
         self._target.send(severity, self.format(record))
+        self._report("cannot send to syslog" if self._target.lost > lost else "")
 
     def close(self) -> None:
         """Close the syslog socket."""

@@ -6,8 +6,11 @@ If a client reads its stream too slowly, lines are dropped.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 
 from pyconsul.agent.logs.lines import (
     TRACE,
@@ -18,11 +21,13 @@ from pyconsul.agent.logs.lines import (
 from pyconsul.agent.logs.recent import RecentLog
 from pyconsul.config.model import AgentConfig
 from pyconsul.http.routing import StreamSink
+from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import SECOND
 from pyconsul_toolkit import syslog
 from pyconsul_toolkit.log_handlers import (
     DAY_S,
     SEVERITIES,
+    FallibleHandler,
     RotatingFile,
     SyslogHandler,
 )
@@ -108,6 +113,21 @@ class LogOutput:
         self._add(handler)
         return handler
 
+    def report_failures(self) -> None:
+        """Report the failures of the log file and syslog to the agent's registry."""
+        loop = asyncio.get_running_loop()
+        for handler in self._main:
+            if isinstance(handler, FallibleHandler):
+                output = "file" if isinstance(handler, RotatingFile) else "syslog"
+                operation = Operation(
+                    "log-write",
+                    "Failed to write the log",
+                    f"output={output}",
+                    reveals="",
+                    lifetime="owner",
+                )
+                handler.on_result = partial(_report_soon, loop, operation)
+
     def reopen(self) -> None:
         """Reopen the log files, for use after external log rotation."""
         for handler in self._main:
@@ -147,6 +167,15 @@ class LogOutput:
         self._streams.clear()
 
 
+def _report_soon(
+    loop: asyncio.AbstractEventLoop, operation: Operation, error: str
+) -> None:
+    """Report later, because a report logs, and the handler still holds its lock."""
+    report = partial(operation.failed, error) if error else operation.succeeded
+    with suppress(RuntimeError):  # The loop has closed.
+        loop.call_soon_threadsafe(report)
+
+
 def _is_relevant(record: logging.LogRecord) -> bool:
     return (
         record.levelno >= logging.WARNING
@@ -154,7 +183,11 @@ def _is_relevant(record: logging.LogRecord) -> bool:
     )
 
 
-def open_logs(config: AgentConfig, stdout: logging.Handler) -> LogOutput:
+def open_logs(
+    config: AgentConfig,
+    stdout: logging.Handler,
+    accept: Callable[[logging.LogRecord], bool] | None = None,
+) -> LogOutput:
     """Set up logging to ``stdout`` and to the configured syslog and log file.
 
     Raises ``OSError`` if the file cannot be opened, and ``ValueError`` for an unknown
@@ -176,4 +209,4 @@ def open_logs(config: AgentConfig, stdout: logging.Handler) -> LogOutput:
                 name="consul.log",
             )
         )
-    return LogOutput(config.log_level, config.log_json, handlers)
+    return LogOutput(config.log_level, config.log_json, handlers, accept)

@@ -29,6 +29,16 @@ from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 
 log = logging.getLogger("agent")
+_SELECTORS = ("key", "prefix", "service", "state", "name", "datacenter")
+
+
+def _subject(plan: WatchPlan) -> str:
+    """Identify a watch without its handler's arguments, which can have secrets."""
+    given = (
+        f"{name}={plan.given[name]}" for name in _SELECTORS if plan.given.get(name)
+    )
+    handler = plan.argv[0] if plan.argv else "http"
+    return " ".join((f"type={plan.type}", *given, f"handler={handler}"))
 
 
 class WatchLogger:
@@ -37,7 +47,7 @@ class WatchLogger:
     def __init__(self, plan: WatchPlan) -> None:
         self._type = plan.type
         self._handler = "http" if plan.http is not None else " ".join(plan.argv)
-        self._runs = Operation("watch-handler", "", f"type={plan.type}")
+        self._runs = Operation("watch-handler", "", _subject(plan))
 
     def handled(self, done: HandlerResult) -> None:
         """Log the error and output in ``done``, the result of a watch handler."""
@@ -67,9 +77,9 @@ class WatchLogger:
 class _ReportingTransport(LocalTransport):
     """Reports the queries of a watch, which the client library retries."""
 
-    def __init__(self, app: HttpApp, token: Callable[[], str], kind: str) -> None:
+    def __init__(self, app: HttpApp, token: Callable[[], str], subject: str) -> None:
         super().__init__(app, token)
-        self._queries = Operation("watch-query", "", f"type={kind}")
+        self._queries = Operation("watch-query", "", subject)
 
     async def request(self, method: str, target: str, **options: Any) -> Response:
         response = await super().request(method, target, **options)
@@ -87,7 +97,7 @@ def new_watches(
 
     async def watch(plan: WatchPlan, watcher: Watcher) -> None:
         http = _ReportingTransport(
-            app, lambda: plan.token or default_token(), plan.type
+            app, lambda: plan.token or default_token(), _subject(plan)
         )
         options = Options()
         # The transport sends the token; the watcher only checks that there is one.
