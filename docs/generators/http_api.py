@@ -100,6 +100,7 @@ _TYPES = {
     decoding.FLOAT: "number",
     decoding.BYTES: "base64",
     decoding.DURATION: "duration",
+    decoding.LONG_DURATION: "duration",
     decoding.LOCK_DELAY: "duration",
     decoding.TIME: "RFC 3339 time",
 }

@@ -394,6 +394,7 @@ _IRREGULAR: Final[dict[str, Derive]] = {
     "KVS.Apply": _key_write,
     "KVS.Diff": _key_history,
     "KVS.History": _key_history,
+    "KVS.HistoryPoint": _key_history,
     "KVS.HistoryConfigure": lambda args, _: (
         ("operator:write", ""),
         ("key_prefix:write", args.retention.prefix),
@@ -468,6 +469,7 @@ NEEDS: Final[dict[str, Derive]] = {
 _WITH_KEY_LIST_POLICY: Final[dict[str, Derive]] = {
     "KVS.Diff": _listed_history,
     "KVS.History": _listed_history,
+    "KVS.HistoryPoint": _listed_history,
     "KVS.List": Named("key_prefix:list", "key"),
     "KVS.ListKeys": Named("key_prefix:list", "prefix"),
 }

@@ -143,6 +143,8 @@ from pyconsul.types.kv.history import (
     HistoryQuery,
     HistoryUsage,
     KeyChanges,
+    Point,
+    PointQuery,
     PurgeRequest,
     PurgeResult,
     Retention,
@@ -757,6 +759,7 @@ _TABLE = (
     _read("KVS.Get", KeyRequest, Custom("Row[DirEntry] | None"), KEY_READ),
     _read("KVS.History", HistoryQuery, WithMeta(KeyChanges), _KEY_HISTORY, LAZY),
     _write("KVS.HistoryConfigure", RetentionRequest, Retention, _HISTORY_WRITE),
+    _read("KVS.HistoryPoint", PointQuery, Field("Point", Point), _KEY_HISTORY, LAZY),
     _read(
         "KVS.HistoryPrefixes",
         DCSpecificRequest,

@@ -100,6 +100,10 @@ class ClusterClock:
             self._settled_shift = self.shift
         return (now - max(self.shift - self._settled_shift, 0)) / SECOND
 
+    def uptime_ns(self) -> int:
+        """Return how long this clock has been measured."""
+        return self.system.monotonic_ns() - self._started
+
     def steady_ns(self) -> int:
         """Return how long the system clock has been seen to run without a step."""
         since = self._started if self.last_jump is None else self.last_jump.at

@@ -79,7 +79,7 @@ class ChangeHistory:
     ) -> None:
         self._is_settled = is_settled
         self._state = state
-        self._now = now
+        self.now = now
         self._staleness = staleness
         self._created = self._own_since = now()
         """The times from ``_own_since`` move with this server's clock."""
@@ -199,7 +199,7 @@ class ChangeHistory:
         self._last_index = max(self._last_index, applied_index)
         if not self.is_recording and self._is_current(applied_index + 1):
             self._close_gap(applied_index)
-        now = self._now()
+        now = self.now()
         if now >= self._batch_ends:
             self._end_batch(now)
         before = now - RETENTION if self._is_settled() else 0
@@ -216,7 +216,7 @@ class ChangeHistory:
         self._relabel(relabel.mover(size, boundary, room))
         self._created += size
         is_separate = boundary and not room
-        self._own_since = min(boundary + size, self._now()) if is_separate else 0
+        self._own_since = min(boundary + size, self.now()) if is_separate else 0
 
     def _relabel(self, move: relabel.Move) -> None:
         self._end_batch(0)
@@ -233,7 +233,7 @@ class ChangeHistory:
 
     def record(self, index: int, changes: Sequence[RecordChange]) -> None:
         """Record the old and new version of the records that a Raft command changed."""
-        now = self._now()
+        now = self.now()
         if now >= self._check_lag_at and not self._can_record(index, now, changes):
             return
         self._last_index = index
@@ -259,7 +259,7 @@ class ChangeHistory:
         self._changed(index)
 
     def _stamp(self) -> int:
-        self._last_at = max(self._now(), self._last_at + 1)
+        self._last_at = max(self.now(), self._last_at + 1)
         return self._last_at
 
     def _is_current(self, index: int) -> bool:
@@ -290,14 +290,14 @@ class ChangeHistory:
         return False
 
     def _open_gap(self, index: int, reason: str) -> None:
-        start = self._now() - (self._staleness() or 0)
+        start = self.now() - (self._staleness() or 0)
         gap = Gap(start=start, reason=reason, first_index=index, last_index=gaps.OPEN)
         self.gaps = gaps.bounded([*self.gaps, gap])
         self._check_lag_at = 0
         self._changed(index)
 
     def _close_gap(self, last_index: int) -> None:
-        now = self._now()
+        now = self.now()
         if self._saved_until > now + CLOCK_TOLERANCE:  # One of the clocks is wrong.
             self._relabel(relabel.mover(now - self._saved_until))
             self._own_since = 0
@@ -444,7 +444,7 @@ class ChangeHistory:
         if self.is_recording:
             missing.append(
                 Gap(
-                    start=self._now() - (self._staleness() or 0),
+                    start=self.now() - (self._staleness() or 0),
                     reason="restart",
                     first_index=max(applied_index, self._last_index) + 1,
                     last_index=gaps.OPEN,
@@ -477,7 +477,7 @@ class ChangeHistory:
                 return change.index not in terms
             return gaps.contains(other.gaps, change.index)
 
-        self._end_batch(self._now())
+        self._end_batch(self.now())
         copied_until = self._last_at
         ours = {name: self.changes(name) for name in self.logs}
         logs: dict[str, ChangeLog] = {}

@@ -211,6 +211,7 @@ _KV = [
     Case("DELETE kv-history/changes/app/database-url"),
     Case("GET kv-history/entries/app/database-url?at=2100-01-01T00:00:00Z"),
     Case("GET kv-history/diff/app/database-url?from=2100-01-01T00:00:00Z"),
+    Case("GET kv-history/point/app/database-url?at=2100-01-01T00:00:00Z"),
     Case("PUT kv-history/rollback/app/?recurse&at=2100-01-01T00:00:00Z"),
     Case("PUT kv/$name"),
     Case("DELETE kv/$name"),

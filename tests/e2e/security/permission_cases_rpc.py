@@ -243,6 +243,7 @@ RPC_CASES = [
     Case("KVS.Get", {"Key": "app/database-url"}),
     Case("KVS.History", {"Key": "app/database-url", "Limit": 1}),
     Case("KVS.HistoryConfigure", {"Retention": {"Prefix": "app/"}}),
+    Case("KVS.HistoryPoint", {"Key": "app/database-url", "Ago": 1}),
     Case("KVS.HistoryPrefixes", {}),
     Case("KVS.HistoryPurge", {"Key": "app/database-url"}),
     Case("KVS.List", {"Key": "app/", "Limit": 100}, shows="database-url"),

@@ -44,6 +44,14 @@ def test_a_rollback_prints_its_counts(agent, run):
     )
 
 
+def test_a_duration_warns_if_the_agent_cannot_resolve_it(agent, run, monkeypatch):
+    monkeypatch.setattr("time.time_ns", lambda: 10**18)
+    counts = {"Written": 2, "Deleted": 1, "Skipped": 0}
+    agent.answer(f"PUT {ROOT}/rollback/a?at=2001-09-09T01:45:40Z", counts)
+    status, _, error = run("kv", "rollback", "-at=1m", "a")
+    assert (status, "this host's clock" in error) == (0, True), error
+
+
 def test_an_agent_cannot_silently_ignore_a_ttl_or_a_page(agent, run):
     agent.answer("PUT /v1/kv/a?ttl=1h", True)
     status, _, error = run("kv", "put", "-ttl=1h", "a", "v")

@@ -43,6 +43,7 @@ EXEMPT = {
     "Internal.HistoryCopy": _PEERS,
     "Internal.HistoryCopyConfirm": _PEERS,
     "Internal.CatalogOverview": "it has no index",
+    "KVS.HistoryPoint": "its result depends on the time, and no cache keeps it",
     "Operator.Usage": "it has the index of Internal.NodeDump",
     "Operator.AutopilotState": _LEADER,
     "Operator.ListSegments": _GOSSIP,

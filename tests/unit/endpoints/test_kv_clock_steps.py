@@ -13,7 +13,7 @@ from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.kv.history import Point, Retention, RetentionRequest
+from pyconsul.types.kv.history import Point, PointQuery, Retention, RetentionRequest
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import ClockReading, Session
 
@@ -80,6 +80,78 @@ def test_a_read_by_time_is_right_or_fails(seed):
                     if "ambiguous" not in str(problem):
                         raise
         assert answered or seed % 2
+        cluster.server.stop()
+
+    run(main)
+
+
+async def locate(cluster, user_error_s=0, **point):
+    """Return the index of a point, as the CLI requests it."""
+    now = true_time(cluster) + user_error_s * SECOND
+    query = PointQuery(key="a/", recurse=True, client_time=now, **point)
+    return (await cluster.ask("KVS.HistoryPoint", query)).value.index
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_a_duration_needs_no_right_clock_while_the_server_runs(seed):
+    @with_history
+    async def test(cluster):
+        random, moments = Random(seed), []
+        await cluster.enable(max_versions=1000)
+        for step in range(40):
+            if random.random() < 0.2:
+                set_error(cluster, random.choice([0, -7200, -20, 20, 7200, YEAR_S]))
+            await asyncio.sleep(random.choice([0.1, 2, 40]))
+            verb = random.choice(["set", "set", "delete", "delete-tree"])
+            await cluster.txn(op(verb, f"a/{random.randrange(3)}", b"%d" % step))
+            await asyncio.sleep(0.05)
+            moments.append((true_time(cluster), cluster.values()))
+            await asyncio.sleep(0.05)
+        for time, values in moments:
+            user_error_s = random.choice([0, -3600, 3600])
+            index = await locate(cluster, user_error_s, ago=true_time(cluster) - time)
+            assert await values_at(cluster, index=index) == values
+
+    test()
+
+
+@pytest.mark.parametrize("user_error_s", [0, 300])
+@pytest.mark.parametrize("error_s", [0, -7200, -300, 600, 7200])
+def test_a_point_is_right_or_fails_after_a_boot_with_a_wrong_clock(
+    error_s, user_error_s
+):
+    async def main():
+        cluster, moments = History(), []
+        await cluster.enable()
+        for step in range(12):
+            if step == 8:
+                cluster.server.stop()
+                await asyncio.sleep(400)
+                moments.append(
+                    (true_time(cluster) - 50 * SECOND, cluster.values(), True)
+                )
+                cluster = reboot(cluster, error_s)
+            await asyncio.sleep(50)
+            await cluster.put(f"a/{step}")
+            moments.append((true_time(cluster) + SECOND, cluster.values(), step < 8))
+            await asyncio.sleep(50)
+        for time, values, is_before_boot in moments:
+            points = [{"ago": true_time(cluster) - time}]
+            if not (error_s and user_error_s):
+                points.append({"time": time + user_error_s * SECOND})
+            for point in points:
+                may_fail = (error_s or user_error_s) and (
+                    is_before_boot or "time" in point
+                )
+                if error_s and user_error_s and is_before_boot:
+                    continue  # Neither clock knows how long the server was stopped.
+                try:
+                    index = await locate(cluster, user_error_s, **point)
+                except BadRequestError as problem:
+                    if not may_fail or "ambiguous" not in str(problem):
+                        raise
+                else:
+                    assert await values_at(cluster, index=index) == values
         cluster.server.stop()
 
     run(main)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from datetime import datetime
 from typing import cast
 
@@ -13,6 +14,7 @@ from pyconsul.cli.output import print_json, table
 from pyconsul_client.commandline import SERVICE, Flag, Flags
 
 _FAILING = "Error reading the changes"
+_SKEW_MAX_S = 30
 _REASONS = {
     "start": "the servers were not yet recording",
     "restart": "the server was not running",
@@ -101,6 +103,11 @@ def _get(client: AgentClient, name: str, query: dict[str, str | list[str]]) -> R
         raise
     if response.status == 404:
         raise CommandError(unsupported.format("agent runs"))
+    if "cursor" not in query and (now := response.headers.get("x-consul-server-time")):
+        skew_s = datetime.fromisoformat(now).timestamp() - time.time()
+        if abs(skew_s) > _SKEW_MAX_S:
+            warning = f"all times are on the server's clock, which shows {_time(now)}."
+            print(f"Warning: {warning}", file=sys.stderr)
     return response.record() or {}
 
 

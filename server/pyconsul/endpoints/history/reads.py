@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
 from pyconsul.endpoints.context import Context
-from pyconsul.lib.timeslice import LazyValue, SlicedWork, for_each, run_to_end
+from pyconsul.lib.timeslice import LazyValue, SlicedWork, for_each, mapped, run_to_end
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.timeline.change_log import size_of
@@ -60,6 +60,9 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
     """``Internal.Timeline``: return the readable changes and health of a period."""
     if args.category and args.category not in KINDS:
         raise BadRequestError(f"Invalid category: use one of {', '.join(KINDS)}")
+    now = server.history.now()
+    if args.ago > 0:
+        args = replace(args, since=max(now - args.ago, 0))
     slots = slots_of(args.since, args.until, args.slots) if args.slots else None
     history, catalog = server.history, server.state.catalog(LOCAL)
     logs = {name: history.changes(name) for name in KINDS}
@@ -67,7 +70,10 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
     if slots is not None:
         health = Health(catalog, gaps, partial(_can_read_instance, authz))
     can_read = _change_filter(server, authz)
-    work = _timeline(logs, gaps, catalog, args, slots, health, authz, can_read)
+    work = mapped(
+        _timeline(logs, gaps, catalog, args, slots, health, authz, can_read),
+        lambda result: replace(result, now=now if args.wants_now else 0),
+    )
     is_small = sum(map(len, logs.values())) + len(catalog.nodes) <= _SMALL
     value = run_to_end(work) if is_small else LazyValue(work)
     read = catalog.table_read(value, "nodes", "services", "checks")

@@ -39,6 +39,7 @@ from pyconsul.types.kv.history import (
     HistoryQuery,
     HistoryUsage,
     Point,
+    PointQuery,
     PurgeRequest,
     PurgeResult,
     Retention,
@@ -224,7 +225,9 @@ def configure(
 # -- reads
 
 
-def _check_read(server: Context, args: HistoryQuery, authz: Authorizer) -> None:
+def _check_read(
+    server: Context, args: HistoryQuery | PointQuery, authz: Authorizer
+) -> None:
     _check_key(args.key, args.recurse)
     if not args.recurse:
         is_allowed = authz.key_read(args.key)
@@ -232,7 +235,9 @@ def _check_read(server: Context, args: HistoryQuery, authz: Authorizer) -> None:
         is_allowed = not server.options.acl.key_list_policy or authz.key_list(args.key)
     if not is_allowed:
         raise PermissionDeniedError
-    if args.limit < 1 or PAGE_ITEMS.is_below(args.limit):
+    if isinstance(args, HistoryQuery) and (
+        args.limit < 1 or PAGE_ITEMS.is_below(args.limit)
+    ):
         raise BadRequestError(f"Invalid limit: it must be from 1 to {PAGE_ITEMS}")
 
 
@@ -259,6 +264,17 @@ def diff(server: Context, args: DiffQuery, authz: Authorizer) -> Read:
     new = None if args.old_only else args.new
     page = view.differences(args.old, new, args.after, args.limit)
     return server.state.kv_history_read(value_or_lazy(page), args.key)
+
+
+def point(server: Context, args: PointQuery, authz: Authorizer) -> Read:
+    """``KVS.HistoryPoint``: return the Raft index that a time or duration means."""
+    _check_read(server, args, authz)
+    times = args.time, args.ago, args.client_time
+    if not all(0 <= n < 1 << 63 for n in times) or bool(args.time) == bool(args.ago):
+        raise BadRequestError("Invalid at: give either a time or a duration")
+    view = _view(server, authz, args.key, args.recurse)
+    found = value_or_lazy(view.locate(args, server.clock))
+    return server.state.kv_history_read(found, args.key)
 
 
 # -- purge and rollback
@@ -305,6 +321,7 @@ HANDLERS = {
     "KVS.Diff": diff,
     "KVS.History": changes,
     "KVS.HistoryConfigure": configure,
+    "KVS.HistoryPoint": point,
     "KVS.HistoryPrefixes": prefixes,
     "KVS.HistoryPurge": purge,
     "KVS.Rollback": rollback,

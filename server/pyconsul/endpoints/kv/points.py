@@ -11,10 +11,11 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import NamedTuple
 
+from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.state.tables.kv_dates import JUMPS_MAX, ClockJump, Dating
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
-from pyconsul.types.kv.history import Point
+from pyconsul.types.kv.history import Point, PointQuery
 from pyconsul.types.records import CLOCK_TOLERANCE, Stamp
 
 
@@ -53,6 +54,54 @@ def cuts_of(point: Point, dating: Dating, now: int) -> list[Cut]:
     return cuts
 
 
+def cuts_of_query(
+    query: PointQuery, dating: Dating, clock: ClusterClock, now: int
+) -> list[Cut]:
+    """Return the meanings of a user's time or duration.
+
+    The user's clock never decides. If it contradicts the servers' clock, it only adds
+    the meaning that would hold if the servers were wrong.
+    """
+    jumps, skew = dating.jumps, now - (query.client_time or now)
+    if query.time:
+        cuts = cuts_of(Point(time=query.time), dating, now)
+        if abs(skew) > CLOCK_TOLERANCE:
+            cuts += _counted_back(query.time + skew, jumps)
+        return cuts
+    cuts = _counted_back(now - query.ago, jumps)
+    measured = sum(
+        jump.after - jump.before
+        for jump in jumps
+        if jump.is_measured and jump.index > dating.first_index
+    )
+    is_measured = abs(clock.shift - measured) <= CLOCK_TOLERANCE
+    if is_measured and query.ago <= clock.uptime_ns():
+        return cuts
+    # Part of the duration depends on the time that this clock started with.
+    if abs(error_at_start := skew - measured) > CLOCK_TOLERANCE:
+        cuts += _counted_back(now - query.ago - error_at_start, jumps)
+    return cuts
+
+
+def _counted_back(time: int, jumps: Sequence[ClockJump]) -> list[Cut]:
+    cuts = [*_as_elapsed(time, jumps)]
+    if len(jumps) >= JUMPS_MAX and not cuts[-1].first_index:
+        raise ambiguous(Point(time=max(time, 1)), jumps)
+    return cuts
+
+
+def ambiguous_query(query: PointQuery, dating: Dating, now: int) -> BadRequestError:
+    """Return the error for a user's time or duration with several meanings."""
+    skew = now - (query.client_time or now)
+    if dating.jumps and abs(skew) <= CLOCK_TOLERANCE:
+        return ambiguous(Point(time=query.time or now - query.ago), dating.jumps)
+    return BadRequestError(
+        f"The point is ambiguous, because the servers' clock shows {time_text(now)} "
+        f"and yours shows {time_text(now - skew)}; use a Raft index from "
+        "'pyconsul kv history' instead"
+    )
+
+
 def ambiguous(
     point: Point, jumps: Sequence[ClockJump], key: str = ""
 ) -> BadRequestError:
@@ -85,7 +134,7 @@ def _as_elapsed(time: int, jumps: Sequence[ClockJump]) -> Iterator[Cut]:
     for jump in (*reversed(jumps), ClockJump()):
         shown = time - skipped if abs(skipped) > CLOCK_TOLERANCE else time
         if shown >= jump.after or not jump.index:
-            yield Cut(jump.index, end_index, shown)
+            yield Cut(jump.index, end_index, max(shown, 1))
             return
         if not jump.is_measured:
             yield Cut(jump.index, jump.index)

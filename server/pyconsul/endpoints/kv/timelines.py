@@ -10,8 +10,16 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from pyconsul.endpoints.kv.changes import PAGE_BYTES
-from pyconsul.endpoints.kv.points import PRESENT, Cut, ambiguous, cuts_of
-from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.endpoints.kv.points import (
+    PRESENT,
+    Cut,
+    ambiguous,
+    ambiguous_query,
+    cuts_of,
+    cuts_of_query,
+)
+from pyconsul.lib.cluster_clock import ClusterClock
+from pyconsul.lib.timeslice import SlicedWork, for_each
 from pyconsul.state.memdb.key_encoding import from_byte_key, to_byte_key
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
@@ -29,8 +37,9 @@ from pyconsul.types.kv.history import (
     Difference,
     Differences,
     Point,
+    PointQuery,
 )
-from pyconsul.types.records import DirEntry
+from pyconsul.types.records import DirEntry, Stamp
 
 _KEYS_PER_SLICE = 128
 _CURRENT, _VERSIONS, _GAP = -1, -2, -3
@@ -121,12 +130,51 @@ class HistoryView:
 
     def check_point(self, point: Point) -> None:
         """Raise ``BadRequestError`` if a prefix's history does not reach a point."""
-        since, cuts = self._since, self._cuts(point)
-        if self._recurse and all(cut.precedes(since) for cut in cuts):
+        cuts = self._cuts(point)
+        if self._recurse:
+            self._check_start(cuts)
+
+    def _check_start(self, cuts: list[Cut]) -> None:
+        since = self._since
+        if all(cut.precedes(since) for cut in cuts):
             raise BadRequestError(
                 f"The history of this prefix starts at index {since.index} "
                 f"({time_text(since.time)}); choose that point or a later one"
             )
+
+    def locate(self, query: PointQuery, clock: ClusterClock) -> SlicedWork[Point]:
+        """Return the time of a query, and the index of the last change up to it."""
+        cuts = cuts_of_query(query, self._dating, clock, self._now)
+        self._check_start(cuts)
+        indexes = [0] * len(cuts)
+
+        def include(stamp: Stamp | None) -> None:
+            if stamp is not None and stamp.time:
+                for at, cut in enumerate(cuts):
+                    if stamp.index > indexes[at] and not cut.precedes(stamp):
+                        indexes[at] = stamp.index
+
+        yield from for_each(self._stamps(), include)
+        if len(set(indexes)) > 1:
+            raise ambiguous_query(query, self._dating, self._now)
+        return Point(index=indexes[0], time=query.time or self._now - query.ago)
+
+    def _stamps(self) -> Iterator[Stamp | None]:
+        """Yield the stamps at which a readable key's value or certainty changes."""
+        yield self._since
+        yield from (until for _, until in self._tree_gaps)
+        for line in self._timelines():
+            if line is None:
+                yield None
+                continue
+            yield self._key_gaps.get(line.name)
+            yield line.current and written(line.current)
+            for version in line.past:
+                yield from (
+                    written(version.entry),
+                    version.ended,
+                    *(version.lost or ()),
+                )
 
     def _cuts(self, point: Point) -> list[Cut]:
         return cuts_of(point, self._dating, self._now)

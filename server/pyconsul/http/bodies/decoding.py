@@ -147,6 +147,16 @@ def DURATION(value: Any, where: str) -> int:
     return _to_nanoseconds(value, where)
 
 
+def LONG_DURATION(value: Any, where: str) -> int:
+    """Convert a duration of one of pyconsul's own fields, which accepts days."""
+    if not isinstance(value, str):
+        return DURATION(value, where)
+    try:
+        return parse_duration(value, days=True)
+    except DurationError as error:
+        raise DecodeError(str(error)) from None
+
+
 def _to_nanoseconds(value: float, where: str) -> int:
     if not -float(_MAX_INT) <= value <= float(_MAX_INT):
         _raise_type_error(value, where, "time.Duration")

@@ -10,7 +10,7 @@ from typing import Any
 from pyconsul.http.bodies.decoding import (
     BOOL,
     BYTES,
-    DURATION,
+    LONG_DURATION,
     STRING,
     UINT,
     Kind,
@@ -118,7 +118,7 @@ TXN_OP = Shape(
                 "Flags": UINT,
                 "Index": UINT,
                 "Session": STRING,
-                "TTL": DURATION,
+                "TTL": LONG_DURATION,
             },
             go_type="api.KVTxnOp",
         ),

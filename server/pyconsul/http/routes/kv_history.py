@@ -38,6 +38,7 @@ from pyconsul.types.kv.history import (
     KeyChange,
     KeyChanges,
     Point,
+    PointQuery,
     PurgeRequest,
     Retention,
     RetentionRequest,
@@ -116,6 +117,18 @@ def add_routes(routes: Routes) -> None:
     ?to: The second point. The default is the present.
     Shared: history, blocking, consistency, dc
     Example: /v1/kv-history/diff/app/?recurse&from=2100-01-01T00:00:00Z
+    """
+    routes.add("kv-history/point/", GET=locate, acl=_READ)
+    """
+    GET /v1/kv-history/point/{key}
+    Returns the `Time` of a point on the servers' clock, and an `Index` at which the key
+    has the same value. Use that index in the other requests.
+    ?at: A duration before now, such as `10m`, or an RFC 3339 time.
+    ?now: The present time on your clock. If the servers' clock differs, the request
+        fails unless the result is the same whichever clock is right.
+    ?recurse: Selects all keys that start with `key`.
+    Shared: blocking, consistency, dc
+    Example: /v1/kv-history/point/app/?recurse&at=1ms
     """
     routes.add("kv-history/rollback/", PUT=rollback, acl=requires("key:write"))
     """
@@ -273,6 +286,30 @@ def _entries(request: Request, reply: Reply, headers: bytes) -> Response:
             )
     items = [entry_fields(item.old) for item in page.differences if item.old]
     return json_response(request, items, headers + next_header(page.next))
+
+
+def locate(request: Request) -> HandlerResult:
+    """Return the Raft index that a time or a duration before now means."""
+    is_time = ":" in request.query.get("at")
+    args = PointQuery(
+        time=_time(request, "at") if is_time else 0,
+        ago=0 if is_time else duration_parameter(request, "at"),
+        client_time=_time(request, "now") if "now" in request.query else 0,
+        **_selection(request),
+        **read_options(request),
+    )
+    return read(request, "KVS.HistoryPoint", args, _located)
+
+
+def _time(request: Request, name: str) -> int:
+    if not (time := _point(request, name).time):
+        raise BadRequestError(
+            f"Invalid {name}: use a time such as 2030-01-31T12:00:00Z"
+        )
+    return time
+
+
+_located = value_builder(lambda at: {"Index": at.index, "Time": time_text(at.time)})
 
 
 def diff(request: Request) -> HandlerResult:

@@ -65,6 +65,17 @@ class DiffQuery(HistoryQuery, frozen=True, kw_only=True):
     old_only: bool = False
 
 
+class PointQuery(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``KVS.HistoryPoint``, with either a Unix ``time`` or a duration."""
+
+    key: str = ""
+    recurse: bool = False
+    time: int = 0
+    ago: int = 0
+    client_time: int = 0
+    """The present time on the user's clock, or 0 if it is unknown."""
+
+
 class PurgeRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``KVS.HistoryPurge``."""
 

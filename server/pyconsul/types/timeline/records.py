@@ -111,6 +111,10 @@ class TimelineRequest(QueryOptions, frozen=True, kw_only=True):
     category: str = ""
     limit: int = 0
     slots: int = 0
+    ago: int = 0
+    """A duration before the server's present time, which replaces ``since``."""
+    wants_now: bool = False
+    """Whether to set ``Timeline.now``, whose changes do not raise the index."""
 
 
 class Lane(Record, frozen=True, kw_only=True):
@@ -145,6 +149,8 @@ class Timeline(Record, frozen=True, kw_only=True):
     omitted_lanes: int = 0
     marks: dict[str, list[int]] = msgspec.field(default_factory=dict[str, list[int]])
     """The number of changes in each slot, for each category except ``health``."""
+    now: int = 0
+    """The present time on the clock of all these times, or 0 if it is unknown."""
 
 
 class HistoryCopyRequest(QueryOptions, frozen=True, kw_only=True):

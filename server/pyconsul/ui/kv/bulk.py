@@ -301,7 +301,7 @@ async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome
                 key=key,
                 value=entry.value,
                 flags=entry.flags,
-                ttl=parse_duration(entry.ttl or "0"),
+                ttl=parse_duration(entry.ttl or "0", days=True),
             ),
         )
         for key, entry in wanted.items()

@@ -253,7 +253,7 @@ async def write(
         raise ConsulError(
             f"The value has {len(value):,} bytes; kv_max_value_size allows {limit:,}"
         )
-    duration = parse_duration(ttl.strip() or "0")
+    duration = parse_duration(ttl.strip() or "0", days=True)
     if entry is not None and (entry.value, entry.ttl) == (value, duration):
         return UNDO_STORE.put(visit, "Nothing to save: the value is the same.")
     flags = entry.flags if entry else 0

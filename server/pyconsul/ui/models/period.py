@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -67,13 +66,13 @@ def _clock(at: int) -> str:
     return datetime.fromtimestamp(at // SECOND, UTC).strftime("%H:%M")
 
 
-def period_of(visit: PageRequest, default: str, slots: int) -> Period:
+def period_of(visit: PageRequest, default: str, slots: int, now: int) -> Period:
     """Return the period that the ``range`` or ``at`` parameter selects."""
     name, at = visit.query.get("range") or default, number_in(visit, "at")
     if name not in RANGES:
         raise BadRequestError(f"Invalid range: use one of {', '.join(RANGES)}")
     length_s = _ZOOM_S if at else RANGES[name]
-    step_s, now_s = length_s // slots, int(time.time())
+    step_s, now_s = length_s // slots, now // SECOND
     end_s = max(min(at + _ZOOM_AFTER_S, now_s), length_s) if at else now_s
     # Whole slots keep the page the same from one rendering to the next.
     until_s = (end_s // step_s + 1) * step_s

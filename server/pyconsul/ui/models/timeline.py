@@ -10,6 +10,7 @@ from itertools import groupby
 
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, PermissionDeniedError, is_unknown_method
+from pyconsul.types.records import CLOCK_TOLERANCE
 from pyconsul.types.timeline.records import (
     ABSENT,
     FLAP_INTERVAL,
@@ -93,10 +94,9 @@ class TimelineView:
         """Return the Unix time of the middle of a slot."""
         return (self.period.start_of(slot) + self.period.step // 2) // SECOND
 
-    @staticmethod
-    def is_flapping(lane: Lane) -> bool:
+    def is_flapping(self, lane: Lane) -> bool:
         """Return whether a check of the lane is flapping now."""
-        return time.time_ns() - lane.flapped_at <= FLAP_INTERVAL
+        return (self.data.now or time.time_ns()) - lane.flapped_at <= FLAP_INTERVAL
 
     @staticmethod
     def had_problems(lane: Lane) -> bool:
@@ -108,19 +108,28 @@ async def read_timeline(
     visit: PageRequest, service: str = "", *, limit: int = 0
 ) -> TimelineView:
     """Read the timeline of a service or of all services, with ``limit`` changes."""
-    period = period_of(visit, "24h", SLOTS)
+    now = time.time_ns()
+    period = period_of(visit, "24h", SLOTS, now)
     visit.max_age_s = min(visit.max_age_s or REFRESH_S, REFRESH_S)
+
+    async def read(period: Period) -> Timeline:
+        return await visit.read(
+            "Internal.Timeline",
+            follow=False,
+            since=period.since,
+            until=period.until,
+            slots=period.slots,
+            service=service,
+            limit=limit,
+            wants_now=True,
+        )
+
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            data: Timeline = await visit.read(
-                "Internal.Timeline",
-                follow=False,
-                since=period.since,
-                until=period.until,
-                slots=period.slots,
-                service=service,
-                limit=limit,
-            )
+            data = await read(period)
+            if data.now and abs(data.now - now) > CLOCK_TOLERANCE:
+                period = period_of(visit, "24h", SLOTS, data.now)
+                data = await read(period)
     except PermissionDeniedError:
         raise
     except (ConsulError, TimeoutError) as error:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import difflib
+import sys
 import time
 from binascii import a2b_base64
 from collections.abc import Iterator
 from itertools import islice
+from typing import NamedTuple
 
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, optional_argument, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json, table
 from pyconsul.entry_kinds.malformed import as_map
+from pyconsul.types.errors import is_unknown_method
 from pyconsul.types.gotime import time_text
 from pyconsul_client.commandline import BOOL, KEY, UINT, Flag, Flags
 from pyconsul_support.formats.durations import parse_duration
@@ -23,17 +26,44 @@ _POINT = "a Raft index, an RFC 3339 time, or a duration such as 10m for ten minu
 _RECURSE = Flag("recurse", "Select all keys under the prefix.", BOOL)
 _ACTIONS = ("enable", "disable", "prefixes", "purge")
 _BOUNDS = ("max-versions", "max-age", "max-bytes")
+_READ_FAILED = "Error reading the KV history"
 _PAGE_ITEMS = 1000
 _PREVIEW_CHARS = 40
 
 
-def _point(text: str) -> str:
-    """Turn a duration into a time, so that all requests refer to the same point."""
+class _Point(NamedTuple):
+    """The point for all requests of a command, and its name in the output."""
+
+    at: str
+    name: str
+
+
+def _point(client: AgentClient, key: str, recurse: bool, text: str) -> _Point:
+    """Have the servers turn a time or duration into a Raft index."""
     try:
-        ago = 0 if text.isdecimal() else parse_duration(text, days=True)
+        ago = 0 if text.isdecimal() else abs(parse_duration(text, days=True))
     except ValueError:
-        return text
-    return time_text(time.time_ns() - abs(ago)) if ago else text
+        ago = 0
+    if not ago and ":" not in text:
+        return _Point(text, text)
+    now = time.time_ns()
+    query = {"at": f"{ago}ns" if ago else text, "now": time_text(now)}
+    query |= {"recurse": ""} if recurse else {}
+    try:
+        response = client.get(
+            f"{_ROOT}/point/{key}", query, failing=_READ_FAILED, absent_ok=True
+        )
+    except CommandError as error:
+        if not is_unknown_method(error):
+            raise
+    else:
+        if response.status != 404 and (found := response.record()):
+            return _Point(str(found["Index"]), str(found["Time"]) if ago else text)
+    if ago:
+        text = time_text(now - ago)
+        warning = "an older agent needs this host's clock to resolve a duration"
+        print(f"Warning: {warning}", file=sys.stderr)
+    return _Point(text, text)
 
 
 def _selection(flags: Flags) -> tuple[str, dict[str, str]]:
@@ -44,9 +74,8 @@ def _selection(flags: Flags) -> tuple[str, dict[str, str]]:
 
 
 def _pages(client: AgentClient, path: str, query: dict[str, str]) -> Iterator[Record]:
-    failing = "Error reading the KV history"
     while True:
-        response = client.get(f"{_ROOT}/{path}", query, failing=failing)
+        response = client.get(f"{_ROOT}/{path}", query, failing=_READ_FAILED)
         yield from response.records()
         if not response.cursor:
             return
@@ -57,7 +86,10 @@ def earlier_entries(
     client: AgentClient, key: str, recurse: bool, at: str
 ) -> list[Record]:
     """Return the entries of a key or prefix at a point of its history."""
-    query = {"at": _point(at), **({"recurse": ""} if recurse else {})}
+    query = {
+        "at": _point(client, key, recurse, at).at,
+        **({"recurse": ""} if recurse else {}),
+    }
     return [*_pages(client, f"entries/{key}", query)]
 
 
@@ -207,10 +239,11 @@ def _diff(flags: Flags) -> int:
     key, query = _selection(flags)
     if "from" not in flags.given:
         raise CommandError("Error! Missing -from", f"Give {_POINT}.")
-    query |= {
-        name: _point(flags.text(name)) for name in ("from", "to") if name in flags.given
-    }
-    differences = _pages(AgentClient(flags), f"diff/{key}", query)
+    client, recurse = AgentClient(flags), flags.switch("recurse")
+    for name in ("from", "to"):
+        if name in flags.given:
+            query[name] = _point(client, key, recurse, flags.text(name)).at
+    differences = _pages(client, f"diff/{key}", query)
     if wants_json(flags):
         return print_json([*differences])
     for difference in differences:
@@ -266,9 +299,10 @@ def _rollback(flags: Flags) -> int:
     key, query = _selection(flags)
     if "at" not in flags.given:
         raise CommandError("Error! Missing -at", f"Give {_POINT}.")
-    query["at"] = _point(flags.text("at"))
-    query |= {name: "" for name in ("skip-unknown", "force") if flags.switch(name)}
     client, failing = AgentClient(flags), f"Error rolling back {key}"
+    point = _point(client, key, flags.switch("recurse"), flags.text("at"))
+    query["at"] = point.at
+    query |= {name: "" for name in ("skip-unknown", "force") if flags.switch(name)}
     try:
         result = client.put(
             f"{_ROOT}/rollback/{key}", query, b"", failing=failing
@@ -283,7 +317,7 @@ def _rollback(flags: Flags) -> int:
     if wants_json(flags):
         return print_json(result)
     counts = ", ".join(f"{n} {what.lower()}" for what, n in (result or {}).items())
-    line(f"Success! Rolled back {key} to {query['at']}: {counts}")
+    line(f"Success! Rolled back {key} to {point.name}: {counts}")
     if (result or {}).get("Locked"):
         hint("Keys that a session holds were left unchanged. -force changes them.")
     return 0

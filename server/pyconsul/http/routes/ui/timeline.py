@@ -12,7 +12,7 @@ from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
-from pyconsul.types.messages import DCSpecificRequest
+from pyconsul.types.messages import DCSpecificRequest, Reply
 from pyconsul.types.timeline.records import (
     FLAP_CHANGES_MIN,
     Change,
@@ -40,8 +40,9 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/internal/ui/timeline
     Returns one page of the [changes](how-to/operate/timeline.md) of a period, newest
-    first, and the `Gaps` for which there is no history. This endpoint is a pyconsul
-    extension.
+    first, and the `Gaps` for which there is no history. The header
+    `X-Consul-Server-Time` has the present time on the clock of these times. This
+    endpoint is a pyconsul extension.
     ?since: A duration before now, or an RFC 3339 time. The default is `24h`.
     ?service: Omits the checks and registrations that do not concern this service.
     ?category: Lists only `health`, `deployments`, `kv` or `elections`.
@@ -65,9 +66,12 @@ def timeline(request: Request) -> HandlerResult:
         raise BadRequestError(
             "Invalid cursor: pass the Cursor of the previous response"
         )
+    since, ago = _since(request.query.get("since") or "24h")
     args = TimelineRequest(
         **read_options(request),
-        since=_since(request.query.get("since") or "24h"),
+        since=since,
+        ago=ago,
+        wants_now=True,
         until=int(cursor),
         service=request.query.get("service"),
         category=request.query.get("category"),
@@ -76,16 +80,20 @@ def timeline(request: Request) -> HandlerResult:
     return read(request, "Internal.Timeline", args, _timeline)
 
 
-def _since(text: str) -> int:
-    """Return the Unix nanoseconds of a duration before now, or of an RFC 3339 time."""
+def _since(text: str) -> tuple[int, int]:
+    """Return the Unix nanoseconds of a time or duration, and the duration or 0.
+
+    Only an older server uses the time that this agent's clock gives to a duration.
+    """
     try:
         if "T" not in text:
             if (duration := parse_duration(text, days=True)) > 0:
-                return max(time.time_ns() - duration, 0)
+                return max(time.time_ns() - duration, 0), duration
         elif (moment := datetime.fromisoformat(text)).tzinfo is not None:
             # A float would round the time of a change to after that change.
             seconds = int(moment.replace(microsecond=0).timestamp())
-            return min(max(seconds * SECOND + moment.microsecond * 1000, 0), _TIME_MAX)
+            since = seconds * SECOND + moment.microsecond * 1000
+            return min(max(since, 0), _TIME_MAX), 0
     except ValueError:
         pass
     raise BadRequestError(
@@ -142,4 +150,11 @@ def _timeline_dict(page: Timeline) -> dict[str, Any]:
 
 
 _changes = value_builder(_changes_dict)
-_timeline = value_builder(_timeline_dict)
+_timeline_body = value_builder(_timeline_dict)
+
+
+def _timeline(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
+    page: Timeline = reply.value
+    if page.now:
+        headers += f"X-Consul-Server-Time: {time_text(page.now)}\r\n".encode()
+    return _timeline_body(request, reply, headers)
