@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from rollout_tools import (
     APP,
     EXTRA,
+    PADDING,
     PREFIX,
     ROTATED,
     Envconsul,
@@ -76,6 +77,7 @@ class Fleet:
         secrets=(),
         has_history=False,
         has_caches=False,
+        has_group=False,
         check_s=0,
         wait_s=0,
         probe_s=1,
@@ -83,6 +85,7 @@ class Fleet:
         self.random = Random(seed)
         self.rules, self.has_history, self.has_caches = rules, has_history, has_caches
         self.check_s, self.wait_s, self.probe_s = check_s, wait_s, probe_s
+        self.absent = PADDING if has_group else ()
         self.fleet_probe = lambda: ""
         self.now = 0.0
         self.raft_index = self.keys_index = 1
@@ -410,7 +413,7 @@ class Machine:
         if self.cut_until > fleet.now:
             fleet.after(self.cut_until - fleet.now + 0.1, self.start)
             return
-        self.tool = tool = self._tool_class(tuple(fleet.secrets), self.cache)
+        self.tool = tool = self._tool_class((*fleet.secrets,), fleet.absent, self.cache)
         random = Random(fleet.random.random())
         self.core = Host(self.name, fleet.rules, self._read(), tool.held.memory, random)
         self.core.start(tool.fallback(), tool.cached_inputs())
@@ -650,8 +653,10 @@ class Machine:
     def _is_same(self, request):
         results, is_same = self.fleet.results(), True
         for name, each in request.inputs.items():
-            if not name.startswith(SECRET):
-                is_same &= stamp_of_pairs(results[name]) == each.mark.stamp
+            if name in request.members:
+                is_same &= self._is_same(Verify(request.members[name]))
+            elif not name.startswith(SECRET):
+                is_same &= stamp_of_pairs(results.get(name, ())) == each.mark.stamp
             elif self.tool.held.digest(results[name]) != each.digest:
                 is_same = False
                 self._send(self.read_data)
@@ -661,10 +666,9 @@ class Machine:
         fleet, found = self.fleet, {}
         for name, mark in request.marks.items():
             keys = [keys for index, keys in fleet.history if index <= mark.index]
-            found[name] = fleet.results(keys[-1])[name]
-            if not fleet.has_history or stamp_of_pairs(found[name]) != mark.stamp:
-                return None
-        return found
+            for each in request.members.get(name, [name]):
+                found[each] = fleet.results(keys[-1]).get(each, [])
+        return found if fleet.has_history else None
 
     def _respond(self, serial, function, *arguments):
         if serial == self._serial:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+from itertools import zip_longest
 from types import SimpleNamespace
 
 import msgspec
@@ -20,11 +21,14 @@ from pyconsul_envconsul.watch import query_of, result_of
 from pyconsul_template.data.held import HeldViews
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_toolkit import common, schema
+from pyconsul_toolkit.rollout.groups import SOURCES_BYTES_MAX
 from pyconsul_toolkit.vault.records import Request, Secret
 
 PREFIX = "rollouts/web"
 APP, EXTRA = "prefix:app/", "key:extra"
 VERSIONED, COUNTED, ROTATED = "secret:kv2/web", "secret:kv1/web", "secret:db/roles/web"
+PADDING = tuple(letter * (SOURCES_BYTES_MAX // 2) for letter in "xy")
+"""Absent keys whose names are so long that a tool records all its keys as a group."""
 _FIELDS = {VERSIONED: "versioned", COUNTED: "counted", ROTATED: "rotated"}
 
 
@@ -46,11 +50,12 @@ def content_of(source, result):
 
 
 @functools.cache
-def _config(secrets):
+def _config(secrets, absent):
     blocks = "".join(
         f'secret {{ path = "{name.removeprefix("secret:")}" no_prefix = true }}'
         for name in secrets
     )
+    blocks += "".join(f'key {{ name = "{key[0]}" path = "{key}" }}' for key in absent)
     text = f"""prefix {{ path = "app" }} key {{ name = "extra" path = "extra" }}
         {blocks} rollout {{ lock = "{PREFIX}" }}"""
     given = schema.load_text(text, SCHEMA, "c.hcl")
@@ -61,17 +66,17 @@ def _config(secrets):
 class Envconsul:
     """What envconsul's runner does with its ``HeldVariables``."""
 
-    def __init__(self, secrets, cache):
-        self._config, self._secrets, self._cache = _config(secrets), secrets, cache
+    def __init__(self, secrets, absent, cache):
+        self._config = _config(secrets, absent)
+        self._secrets, self._cache = secrets, cache
         self.held = HeldVariables(self._config, cache[1] if cache else b"")
         self._given = None
 
     def read(self, results, index):
         config, found = self._config, {}
-        for source, name in zip(config.sources, (APP, EXTRA), strict=True):
-            found[source.query] = result_of(
-                query_of(source.query), results[name], index
-            )
+        for source, name in zip_longest(config.sources, (APP, EXTRA)):
+            pairs = results[name] if name else []
+            found[source.query] = result_of(query_of(source.query), pairs, index)
         options = {"sanitize": False, "upcase": False, "dropped": print}
         from_consul = collect(config.sources, found, **options)
         for source, name in zip(config.secrets, self._secrets, strict=True):
@@ -107,7 +112,7 @@ class Envconsul:
 class Template:
     """What the template tool's render loop does with its ``HeldViews``."""
 
-    def __init__(self, secrets, cache):
+    def __init__(self, secrets, absent, cache):
         self._queries = {
             APP: Query("/v1/kv/app/", (("recurse", ""),), Kind.KV_PAIRS),
             EXTRA: Query("/v1/kv/extra", (), Kind.KV_PAIR),
@@ -116,12 +121,18 @@ class Template:
             request = Request(operation="read", path=name.removeprefix("secret:"))
             self._queries[name] = VaultQuery(f"vault:{request}", request=request)
         self._live = {q: SimpleNamespace(ready=False) for q in self._queries.values()}
+        absent = [Query(f"/v1/kv/{key}", (), Kind.KV_PAIR) for key in absent]
+        self._live |= {
+            q: SimpleNamespace(ready=True, data=None, index=1) for q in absent
+        }
         self.held = HeldViews(SimpleNamespace(get=self._live.get), PREFIX, "")
         self.held.on_credential = lambda _: setattr(self, "needs_refresh", True)
         self.needs_refresh = False
         if cache:
             self.held.load(cache)
         self._views = {name: self.held.get(q) for name, q in self._queries.items()}
+        for query in absent:
+            self.held.get(query)
         self.fallback, self.dump = self.held.fallback, self.held.dump
         self.cached_inputs = self.held.cached_inputs
 

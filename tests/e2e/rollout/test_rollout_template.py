@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 
 import pytest
@@ -116,3 +117,31 @@ def test_a_child_is_drained_restarted_and_rolled_back(agent, start):
     assert tool.text().count("draining service") == 2
     until("deregistration", lambda: agent.get("/v1/agent/services") == {})
     assert agent.get("/v1/session/list") == []
+
+
+def test_thousands_of_separately_read_keys_roll_out(agent, start):
+    count = int(os.environ.get("ROLLOUT_KEYS", "1500"))
+    folder = "app/" + "long-name-" * 40 * (count < 10_000)
+    keys = [f"{folder}{number}" for number in range(count)]
+    for at in range(0, count, 64):
+        batch = [
+            {"Verb": "set", "Key": key, "Value": "eA=="} for key in keys[at : at + 64]
+        ]
+        agent.put("/v1/txn", [{"KV": each} for each in batch])
+    assert agent.run("kv", "history", "-enable", "app/").returncode == 0
+    template = {
+        "contents": f'{{{{ key "app/mode" }}}}{{{{ range loop {count} }}}}'
+        f'{{{{ key (printf "{folder}%d" .) }}}}{{{{ end }}}}',
+        "command": "head -c 3 out >> runs; echo >> runs; ! grep -q bad out",
+    }
+    tool, rest = start("a", template=template), "x" * count
+    until_statuses(agent, "current")
+    put(agent, app__mode="two")
+    assert agent.run("rollout", "wait", PREFIX, "app/mode").returncode == 0
+    put(agent, app__mode="bad")
+    assert agent.run("rollout", "wait", PREFIX, "app/mode").returncode == 2
+    new = start("b", template=template)
+    new.wrote("out", "two" + rest)
+    assert "restore app/mode" in agent.run("rollout", "revert", PREFIX).stdout
+    until_statuses(agent, "current", "current")
+    assert (runs(tool), runs(new)) == (["one", "two", "bad", "two"], ["two"])

@@ -41,6 +41,7 @@ class History:
             secrets=(VERSIONED, COUNTED, ROTATED),
             has_history=random.random() < 0.5,
             has_caches=random.random() < 0.5,
+            has_group=seed % 4 == 3,
             check_s=random.choice([0, 0, 30]),
             wait_s=random.choice([0, 0, 5]),
         )

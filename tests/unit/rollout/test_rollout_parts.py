@@ -11,7 +11,7 @@ from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_toolkit import common, schema
 from pyconsul_toolkit.rollout.decision import decide
 from pyconsul_toolkit.rollout.driver import make_rules
-from pyconsul_toolkit.rollout.ledger import LEDGER_BYTES_MAX, Failure, Shared
+from pyconsul_toolkit.rollout.ledger import Failure, Shared
 from pyconsul_toolkit.rollout.records import decode_state
 from pyconsul_toolkit.rollout.stamps import Mark
 from pyconsul_toolkit.rollout.versions import Versions
@@ -93,23 +93,6 @@ def test_credentials_are_told_from_static_secrets(path, data, expected):
     secret = data and Secret(data=msgspec.Raw(msgspec.json.encode(data)))
     assert is_credential(Request(operation="read", path=path), secret) is expected
     assert is_credential(Request(operation="read", path=path), Secret(lease_id="l"))
-
-
-def stored(shared):
-    records = shared.records("r")
-    pairs = (KVPair(key=k, value=v, flags=SEMAPHORE_FLAGS) for k, v, _ in records)
-    return Shared.of("r", pairs), len(records[-1][1])
-
-
-def test_a_full_ledger_drops_old_sources_and_then_releases_none_without_a_trial():
-    marks = {f"key:config/{number}": Mark("a" * 12, number) for number in range(9000)}
-    shared, size = stored(Shared().released(marks))
-    assert size <= LEDGER_BYTES_MAX
-    actions = [
-        decide(shared, {name: marks[name]}, None, 0, is_start=True).action
-        for name in ("key:config/0", "key:config/8999")
-    ]
-    assert actions == ["try", "apply"]
 
 
 def test_keys_of_single_hosts_do_not_give_each_host_an_attempt():

@@ -109,8 +109,8 @@ class HeldVariables:
                 newest = max(keys.indexes, default=0)
                 self._versions.update(query, len(keys), newest, keys.read_index)
         candidate = self._candidate(from_consul, results, self._versions.of(results))
-        if (candidate.data, candidate.inputs) != (self.newest.data, self._inputs):
-            self.newest, self._inputs = candidate, dict(candidate.inputs)
+        if (candidate.data, candidate.reads) != (self.newest.data, self._inputs):
+            self.newest, self._inputs = candidate, dict(candidate.reads)
 
     def accept(self, candidate: Candidate[Held]) -> None:
         """Give the child ``candidate``, and keep it for rollbacks and restarts."""
@@ -161,7 +161,7 @@ class HeldVariables:
         """Return the accepted variables from Consul and the secrets, if any."""
         if (accepted := self.accepted) is None or accepted.data.keys is None:
             return None
-        self.memory.accepted, self.memory.version = accepted.inputs, accepted.version
+        self.memory.accepted, self.memory.version = accepted.reads, accepted.version
         services = [s for s in self._config.sources if isinstance(s, Service)]
         live = self._collect(services, self._results).items()
         newest = {name: value for name, value in live if name in self.live}

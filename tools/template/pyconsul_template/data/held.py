@@ -191,7 +191,7 @@ class HeldViews:
         content: Mapping[str, object] | None = self._cached
         if (accepted := self.accepted) is not None and not accepted.is_incomplete:
             self.memory.accepted, self.memory.version = (
-                accepted.inputs,
+                accepted.reads,
                 accepted.version,
             )
             results = accepted.data.items()
@@ -227,7 +227,7 @@ class HeldViews:
         known: Snapshot = Candidate({})
         for query in self._newest:
             self._restore(query, known)
-        return self.memory.accepted | known.inputs
+        return self.memory.accepted | known.reads
 
     def recalled(self, pairs: Mapping[str, list[KVPair]]) -> Snapshot:
         """Return the newest results, but with ``pairs`` for the sources they name."""
@@ -289,7 +289,7 @@ class HeldViews:
             for snapshot in filter(None, (self.accepted, self.shown, self._proposed)):
                 if query not in snapshot.data:
                     self._add(snapshot, query, data)
-            is_cached = self.shown.inputs[name] != newest
+            is_cached = self.shown.reads[name] != newest
             self._is_proposed &= not is_cached
         elif is_changed or is_first:
             self._is_proposed = False
@@ -299,7 +299,7 @@ class HeldViews:
 
     def _add(self, snapshot: Snapshot, query: Query, data: Any) -> None:
         snapshot.data[query] = data
-        snapshot.inputs.setdefault(self._name(query), self._input(query, data, 0))
+        snapshot.add(self._name(query), self._input(query, data, 0))
 
     def _forget(self, query: Query) -> None:
         if query not in self._newest:
@@ -315,7 +315,7 @@ class HeldViews:
         for snapshot in snapshots if self.shown is not None else ():
             snapshot.data.pop(query, None)
             if not is_used:
-                snapshot.inputs.pop(name, None)
+                snapshot.remove(name)
         if not is_used:
             del self._inputs[name]
             if isinstance(query, VaultQuery):

@@ -12,7 +12,7 @@ from .ledger import Shared
 from .messages import Fetch, Recall, Start, Stop, Write
 from .numbering import Numbering
 from .rules import Rules
-from .stamps import Candidate, Inputs, Mark, key_source
+from .stamps import Candidate, Inputs, Mark, Marks, key_source
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ class Admission(Generic[T]):
         """Whether the host has found nothing to run, except for a trial."""
         self._rules = rules
         self._numbering = numbering
-        self._recall: Recall | None = None
+        self._recall: Marks = {}
         self._with_fallback = (
             "keeping the previous keys"
             if is_reload
@@ -62,7 +62,7 @@ class Admission(Generic[T]):
             return (
                 Start(wanted)
                 if is_brief or not first
-                else Write(shared.released(first))
+                else Write(shared.used(wanted.inputs).released(first))
             )
         verdict = "has failed" if decision.failure else "is not released yet"
         problem = f"version {wanted.version} {verdict}"
@@ -71,9 +71,9 @@ class Admission(Generic[T]):
             warning = f"{problem}, and no host is running; starting with it"
             return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
         if fallback is None:
-            if (recall := _recall(shared, decision)) and recall != self._recall:
-                self._recall, self.recalled = recall, None
-                return recall
+            if (marks := _released_keys(shared, decision)) and marks != self._recall:
+                self._recall, self.recalled = marks, None
+                return Recall(marks, wanted.members(marks))
             if recalled := self._usable(shared, self.recalled):
                 how = "starting with the released keys from KV history"
                 return Start(recalled, f"{problem}; {how}")
@@ -104,12 +104,12 @@ class Admission(Generic[T]):
         return earlier if decision.may_run else None
 
 
-def _recall(shared: Shared, decision: Decision) -> Recall | None:
-    """Return the request for the released states, if all of them are of keys."""
+def _released_keys(shared: Shared, decision: Decision) -> Marks:
+    """Return the released states of the unproven sources, if all of them are keys."""
     ledger = shared.ledger
     marks: dict[str, Mark] = {}
     for name in filter(ledger.knows, decision.unproven):
         if not (key_source(name) and (mark := ledger.newest(name))):
-            return None
+            return {}
         marks[name] = mark
-    return Recall(marks) if marks else None
+    return marks

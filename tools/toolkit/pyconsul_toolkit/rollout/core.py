@@ -54,12 +54,13 @@ from .numbering import Numbering
 from .records import PROTOCOL, HostRecord, HostStatus, Slot, WaitsFor
 from .rules import GRANT_S, Rules
 from .stamps import (
-    SECRET,
+    SECRETS,
     TEMPLATES,
     Candidate,
     Inputs,
     Mark,
     Memory,
+    grouped,
 )
 from .steps import Steps
 from .turn import Turn
@@ -167,7 +168,7 @@ class Host(Generic[T]):
         ``fallback`` is what the tool can run instead of its newest data, and
         ``accepted`` are the inputs that it accepted before it was restarted.
         """
-        is_reload = self.accepted is not None
+        is_reload, accepted = self.accepted is not None, accepted and grouped(accepted)
         self._start = Admission(
             self.rules, self._numbering, accepted, fallback, is_reload=is_reload
         )
@@ -178,7 +179,7 @@ class Host(Generic[T]):
         if self.turn is not None:  # A reload does not end the turn.
             self.actions.append(Start(self.turn.candidate))
         elif self.accepted is not None:
-            self.start(self.accepted, self.accepted.inputs)
+            self.start(self.accepted, self.accepted.reads)
 
     def adopt(self, candidate: Candidate[T]) -> None:
         """Report the data that the tool is already running."""
@@ -506,7 +507,8 @@ class Host(Generic[T]):
         secrets = {name: inputs[name] for name in numbers}
         if not (is_first_read or self._is_verified(secrets)):
             # An unreachable Vault must not block a turn's reports.
-            return None if self.turn and self._is_outdated else Verify(secrets)
+            verify = Verify(secrets, self.wanted.members(secrets))
+            return None if self.turn and self._is_outdated else verify
         known = shared.ledger.numbers | numbers
         if known == shared.ledger.numbers or self.rules.is_brief:
             self._assign(inputs, numbers)
@@ -641,7 +643,7 @@ class Host(Generic[T]):
         if plan.needs_records and self._records is None:
             return Fetch(with_records=True)
         if plan.verify is not None and not self._is_verified(plan.verify):
-            return Verify(plan.verify)
+            return Verify(plan.verify, self.wanted.members(plan.verify))
         if claim is not None:
             self._claim, self._claimed_index = claim, self.shared.index
             self._claim_session = self.session
@@ -784,7 +786,7 @@ class Host(Generic[T]):
             verify = {
                 name: each
                 for name, each in wanted.inputs.items()
-                if name in unproven or not name.startswith(SECRET)
+                if name in unproven or not name.startswith(SECRETS)
             }
         plan = self._joined(shared, trial, Member(self.name, self.session))
         return plan and replace(plan, verify=verify, needs_records=needs_records)

@@ -6,6 +6,7 @@ from typing import Literal, TypeVar
 
 from msgspec import Struct
 
+from .groups import is_group, overlaps
 from .ledger import Failure, Shared, Trial, differ
 from .records import WaitsFor
 from .stamps import ABSENT, Candidate, Inputs, Mark, Marks
@@ -51,7 +52,7 @@ def decide(
     unproven = ledger.unreleased(changed)
     if failure := shared.failure_of(unproven, marks, version):
         return Decision("wait", unproven, "failure", failure)
-    if is_start and are_new(shared, unproven):
+    if is_start and are_new(shared, unproven) and not _are_regrouped(shared, unproven):
         return Decision("apply", unproven)
     if state.paused:
         return Decision("wait", unproven, "pause")
@@ -76,6 +77,8 @@ def decide_about(
         different = candidate.differences(inputs)
         accepted = {name: mark for name, mark in marks.items() if name not in different}
         marks = dict.fromkeys(sorted(different), UNNUMBERED) | marks
+        if shared.ledger.is_truncated:  # A source that the host has read is not new.
+            is_start &= all(map(shared.ledger.knows, different & inputs.keys()))
     return decide(shared, marks, accepted, candidate.version or 0, is_start=is_start)
 
 
@@ -94,8 +97,20 @@ def vouched(shared: Shared, accepted: Candidate[T], wanted: Candidate[T]) -> Sha
     unknown = {
         name: mark for name, mark in unreleased.items() if not ledger.knows(name)
     }
-    if (unknown := first_readings(accepted, unknown)) and are_new(shared, unknown):
+    # In a full ledger, the hosts would take turns to displace each other's sources.
+    unknown = {} if ledger.is_truncated else first_readings(accepted, unknown)
+    if unknown and are_new(shared, unknown):
         shared = shared.released(unknown)
+    # A template has begun or ceased to read a key of a released group.
+    regrouped = {
+        name: unreleased[name]
+        for name, stamps in accepted.regrouped.items()
+        if name in unreleased
+        and any(mark.stamp in stamps for mark in ledger.released.get(name, ()))
+        and not shared.failure_of({name: marks[name]}, marks, 0)
+    }
+    if regrouped:
+        shared = shared.released(regrouped, is_change=False)
     # A write has restored released content.
     different = wanted.differences(accepted.inputs)
     restored = {
@@ -119,10 +134,19 @@ def are_new(shared: Shared, marks: Marks) -> bool:
     """Return whether no host has read any of the sources before."""
     ledger, state = shared.ledger, shared.state
     # Older hosts record no sources, so their halt or trial can be about any of them.
-    is_uncertain = ledger.is_truncated or (
-        not ledger.released and (bool(state.halt) or state.is_testing)
-    )
+    is_uncertain = not ledger.released and (bool(state.halt) or state.is_testing)
     return not marks or not (is_uncertain or any(map(ledger.knows, marks)))
+
+
+def _are_regrouped(shared: Shared, marks: Marks) -> bool:
+    """Return whether hosts have read any of the sources in another grouping."""
+    known = shared.ledger.released.keys()
+    groups = [*filter(is_group, known)]
+    return any(
+        overlaps(name, other)
+        for name in marks
+        for other in (known if is_group(name) else groups)
+    )
 
 
 def is_same_change(trial: Trial, unproven: Marks) -> bool:

@@ -429,15 +429,16 @@ class Rollout(Generic[T]):
         try:
             digests = [
                 await self._target.secret_digest(name) == each.digest
-                for name, each in request.inputs.items()
+                for inputs in (request.inputs, *request.members.values())
+                for name, each in inputs.items()
                 if name.startswith(SECRET)
             ]
-            is_same = all(digests) and await self._store.has_stamps(request.inputs)
+            is_same = all(digests) and await self._store.has_stamps(request)
         finally:
             self.host.verified(self._now(), request, is_same=is_same)
 
     async def _recall(self, request: Recall) -> None:
-        keys = await self._store.recall(request.marks)
+        keys = await self._store.recall(request)
         self.host.recalled(None if keys is None else self._target.recalled(keys))
 
     # The session

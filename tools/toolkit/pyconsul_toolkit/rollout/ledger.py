@@ -19,15 +19,16 @@ from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_support.limits import Limit
 
+from .groups import SOURCES_BYTES_MAX
 from .records import FAILED_VERSIONS, State, decode_state, state_key
 from .stamps import Mark, Marks
 
 LEDGER_BYTES_MAX = Limit(192 * 1024, "rollout_ledger_bytes")
-"""Bytes in the ledger of a rollout; the oldest entries are dropped, and their sources
-need a new trial.
+"""Bytes in the ledger of a rollout; the sources that starting hosts have not read for
+longest are dropped, and count as new.
 
 The ledger must fit into a transaction, in base64. The limit is enough for about 2,500
-sources.
+sources of all hosts together.
 """
 VARIANTS = 4
 """Released stamps of a source at one index. Hosts can differ in ACLs and templates."""
@@ -86,8 +87,12 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
     reason: str = ""
     is_aborted: bool = False
 
-    def covers(self, unproven: Marks, marks: Marks) -> bool:
+    def covers(self, unproven: Marks, marks: Marks, version: int) -> bool:
         """Return whether a host with ``marks`` would only repeat this failure."""
+        if version == self.version:
+            # A group's stamp also differs if it includes a key of only this host.
+            groups = "keys:", "prefixes:"
+            marks = {n: mark for n, mark in marks.items() if not n.startswith(groups)}
         return not (
             self.changed.keys().isdisjoint(unproven)
             or differ(self.changed, marks)
@@ -183,7 +188,7 @@ class Shared(Struct, frozen=True):
         failures = self.ledger.failures
         for failure in reversed(failures):
             if failure.changed:
-                is_covered = failure.covers(unproven, marks)
+                is_covered = failure.covers(unproven, marks, version)
             elif self.state.halt and failure is failures[-1]:
                 is_covered = version <= failure.version
             else:
@@ -238,6 +243,12 @@ class Shared(Struct, frozen=True):
             if before and is_change:
                 previous[name] = before[-1]
         return self.with_ledger(released=released, previous=previous)
+
+    def used(self, sources: Iterable[str]) -> Shared:
+        """Return the record in which ``sources`` are the last to be dropped."""
+        released = dict(self.ledger.released)
+        released |= {name: released.pop(name) for name in sources if name in released}
+        return self.with_ledger(released=released)
 
     def passed(self) -> Shared:
         """Return the record in which the trial has passed."""
@@ -365,7 +376,7 @@ def differ(some: Marks, others: Marks) -> bool:
 
 
 def _bounded(ledger: Ledger) -> bytes:
-    """Encode the ledger; what is dropped to make it fit only causes more trials."""
+    """Encode the ledger, without its least important entries if it is too large."""
     while LEDGER_BYTES_MAX.is_below(len(encoded := msgspec.json.encode(ledger))):
         failures, trial = ledger.failures, ledger.trial
         if any(failure.context for failure in failures) or (trial and trial.context):
@@ -376,7 +387,8 @@ def _bounded(ledger: Ledger) -> bytes:
             ledger = replace(ledger, previous={}, latest=())
         elif len(failures) > 1:
             ledger = replace(ledger, failures=failures[1:])
-        elif ledger.released:
+        elif len(msgspec.json.encode(ledger.released)) > 2 * SOURCES_BYTES_MAX:
+            # A host's own sources must remain, or it could never start.
             ledger = replace(
                 ledger, released=_newer(ledger.released), is_truncated=True
             )

@@ -70,12 +70,16 @@ class Verify(Struct, frozen=True):
     """Request: report whether a consistent read finds the same sources."""
 
     inputs: Inputs
+    members: dict[str, Inputs] = {}
+    """The members of each group among ``inputs``."""
 
 
 class Recall(Struct, frozen=True):
     """Request: read these states of KV sources from KV history."""
 
     marks: Marks
+    members: dict[str, Inputs] = {}
+    """The members of each group among ``marks``."""
 
 
 Request = Fetch | Watch | Write | Verify | Recall

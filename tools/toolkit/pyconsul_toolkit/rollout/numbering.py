@@ -22,7 +22,7 @@ class Numbering:
 
     def track(self, inputs: Inputs) -> None:
         """Label the host's newest inputs."""
-        self.sources = {name for name, each in inputs.items() if _is_counted(each)}
+        self.sources = {name for name, each in inputs.items() if each.is_counted}
         self.label(inputs)
 
     def label(self, inputs: Inputs) -> None:
@@ -50,7 +50,3 @@ class Numbering:
         for name, number in numbers.items():
             numbered = Input(Mark(f"#{number}", number), inputs[name].digest)
             inputs[name] = self._known[name] = numbered
-
-
-def _is_counted(each: Input) -> bool:
-    return each.mark is None or each.mark.stamp.startswith("#")

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from pyconsul_client.errors import ClientError
 from pyconsul_client.records import KVPair
+from pyconsul_support.formats.durations import parse_seconds
 
 from .keys import Keys, earlier_keys
 from .overview import Overview
@@ -79,8 +80,11 @@ async def plan_revert(
     targets = overview.before_release if previous else overview.unreleased
     restores: dict[tuple[str, str], Restore] = {}
     for name, mark in targets.items():
-        # Hosts that get the released keys stop reading a source that was not released.
-        if (source := key_source(name)) is None or mark is None:
+        if (source := key_source(name)) is None:
+            continue
+        if mark is None and ledger.is_truncated:
+            raise RevertError(f'the ledger has no released state of "{source.path}"')
+        if mark is None:  # Hosts that get the released keys stop reading the source.
             continue
         marks = (mark,) if previous else ledger.released[name]
         current = source.without_records((await keys.current(source)).value, prefix)
@@ -112,6 +116,10 @@ async def _find(
     for pairs in recorded(source, current) if recorded else ():
         if stamp_of_pairs(pairs) in stamps:
             return pairs
+    if kept is not None and source.group:
+        raise RevertError(
+            f'the hosts read too many separate keys of "{source.path}" to report which'
+        )
     if kept is not None:
         raise RevertError(
             f'the keys of "{source.path}" in KV history differ from those that the '
@@ -130,5 +138,9 @@ def _differences(
     now, then = ({pair.key: pair for pair in pairs} for pairs in (current, released))
     for key in now.keys() | then.keys():
         new, old = now.get(key), then.get(key)
-        if not (new and old) or (new.raw, new.flags) != (old.raw, old.flags):
+        if not (new and old) or _content(new) != _content(old):
             yield Restore(key, source.datacenter, new, old)
+
+
+def _content(pair: KVPair) -> tuple[bytes, int, float]:
+    return pair.raw, pair.flags, parse_seconds(pair.ttl) if pair.ttl else 0

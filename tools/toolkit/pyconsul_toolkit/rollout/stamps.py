@@ -2,7 +2,8 @@
 
 A *source* is a key, a prefix, a Vault secret or the host's templates. Its name is
 ``key:PATH``, ``prefix:PATH``, ``secret:PATH`` or ``templates``, and a KV source in
-another datacenter starts with ``key@DC:`` or ``prefix@DC:``.
+another datacenter starts with ``key@DC:`` or ``prefix@DC:``. A group (see
+``groups.py``) is also a source.
 
 A *stamp* identifies one state of a source, and is published. It never depends on a
 key's or a secret's value, because a hash would let its reader test guesses. A *digest*
@@ -22,10 +23,14 @@ from msgspec import Struct
 
 from pyconsul_client.records import KVPair
 
+from .groups import groups_of
+
 T = TypeVar("T")
 
 TEMPLATES = "templates"
 SECRET = "secret:"
+SECRETS = SECRET, "secrets:"
+"""The starts of the names of a secret and of a group of secrets."""
 ABSENT = "absent"
 """The stamp of a source that has no keys, or of a secret that does not exist."""
 
@@ -44,6 +49,11 @@ class Input(Struct, frozen=True, array_like=True):
     """``None`` for a secret without a version, until the hosts have numbered it."""
     digest: str
 
+    @property
+    def is_counted(self) -> bool:
+        """Whether the source has no version, so that the hosts number its values."""
+        return self.mark is None or self.mark.stamp.startswith("#")
+
 
 Marks = Mapping[str, Mark]
 Inputs = dict[str, Input]
@@ -53,11 +63,46 @@ class Candidate(Struct, Generic[T], eq=False):
     """A host's data, and the inputs from which the tool has built it."""
 
     data: T
-    inputs: Inputs = {}
+    reads: Inputs = {}
+    """Each source that the tool has read. Change it with ``add`` and ``remove``."""
     version: int | None = None
     """The Raft index of the last change to its keys, for people and older hosts."""
     is_incomplete: bool = False
     """Whether the tool has no output yet, because it waits for data to be created."""
+    regrouped: dict[str, set[str]] = {}
+    """The stamps that each group had before its members were added or removed."""
+    _inputs: Inputs = {}
+    _groups: dict[str, list[str]] = {}
+    _is_grouped: bool = False
+
+    @property
+    def inputs(self) -> Inputs:
+        """The sources of the protocol: ``reads``, with groups if there are too many."""
+        if not self._is_grouped:
+            self._is_grouped, self._groups = True, groups_of(self.reads)
+            before, self._inputs = self._inputs, _combined(self.reads, self._groups)
+            for name in before.keys() & self._inputs.keys():
+                old, new = before[name], self._inputs[name]
+                if new.digest == old.digest and new.mark is None:
+                    self._inputs[name] = old  # It keeps its number.
+                elif name in self._groups and old.mark and old.mark != new.mark:
+                    self.regrouped.setdefault(name, set()).add(old.mark.stamp)
+        return self._inputs
+
+    def add(self, name: str, read: Input) -> None:
+        """Add a source that the tool has begun to read."""
+        self.reads.setdefault(name, read)
+        self._is_grouped = False
+
+    def remove(self, name: str) -> None:
+        """Remove a source that the tool no longer reads."""
+        self.reads.pop(name, None)
+        self._is_grouped = False
+
+    def members(self, names: Iterable[str]) -> dict[str, Inputs]:
+        """Return the members of each of ``names`` that is a group."""
+        groups = self.inputs.keys() & names & self._groups.keys()
+        return {g: {name: self.reads[name] for name in self._groups[g]} for g in groups}
 
     @property
     def marks(self) -> dict[str, Mark]:
@@ -97,11 +142,13 @@ class KeySource(NamedTuple):
     path: str
     is_prefix: bool
     datacenter: str = ""
+    group: str = ""
+    """The kind of a group, which counts as a prefix although hosts can read less."""
 
     @property
     def name(self) -> str:
         """The name of the source in the records."""
-        kind = "prefix" if self.is_prefix else "key"
+        kind = self.group or ("prefix" if self.is_prefix else "key")
         return f"{kind}{'@' * bool(self.datacenter)}{self.datacenter}:{self.path}"
 
     def covers(self, key: str) -> bool:
@@ -129,8 +176,41 @@ def key_source(name: str) -> KeySource | None:
     """Parse the name of a source; return ``None`` unless it is a key or a prefix."""
     head, _, path = name.partition(":")
     kind, _, datacenter = head.partition("@")
+    if kind in ("keys", "prefixes"):
+        return KeySource(path, True, datacenter, kind)
     is_keys = kind in ("key", "prefix")
     return KeySource(path, kind == "prefix", datacenter) if is_keys else None
+
+
+def grouped(reads: Inputs) -> Inputs:
+    """Return the ``inputs`` of a candidate that has these ``reads``."""
+    return _combined(reads, groups_of(reads))
+
+
+def _combined(reads: Inputs, groups: Mapping[str, list[str]]) -> Inputs:
+    if not groups:
+        return reads
+    inputs = dict(reads)
+    for group, names in groups.items():
+        members = [inputs.pop(name) for name in names]
+        digests = "".join([each.digest for each in members])
+        digest = blake2b("".join([*names, digests]).encode(), digest_size=16)
+        marks = [each.mark for each in members if each.mark and not each.is_counted]
+        mark = _group_mark(group, names, marks) if len(marks) == len(names) else None
+        inputs[group] = Input(mark, digest.hexdigest())
+    return inputs
+
+
+def _group_mark(group: str, names: list[str], marks: list[Mark]) -> Mark:
+    indexes, source = [mark.index for mark in marks], key_source(group)
+    if source is None or source.group != "keys":
+        stamp = _short(msgspec.msgpack.encode([names, [m.stamp for m in marks]]))
+        return Mark(stamp, max(indexes) if source else sum(indexes))
+    # A group of all keys below a path has the prefix's stamp, which operators can read.
+    skipped = names[0].index(":") + 1
+    keys = zip(names, marks, strict=True)
+    found = [(name[skipped:], m.index) for name, m in keys if m.stamp != ABSENT]
+    return Mark(stamp_of_keys(found), max(indexes))
 
 
 def stamp_of_keys(keys: Iterable[tuple[str, int]]) -> str:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
 
+from pyconsul_client.advice import is_denied
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError
 from pyconsul_client.lock_keys import CONSISTENT
@@ -13,8 +15,9 @@ from pyconsul_client.records import KVPair
 from ..agent_link import AgentLink
 from .keys import ClientKeys, earlier_keys
 from .ledger import Shared, shared_keys
+from .messages import Recall, Verify
 from .records import HostRecord, decode_host, state_key
-from .stamps import Inputs, KeySource, Marks, key_source, stamp_of_pairs
+from .stamps import Inputs, KeySource, key_source, stamp_of_pairs
 
 CONCURRENT_READS = 16
 SESSION_ID_LENGTH = 36
@@ -58,8 +61,25 @@ class Store:
         records = {session: record for session, record in hosts if record}
         return {pair.session for pair in pairs if pair.session}, records
 
-    async def has_stamps(self, inputs: Inputs) -> bool:
-        """Return whether the leader has the stamps of the KV sources in ``inputs``."""
+    async def has_stamps(self, request: Verify) -> bool:
+        """Return whether the leader has the stamps of the request's KV sources."""
+        single = {n: i for n, i in request.inputs.items() if n not in request.members}
+        for name, members in request.members.items():
+            if (group := key_source(name)) is None:
+                continue
+            try:
+                found = _by_member(await self._current(group), members)
+            except ApiError as error:
+                if not is_denied(error):  # ACLs can allow reads and deny listings.
+                    raise
+                single |= members
+                continue
+            for member, each in members.items():
+                if each.mark and each.mark.stamp != stamp_of_pairs(found[member]):
+                    return False
+        return await self._has_each_stamp(single)
+
+    async def _has_each_stamp(self, inputs: Inputs) -> bool:
         expected = [
             (source, each.mark.stamp)
             for name, each in inputs.items()
@@ -67,23 +87,26 @@ class Store:
         ]
         for start in range(0, len(expected), CONCURRENT_READS):
             batch = expected[start : start + CONCURRENT_READS]
-            reads = (self._stamp(source) for source, _ in batch)
-            stamps = await asyncio.gather(*reads, return_exceptions=True)
-            for found in stamps:
+            reads = (self._current(source) for source, _ in batch)
+            results = await asyncio.gather(*reads, return_exceptions=True)
+            for found, (_, stamp) in zip(results, batch, strict=True):
                 if isinstance(found, BaseException):
                     raise found
-            if stamps != [stamp for _, stamp in batch]:
-                return False
+                if stamp_of_pairs(found) != stamp:
+                    return False
         return True
 
-    async def _stamp(self, source: KeySource) -> str:
+    async def _current(self, source: KeySource) -> list[KVPair]:
         pairs = (await ClientKeys(self._link.client).current(source)).value
-        return stamp_of_pairs(source.without_records(pairs, self._prefix))
+        return source.without_records(pairs, self._prefix)
 
-    async def recall(self, marks: Marks) -> Mapping[str, list[KVPair]] | None:
-        """Return the keys that KV sources had at ``marks``, if KV history has them."""
+    async def recall(self, request: Recall) -> Mapping[str, list[KVPair]] | None:
+        """Return the keys that KV sources had at their marks, if KV history has them.
+
+        The host must check the stamps, because ACLs can hide keys.
+        """
         found: dict[str, list[KVPair]] = {}
-        for name, mark in marks.items():
+        for name, mark in request.marks.items():
             source = key_source(name)
             assert source is not None
             keys = ClientKeys(self._link.client)
@@ -91,7 +114,22 @@ class Store:
                 pairs = await earlier_keys(keys, self._prefix, source, mark.index)
             except ApiError:  # The host can start without the history.
                 return None
-            if pairs is None or stamp_of_pairs(pairs) != mark.stamp:
+            if pairs is None:
                 return None
-            found[name] = pairs
+            found |= _by_member(pairs, request.members.get(name, [name]))
         return found
+
+
+def _by_member(pairs: list[KVPair], names: Iterable[str]) -> dict[str, list[KVPair]]:
+    """Return the part of ``pairs`` that each of the named KV sources reads."""
+    pairs = sorted(pairs, key=lambda pair: pair.key)
+    keys = [pair.key for pair in pairs]
+    found: dict[str, list[KVPair]] = {}
+    for name in names:
+        source = key_source(name)
+        assert source is not None
+        start = end = bisect_left(keys, source.path)
+        while end < len(keys) and source.covers(keys[end]):
+            end += 1
+        found[name] = pairs[start:end]
+    return found

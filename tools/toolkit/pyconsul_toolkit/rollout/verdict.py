@@ -11,6 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from .groups import is_group
 from .ledger import Failure
 from .overview import Overview
 from .records import HostRecord
@@ -61,9 +62,13 @@ def _newest(host: HostRecord) -> dict[str, Mark]:
 def _is_about(own: Mapping[str, Mark], marks: Marks) -> bool:
     """Return whether ``own`` has some of ``marks``, and differs from none of them."""
     # ACLs can show a host other keys, and so another stamp, but the index is the same.
-    shared = [(own[name], mark) for name, mark in marks.items() if name in own]
+    # A group can lack any keys, so a later index also shows that it has the change.
+    shared = [(name, own[name], mark) for name, mark in marks.items() if name in own]
     return bool(shared) and all(
-        one.stamp == other.stamp or one.index == other.index for one, other in shared
+        one.stamp == other.stamp
+        or one.index == other.index
+        or (one.index > other.index and is_group(name))
+        for name, one, other in shared
     )
 
 
@@ -78,6 +83,11 @@ def _runs(overview: Overview, host: HostRecord, marks: Marks, index: int) -> boo
         trial and marks.keys().isdisjoint(trial.changed)
     ):
         return False
+    for name in filter(is_group, marks.keys() & host.sources.keys()):
+        # A group's index can be that of the read of an absent key; a version cannot.
+        own, mark = host.sources[name], marks[name]
+        if own.stamp != mark.stamp and (host.version or 0) < mark.index:
+            return False
     return marks.keys().isdisjoint(host.next_sources) and _is_about(host.sources, marks)
 
 

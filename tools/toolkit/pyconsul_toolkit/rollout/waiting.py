@@ -207,7 +207,11 @@ class _Watch:
         found = await self._keys.current(source)
         pairs = source.without_records(found.value, self._prefix)
         index = source.index_of([pair.modify_index for pair in pairs], found.index)
-        return _State(Mark(stamp_of_pairs(pairs), index), {p.key: p for p in pairs})
+        by_key = {pair.key: pair for pair in pairs}
+        if source.group and not self._trees:  # Hosts might not read its other keys.
+            named = [by_key.get(key) for key in self._paths if source.covers(key)]
+            index = max((p.modify_index if p else index for p in named), default=index)
+        return _State(Mark(stamp_of_pairs(pairs), index), by_key)
 
     async def _version(self) -> int:
         """Return the version that an older host has once it runs the change."""
