@@ -92,9 +92,12 @@ def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_p
         put(agent, app__OTHER="y")
         page.get_by_role("button", name="Revert 2 keys").click()
         page.get_by_text("The keys have changed since the preview").wait_for()
+        put(agent, **{f"app__K{number}": "z" for number in range(130)})
         page.goto(preview)
-        page.get_by_role("button", name="Revert 3 keys").click()
-        page.get_by_text("Reverted 3 keys.").wait_for()
+        page.get_by_text("The table omits 83 keys.").wait_for()
+        page.get_by_role("button", name="Revert 133 keys").click()
+        page.get_by_text("Reverted 133 keys.").wait_for()
+        assert not records(agent.get(f"/v1/kv/{PREFIX}/?recurse"))[0]["Paused"]
         assert agent.get("/v1/kv/app/?keys") == ["app/MODE"]
         assert agent.get("/v1/kv/app/MODE?raw") == "two"
         page.get_by_role("link", name="Revert to the previous version…").wait_for()

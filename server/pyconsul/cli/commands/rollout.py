@@ -39,14 +39,20 @@ from pyconsul_client.errors import ApiError
 from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
 from pyconsul_replicate.sync.cli import WAIT_TIMEOUT_S
-from pyconsul_replicate.sync.rollouts import apply_revert, report, undone_states
+from pyconsul_replicate.sync.rollouts import (
+    IncompleteRevertError,
+    apply_revert,
+    report,
+    transactions,
+    undone_states,
+)
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.rollout.changed_keys import ChangedKey, changed_keys
 from pyconsul_toolkit.rollout.keys import ClientKeys
 from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import prefixes_of
-from pyconsul_toolkit.rollout.revert import RevertError, plan_revert
+from pyconsul_toolkit.rollout.revert import Restore, Revert, RevertError, plan_revert
 from pyconsul_toolkit.rollout.waiting import Result, wait_for_change
 
 T = TypeVar("T")
@@ -193,25 +199,17 @@ def _rollout_promote(flags: Flags) -> int:
 )
 def _rollout_revert(flags: Flags) -> int:
     overview = _read(AgentClient(flags), _prefix(flags))
+    previous = flags.switch("previous")
+    if previous and not overview.before_release:
+        raise CommandError(f"The rollout {overview.prefix} has no previous version")
     try:
-        _run(flags, lambda client: _revert(client, overview, flags))
+        revert = _run(flags, lambda client: _plan_revert(client, overview, flags))
     except RevertError as error:
         raise CommandError(
             f"Cannot revert {overview.prefix}: {error}",
             "Write the earlier values yourself. 'pyconsul kv history -enable PREFIX' "
             "keeps the values of later changes.",
         ) from None
-    return 0
-
-
-async def _revert(client: Client, overview: Overview, flags: Flags) -> None:
-    previous, undo_file = flags.switch("previous"), flags.text("undo-file")
-    if previous and not overview.before_release:
-        raise CommandError(f"The rollout {overview.prefix} has no previous version")
-    recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
-    revert = await plan_revert(
-        ClientKeys(client), overview, previous=previous, recorded=recorded
-    )
     if revert.others:
         problem = f"Only keys can be reverted, not {', '.join(revert.others)}"
         if not revert.restores:
@@ -220,7 +218,8 @@ async def _revert(client: Client, overview: Overview, flags: Flags) -> None:
     if not revert.restores:
         if previous or overview.unreleased:
             line("Nothing to revert: the keys already have those values")
-            return
+            _warn_of_pause(overview)
+            return 0
         # Someone who reverts after a release must not believe that it was undone.
         raise CommandError(
             f"Nothing to revert: {overview.prefix} has no unreleased change. "
@@ -229,8 +228,47 @@ async def _revert(client: Client, overview: Overview, flags: Flags) -> None:
     for restore in revert.restores:
         line(f"{restore.verb} {restore.key}")
     if not flags.switch("dry-run"):
-        await apply_revert(client, revert.restores)
-        line(f"Reverted the rollout {overview.prefix}")
+        _write_revert(flags, overview, revert.restores)
+    return 0
+
+
+async def _plan_revert(client: Client, overview: Overview, flags: Flags) -> Revert:
+    previous, undo_file = flags.switch("previous"), flags.text("undo-file")
+    recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
+    return await plan_revert(
+        ClientKeys(client), overview, previous=previous, recorded=recorded
+    )
+
+
+def _write_revert(flags: Flags, overview: Overview, restores: list[Restore]) -> None:
+    """Write the keys. A pause keeps hosts from a mix of two versions."""
+    writes, prefix = [*transactions(restores)], overview.prefix
+    pauses = len(writes) > 1 and not overview.state.paused
+    if pauses:
+        _control(flags, Overview.paused, "Paused")
+        sys.stdout.flush()
+    try:
+        _run(flags, lambda client: apply_revert(client, writes))
+    except IncompleteRevertError as error:
+        if pauses and error.is_unchanged:
+            _control(flags, Overview.unpaused, "Resumed")
+        if error.is_unchanged or len(writes) == 1:
+            raise
+        raise CommandError(
+            f"{error}, and the rollout stays paused",
+            f"Run the revert again, and then 'pyconsul rollout resume {prefix}'.",
+        ) from None
+    line(f"Reverted the rollout {prefix}")
+    if pauses:
+        _control(flags, Overview.unpaused, "Resumed")
+    _warn_of_pause(overview)
+
+
+def _warn_of_pause(overview: Overview) -> None:
+    if overview.state.paused:
+        _warn(
+            f"The rollout is paused; run 'pyconsul rollout resume {overview.prefix}'."
+        )
 
 
 def _prefix(flags: Flags) -> str:

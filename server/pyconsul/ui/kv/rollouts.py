@@ -41,6 +41,7 @@ def pair_of(entry: DirEntry) -> KVPair:
         value=entry.value,
         flags=entry.flags,
         session=entry.session,
+        lock_index=entry.lock_index,
         modify_index=entry.modify_index,
         ttl=format_duration(entry.ttl) if entry.ttl else "",
     )

@@ -15,7 +15,14 @@ from pyconsul.types.errors import ConsulError, NotFoundError
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.forms import Form
-from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
+from pyconsul.ui.kv.edits import (
+    Edit,
+    StaleError,
+    WriteDeniedError,
+    apply_edits,
+    rule,
+    split_into_transactions,
+)
 from pyconsul.ui.kv.reads import entries_under, in_thread
 from pyconsul.ui.kv.rollouts import (
     LISTED,
@@ -155,7 +162,22 @@ async def _revert(request: PageRequest, overview: Overview, form: Form) -> Outco
         Edit(each.key, entry_of(each.current), entry_of(each.released))
         for each in revert.restores
     ]
-    await apply_edits(request, edits)
+    # A pause keeps hosts from a mix of two versions.
+    writes = [*split_into_transactions(edits, request.options.txn_max_req_len)]
+    pauses = len(writes) > 1 and not overview.state.paused
+    if pauses:
+        await _change(request, overview, Overview.paused)
+    try:
+        await apply_edits(request, edits)
+    except ConsulError as error:
+        if pauses and not isinstance(error, StaleError | WriteDeniedError):
+            advice = "The rollout stays paused. Revert it again, and then resume it"
+            raise ConsulError(f"{error}. {advice}") from error
+        if pauses:
+            await _change(request, overview, Overview.unpaused)
+        raise
+    if pauses:
+        await _change(request, overview, Overview.unpaused)
     count = f"{len(edits):,} key{'s' * (len(edits) != 1)}"
     done = UNDO_STORE.put(request, f"Reverted {count}.")
     return Redirect(request.link("rollouts", overview.prefix, done=done))
@@ -169,13 +191,24 @@ async def control(request: PageRequest, form: Form) -> Outcome:
     change = _ACTIONS.get(form.get("action"))
     if change is None:
         raise ConsulError("The action must be pause, resume, abort, promote or revert")
+    number = None if change is Overview.paused else form.get("number")
+    await _change(request, overview, change, number)
+    return Redirect(request.link("rollouts", overview.prefix))
+
+
+async def _change(
+    request: PageRequest,
+    overview: Overview,
+    change: Callable[[Overview], Shared],
+    number: str | None = None,
+) -> None:
+    """Make a transition; with a ``number``, only in the rollout that has it."""
     prefix = overview.prefix
     for attempts_left in reversed(range(ATTEMPTS)):
         found = await entries_under(request, shared_keys(prefix))
         entries = {entry.key: entry for entry in found}
         shared = Shared.of(prefix, map(pair_of, entries.values()))
-        number = str(shared.state.number)
-        if change is not Overview.paused and number != form.get("number"):
+        if number not in (None, str(shared.state.number)):
             raise ConsulError("Another rollout has started. Nothing was changed")
         try:
             changed = change(msgspec.structs.replace(overview, shared=shared))
@@ -195,7 +228,6 @@ async def control(request: PageRequest, form: Form) -> Outcome:
         except StaleError:
             if not attempts_left:
                 raise
-    return Redirect(request.link("rollouts", overview.prefix))
 
 
 PAGES = (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pyconsul_client.api.txn import kv_op
 from pyconsul_client.client import Client
-from pyconsul_client.errors import ClientError
+from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
 from pyconsul_support.formats.durations import parse_seconds
@@ -68,23 +68,45 @@ def _default_records(
             yield undo.load(path, prefix)
 
 
-async def apply_revert(client: Client, restores: Sequence[Restore]) -> None:
-    """Write the keys with check-and-set, in as few transactions as possible."""
+class IncompleteRevertError(ClientError):
+    """A revert has failed; the message says how many keys it has written."""
+
+    def __init__(self, error: ClientError, done: int, total: int) -> None:
+        # Without a response, the last transaction might have been applied.
+        is_known = isinstance(error, _RejectedError) or (
+            isinstance(error, ApiError) and error.status < 500
+        )
+        count = f"{done} of {total}" if is_known else f"at least {done} of {total}"
+        super().__init__(f"Error: {error}; {count} keys were reverted")
+        self.is_unchanged = is_known and not done
+
+
+class _RejectedError(ClientError):
+    """The servers have applied no part of a write."""
+
+
+def transactions(restores: Sequence[Restore]) -> Iterator[list[Restore]]:
+    """Split a revert into as few atomic writes as possible."""
+    for _, group in groupby(restores, lambda each: each.datacenter):
+        by_key = {restore.key: restore for restore in group}
+        operations = [*map(_operation, by_key.values())]
+        yield from ([by_key[write.key]] for write in filter(too_large, operations))
+        for batch in batches(each for each in operations if not too_large(each)):
+            yield [by_key[each.key] for each in batch]
+
+
+async def apply_revert(client: Client, writes: Sequence[list[Restore]]) -> None:
+    """Make the ``transactions`` with check-and-set; raise IncompleteRevertError."""
     done = 0
-    try:
-        for datacenter, group in groupby(restores, lambda each: each.datacenter):
-            by_key = {restore.key: restore for restore in group}
-            operations = [*map(_operation, by_key.values())]
-            for write in filter(too_large, operations):
-                await _put(client, by_key[write.key])
-                done += 1
-            for batch in batches(each for each in operations if not too_large(each)):
-                await _commit(client, [by_key[each.key] for each in batch], datacenter)
-                done += len(batch)
-    except ClientError as error:
-        raise ClientError(
-            f"Error: {error}; {done} of {len(restores)} keys were reverted"
-        ) from error
+    for batch in writes:
+        try:
+            if too_large(_operation(batch[0])):
+                await _put(client, batch[0])
+            else:
+                await _commit(client, batch)
+        except ClientError as error:
+            raise IncompleteRevertError(error, done, sum(map(len, writes))) from error
+        done += len(batch)
 
 
 def _operation(restore: Restore) -> Operation:
@@ -104,10 +126,10 @@ async def _put(client: Client, restore: Restore) -> None:
         ttl=parse_seconds(pair.ttl) if pair.ttl else None,
         dc=restore.datacenter,
     ):
-        raise ClientError(f'{_CONFLICT} "{pair.key}"')
+        raise _RejectedError(f'{_CONFLICT} "{pair.key}"')
 
 
-async def _commit(client: Client, batch: list[Restore], datacenter: str) -> None:
+async def _commit(client: Client, batch: list[Restore]) -> None:
     operations: list[dict[str, object]] = []
     for restore in batch:
         key, index = restore.key, restore.index
@@ -118,9 +140,9 @@ async def _commit(client: Client, batch: list[Restore], datacenter: str) -> None
             operations.append(
                 kv_op("cas", key, pair.raw, Index=index, Flags=pair.flags, **ttl)
             )
-    for error in (await client.txn.apply(operations, datacenter)).errors or ():
+    for error in (await client.txn.apply(operations, batch[0].datacenter)).errors or ():
         key = batch[error.op_index].key
         is_stale = "index is stale" in error.what
-        raise ClientError(
+        raise _RejectedError(
             f'{_CONFLICT} "{key}"' if is_stale else f"{key}: {error.what}"
         )

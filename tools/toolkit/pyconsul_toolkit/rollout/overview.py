@@ -240,6 +240,10 @@ class Overview(Struct, frozen=True):
         """Return the record after an operator's pause."""
         return self.shared.paused()
 
+    def unpaused(self) -> Shared:
+        """Return the record without a pause, but with its failures."""
+        return self.shared.resumed() if self.state.paused else self.shared
+
     def resumed(self) -> Shared:
         """Return the record after an operator's resume; raises ValueError."""
         if not (self.state.paused or self.can_retry):

@@ -1,7 +1,7 @@
 """Plan the writes that restore the keys of a released version.
 
 The earlier keys come from KV history or from another record. They are used only if
-their stamp is in the ledger, so a revert never writes a version that was not released.
+the ledger has their stamp or index, so a revert never writes an unreleased version.
 """
 
 from __future__ import annotations
@@ -116,6 +116,11 @@ async def _find(
     for pairs in recorded(source, current) if recorded else ():
         if stamp_of_pairs(pairs) in stamps:
             return pairs
+    # Renewals and locks change a key's index, but are not versions in the history.
+    if not source.group and kept is not None and _has_renewals(kept, current):
+        exact = await keys.entries(source, marks[-1].index)
+        if exact is not None:
+            return source.without_records(exact, prefix)
     if kept is not None and source.group:
         raise RevertError(
             f'the hosts read too many separate keys of "{source.path}" to report which'
@@ -130,6 +135,10 @@ async def _find(
         f"{places if recorded else 'KV history does not have'} the released keys of "
         f'"{source.path}"'
     )
+
+
+def _has_renewals(kept: list[KVPair], current: list[KVPair]) -> bool:
+    return any(pair.ttl or pair.lock_index for pair in (*kept, *current))
 
 
 def _differences(

@@ -1,0 +1,149 @@
+"""Reverts that need several transactions, and reverts of keys with a TTL."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from envconsul_process import Tool, write
+from rollout_commands import run_pyconsul
+from rollout_hosts import PREFIX, app, records, rollout, until_statuses
+from running_agent import RunningAgent, free_port
+
+from pyconsul_client.errors import TransportError
+from pyconsul_replicate.sync.rollouts import IncompleteRevertError
+
+ROOT = "00000000-0000-0000-0000-000000000001"
+NAMES = [f"K{number:03}" for number in range(150)]
+
+
+class Scene:
+    """One host that reads the prefix ``app``, and an operator."""
+
+    def __init__(self, agent, folder):
+        self.agent, self.folder, self.tool = agent, folder, None
+
+    def run(self, line, status=0):
+        done = run_pyconsul(self.agent, self.folder, *line.split())
+        assert done.returncode == status, done
+        return done.stdout + done.stderr
+
+    def start(self):
+        port = free_port()
+        block = rollout(port, "a")
+        flag = write(self.folder, prefix={"path": "app"}, wait="1ms", rollout=block)
+        http = self.agent.ports["http"]
+        self.tool = Tool(self.folder, http, flag, *app(port), CONSUL_HTTP_TOKEN=ROOT)
+        until_statuses(self.agent, "current")
+
+    def sync(self, **files):
+        (folder := self.folder / "files").mkdir(exist_ok=True)
+        for file in folder.iterdir():
+            file.unlink()
+        for name, text in files.items():
+            (folder / name).write_text(text)
+        self.run("kv sync -prune files app")
+
+    def token(self, *rules):
+        """Return the flag for a token with these ``(prefix, policy)`` rules."""
+        text = "".join(f'key_prefix "{p}" {{ policy = "{how}" }}\n' for p, how in rules)
+        body = {"Name": os.urandom(4).hex(), "Rules": text}
+        policies = [{"ID": self.agent.put("/v1/acl/policy", body)["ID"]}]
+        return (
+            "-token="
+            + self.agent.put("/v1/acl/token", {"Policies": policies})["SecretID"]
+        )
+
+    @property
+    def keys(self):
+        pairs = self.agent.get("/v1/kv/app/?recurse")
+        return {p["Key"]: (p["Value"], p["Flags"], p.get("TTL")) for p in pairs}
+
+    @property
+    def is_paused(self):
+        return records(self.agent.get(f"/v1/kv/{PREFIX}/?recurse"))[0]["Paused"]
+
+
+@pytest.fixture
+def scene(tmp_path):
+    tokens = f'tokens {{ initial_management = "{ROOT}", default = "{ROOT}" }}'
+    acl = f'acl {{ enabled = true, default_policy = "deny", {tokens} }}'
+    agent = RunningAgent(tmp_path, "-dev", f"-hcl={acl}")
+    agent.eventually("/v1/acl/tokens", lambda tokens: len(tokens) > 1)
+    yield (scene := Scene(agent, tmp_path))
+    if scene.tool is not None:
+        scene.tool.process.kill()
+        scene.tool.wait()
+    agent.stop()
+
+
+@pytest.mark.parametrize("has_history", [True, False], ids=["history", "undo record"])
+def test_no_host_runs_a_part_of_a_large_revert(scene, has_history):
+    if has_history:
+        scene.run("kv history -enable app/")
+    scene.sync(A="x" * 400_000, MODE="one", **dict.fromkeys(NAMES, "old"))
+    for name in ("K000", "K149"):
+        scene.agent.put(f"/v1/kv/app/{name}?ttl=1h&flags=7", b"old")
+    scene.start()
+    released = scene.keys
+    scene.run(f"rollout pause {PREFIX}")
+    scene.sync(MODE="crash", NEW="y", **dict.fromkeys(NAMES[:-1], "new"))
+    scene.run(f"rollout resume {PREFIX}")
+    scene.run(f"rollout wait {PREFIX}", 2)
+    failed, starts = scene.keys, until_statuses(scene.agent, "failed")[0]["Number"]
+
+    reader = scene.token(("app/", "read"), ("rollouts/", "write"))
+    assert "; 0 of 153 keys were" in scene.run(f"rollout revert {reader} {PREFIX}", 1)
+    assert (scene.keys, scene.is_paused) == (failed, False)
+
+    narrow = scene.token(("", "write"), ("app/MODE", "read"))
+    text = scene.run(f"rollout revert {narrow} {PREFIX}", 1)
+    assert "; 129 of 153 keys were reverted, and the rollout stays paused" in text
+    state, _ = until_statuses(scene.agent, "waiting")
+    assert (state["Paused"], state["Number"]) == (True, starts)
+
+    assert "The rollout is paused" in scene.run(f"rollout revert {PREFIX}")
+    assert scene.keys == released
+    scene.run(f"rollout resume {PREFIX}")
+    scene.run(f"rollout wait {PREFIX}")
+    assert scene.tool.text().count("start crash") == 1
+
+
+def test_a_large_revert_ends_its_own_pause(scene):
+    scene.run("kv history -enable app/")
+    scene.sync(MODE="one")
+    scene.start()
+    released = scene.keys
+    scene.run(f"rollout pause {PREFIX}")
+    for name in NAMES:
+        scene.agent.put(f"/v1/kv/app/{name}", b"new")
+    scene.run(f"rollout resume {PREFIX}")
+    scene.run(f"rollout wait {PREFIX}")
+    assert "Paused the rollout" in scene.run(f"rollout revert -previous {PREFIX}")
+    assert (scene.keys, scene.is_paused) == (released, False)
+    scene.run(f"rollout wait {PREFIX}")
+    assert scene.tool.text().count("start") == 3
+
+
+def test_a_revert_restores_ttls_after_renewals(scene):
+    put = scene.agent.put
+    scene.run("kv history -enable app/")
+    put("/v1/kv/app/MODE", b"one")
+    for name in ("GONE", "LONGER", "RENEWED", "GONE", "RENEWED"):
+        put(f"/v1/kv/app/{name}?ttl=1h", b"x")
+    put("/v1/kv/app/LASTING", b"x")
+    scene.start()
+    released = scene.keys
+    put("/v1/kv/app/MODE", b"crash")
+    scene.agent.request("DELETE", "/v1/kv/app/GONE")
+    for name, ttl in (("LONGER", "2h"), ("RENEWED", "1h"), ("LASTING", "1h")):
+        put(f"/v1/kv/app/{name}?ttl={ttl}", b"x")
+    scene.run(f"rollout wait {PREFIX}", 2)
+    assert "RENEWED" not in scene.run(f"rollout revert {PREFIX}")
+    assert scene.keys == released
+    scene.run(f"rollout wait {PREFIX}")
+
+
+def test_a_write_without_a_response_does_not_count_as_rejected():
+    error = IncompleteRevertError(TransportError("timed out"), 0, 70)
+    assert ("at least 0 of 70" in str(error), error.is_unchanged) == (True, False)
