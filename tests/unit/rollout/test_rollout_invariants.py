@@ -14,6 +14,7 @@ from pyconsul_template.data import held
 from pyconsul_toolkit.rollout import core, decision
 from pyconsul_toolkit.rollout.health import AgentChecks
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.view import View
 
 pytestmark = pytest.mark.own_logic
 
@@ -176,15 +177,15 @@ def ignore_other_trials(patch):
 def forget_interruptions(patch):
     def parting(host, shared):
         trial = shared.ledger.trial
-        if trial is not None and host._id in trial.members:
-            shared = shared.with_member(host._id, None)
+        if trial is not None and host._own.key in trial.members:
+            shared = shared.with_member(host._own.key, None)
         return shared.with_state(shared.state.without([host.session]))
 
     patch.setattr(core.Host, "parting", parting)
 
 
 def trust_old_reads(patch):
-    patch.setattr(core.Host, "_is_verified", lambda *_: True)
+    patch.setattr(View, "is_verified", lambda *_: True)
 
 
 def trust_old_checks(patch):

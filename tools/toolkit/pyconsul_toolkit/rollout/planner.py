@@ -1,0 +1,220 @@
+"""Plan one host's next write: a trial, its next step, or the claim of a slot."""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from .decision import UNNUMBERED, is_same_change, vouched
+from .ledger import Failure, Member, Shared, Trial, differ
+from .records import Slot
+from .stamps import SECRETS, TEMPLATES, Inputs, Mark
+from .steps import Steps
+from .turn import Turn
+from .view import View
+from .workload import Workload
+
+T = TypeVar("T")
+
+
+class Plan(Struct, Generic[T], frozen=True):
+    """A write that the host would make, and what it needs to know first."""
+
+    goal: Shared
+    claim: Turn[T] | None = None
+    verify: Inputs | None = None
+    needs_records: bool = False
+
+
+class Planner(Generic[T]):
+    """Compares a host's workload with its view of the rollout."""
+
+    def __init__(
+        self, own: Workload[T], view: View, steps: Steps, random: Random
+    ) -> None:
+        self._own = own
+        self._view = view
+        self._steps = steps
+        self._random = random
+        self._session = ""
+        self._held_by: Failure | None = None
+
+    def plan(self, now: float, session: str) -> Plan[T]:
+        """Return the next write; its goal is the present record if there is none."""
+        own, view, self._session = self._own, self._view, session
+        shared, turn = view.without_dead(now, session, own.rules.return_s), own.turn
+        if own.accepted is not None:
+            shared = vouched(shared, own.accepted, own.wanted)
+        if shared != view.shared:
+            return Plan(shared)
+        is_refreshing = turn and own.is_baking and own.refresh_by is not None
+        if turn and is_refreshing and (plan := self._claimed(shared, turn)):
+            return plan
+        if own.is_leading(shared):
+            return self._led(now)
+        self._steps.stop()
+        if turn is not None and not turn.is_over:
+            return Plan(shared)
+        is_ready = own.is_quiet and all(i.mark for i in own.wanted.inputs.values())
+        if is_ready and (plan := self._changed()) is not None:
+            return plan
+        if turn is not None and own.accepted is None:
+            own.roll_back(now, turn, "its trial has ended")
+        elif turn is not None and own.accepted is not None:
+            freed = shared.with_state(shared.state.without([turn.session]))
+            back = Turn("rollback", own.accepted)
+            return self._claimed(freed, back) or Plan(shared)
+        elif own.accepted is not None and own.refresh_by is not None:
+            is_paused = shared.state.paused and own.refresh_by == math.inf
+            refresh = Turn("refresh", own.accepted)
+            return (not is_paused and self._claimed(shared, refresh)) or Plan(shared)
+        return Plan(shared)
+
+    def _led(self, now: float) -> Plan[T]:
+        """Plan the next step of the trial, or its end if a later change replaces it."""
+        own, view = self._own, self._view
+        shared, turn = view.shared, own.turn
+        trial = shared.ledger.trial
+        assert turn is not None
+        assert trial is not None
+        unproven = own.decide(view.shared).unproven
+        if not is_same_change(trial, unproven):
+            self._steps.stop()
+            is_final = own.is_quiet and UNNUMBERED not in unproven.values()
+            ended = shared.with_trial(is_over=True, awaits="")
+            return Plan(ended if is_final else shared)
+        is_healthy = turn.healthy_since is not None
+        goal = self._steps.advanced(now, shared, view.records, is_healthy=is_healthy)
+        view.records = None
+        if self._steps.needs_records:
+            return Plan(shared, needs_records=True)
+        return Plan(goal)
+
+    def _changed(self) -> Plan[T] | None:
+        """Plan the change to the newest data, or the end of a halt that it undoes."""
+        own, view = self._own, self._view
+        shared, wanted, turn = view.shared, own.wanted, own.turn
+        trial = shared.ledger.trial
+        # The next change can replace the trial without a rollback.
+        if turn is not None:
+            shared = shared.with_state(shared.state.without([turn.session]))
+            if trial is not None and own.key in trial.members:
+                shared = shared.with_member(own.key, None)
+        if plan := self._retried():
+            return plan
+        decision = own.decide(shared)
+        self._held_by = decision.failure or self._held_by
+        if decision.action == "wait" or (turn and decision.action == "keep"):
+            return None
+        if decision.action == "try":
+            return self._tried(shared, decision.unproven)
+        undone = self._undone() if turn is None and shared.state.halt else None
+        if undone is not None:
+            return Plan(shared.recovered(wanted.version or 0), verify=undone)
+        if decision.action == "keep" or own.accepted is None:
+            own.keep()
+            return None
+        names = wanted.differences(own.accepted.inputs)
+        changed = {name: mark for name, mark in wanted.marks.items() if name in names}
+        claim = Turn("change", wanted, changed=changed, has_effect=bool(turn))
+        return self._claimed(shared, claim)
+
+    def _undone(self) -> Inputs | None:
+        """Return the inputs which show that the halt's change is gone, if they do."""
+        own, view = self._own, self._view
+        wanted, failures = own.wanted, view.shared.ledger.failures
+        if not failures or not (failure := failures[-1]).changed:
+            is_later = (wanted.version or 0) > view.shared.state.version
+            return {} if is_later or not failures else None
+        # Another host's templates can differ because the edit has not reached it.
+        had_it = self._held_by == failure or failure.host == own.name
+        marks = {n: m for n, m in wanted.marks.items() if had_it or n != TEMPLATES}
+        is_dropped = had_it and failure.changed.keys().isdisjoint(marks)
+        if not (is_dropped or differ(failure.changed, marks)):
+            return None
+        return {name: wanted.inputs[name] for name in failure.changed if name in marks}
+
+    def _tried(self, shared: Shared, unproven: dict[str, Mark]) -> Plan[T] | None:
+        """Plan to start a trial, or to join the one that is running."""
+        own, view = self._own, self._view
+        wanted, rules, records = own.wanted, own.rules, view.records
+        running = [r for r in (records or {}).values() if not r.is_starting]
+        # A running host is the better canary, because it can roll back.
+        is_ready = any(r.waits_for in ("slot", "quiet", "step") for r in running)
+        if is_ready and own.accepted is None and own.turn is None:
+            return None
+        trial, verify = shared.ledger.trial, None
+        needs_records = own.accepted is None
+        is_abandoned = trial is not None and trial.step > 0 and not trial.members
+        if trial is None or is_abandoned or not is_same_change(trial, unproven):
+            # A host that was killed and restarted has two sessions for a while.
+            hosts, marks = max(len({r.host for r in running}), 1), wanted.marks
+            trial = Trial(
+                id=self._random.getrandbits(31) + 1,
+                version=wanted.version or 0,
+                changed=unproven,
+                context={name: m for name, m in marks.items() if name not in unproven},
+                hosts=hosts,
+                steps=len(rules.steps),
+                limit=rules.step(0).hosts(hosts),
+            )
+            shared = shared.begun(trial)
+            shared = shared.with_state(replace(shared.state, hosts=hosts))
+            needs_records = True
+        if not trial.members:
+            verify = {
+                name: each
+                for name, each in wanted.inputs.items()
+                if name in unproven or not name.startswith(SECRETS)
+            }
+        plan = self._joined(shared, trial, Member(own.name, self._session))
+        return plan and replace(plan, verify=verify, needs_records=needs_records)
+
+    def _retried(self) -> Plan[T] | None:
+        """Plan to continue the trial that an earlier process of this host has left."""
+        own, view = self._own, self._view
+        shared, trial = view.shared, view.shared.ledger.trial
+        if trial is None or trial.is_over or shared.state.paused:
+            return None
+        for key in sorted(trial.members.keys() & view.predecessors):
+            member = trial.members[key]
+            if member.is_interrupted and is_same_change(
+                trial, own.decide(view.shared).unproven
+            ):
+                shared = shared.with_member(key, None)
+                shared = shared.with_state(shared.state.without([member.session]))
+                retry = Member(own.name, self._session, is_retry=True)
+                return self._joined(shared, trial, retry)
+        return None
+
+    def _joined(self, shared: Shared, trial: Trial, member: Member) -> Plan[T] | None:
+        own = self._own
+        # The files of a restarted host can already have the change.
+        has_effect = member.is_retry or own.accepted is None or own.turn is not None
+        claim = Turn(
+            "change",
+            own.wanted,
+            changed=trial.changed,
+            trial=trial.id,
+            is_canary=trial.steps > 0,
+            has_effect=has_effect,
+        )
+        return self._claimed(shared.with_member(own.key, member), claim)
+
+    def _claimed(self, shared: Shared, claim: Turn[T]) -> Plan[T] | None:
+        """Plan to take a slot for ``claim``; return ``None`` if none is free."""
+        own, view = self._own, self._view
+        state, live = shared.state, view.live
+        if live is not None and not state.hosts:
+            state = replace(state, hosts=len(live))
+        hosts = state.hosts or view.hosts
+        if len(state.holders) >= (limit := own.rules.slots(hosts)):
+            return None
+        number = state.number if claim.trial else 0
+        slot = Slot(view.shared.index, number, own.rules.reserved_s)
+        state = replace(state.with_slot(self._session, slot), limit=limit, hosts=hosts)
+        return Plan(shared.with_state(state), claim)

@@ -1,0 +1,65 @@
+"""Write one host's results into the shared record."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Set
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from .ledger import Shared
+from .members import with_progress, with_stopped
+from .workload import Workload
+
+T = TypeVar("T")
+
+STOPS = 2
+"""Hosts that must be stopped while unhealthy before a released change fails."""
+
+
+def with_results(
+    shared: Shared, own: Workload[T], session: str, holding: Set[str]
+) -> Shared:
+    """Return the record with the host's results, and without its unused slots.
+
+    ``holding`` are the sessions with which the host might hold a slot.
+    """
+    turn, finished = own.turn, own.finished
+    if own.failure is not None:
+        number, failure = own.failure
+        trial, changed = shared.ledger.trial, failure.changed
+        is_ended = trial is None or trial.id != number or trial.is_over
+        if not (is_ended and shared.failure_of(changed, changed, failure.version)):
+            shared = shared.failed(failure)
+    trial = shared.ledger.trial
+    if trial is not None and own.key in trial.members:
+        has_finished = finished is not None
+        shared = with_progress(
+            shared, own.key, session, turn, has_finished=has_finished
+        )
+    elif finished is not None and finished.session in shared.state.slots:
+        shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
+    is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
+    # A lone canary keeps its slot, which holds older hosts back.
+    if turn and is_healthy and turn.trial and trial and trial.limit > 1:
+        turn.session = ""
+    unused = {session, *holding} - {turn.session if turn else ""}
+    return shared.with_state(shared.state.without(unused))
+
+
+def after_stop(
+    shared: Shared, own: Workload[T], session: str, holding: Set[str]
+) -> Shared:
+    """Return the record as the host leaves it when the tool stops."""
+    shared, turn = with_results(shared, own, session, holding), own.turn
+    trial = shared.ledger.trial
+    if trial is not None and own.key in trial.members:
+        shared = with_stopped(shared, own.key)
+    elif turn and turn.kind == "change" and turn.failed_probes:
+        # A supervisor that restarts unhealthy hosts would hide every failure.
+        shared = shared.with_ledger(stops=shared.ledger.stops + 1)
+        if shared.ledger.stops >= STOPS:
+            reason = f"{STOPS} hosts were stopped while they were unhealthy"
+            shared = shared.failed(own.failure_of(turn, reason))
+    return shared.with_state(shared.state.without(holding))

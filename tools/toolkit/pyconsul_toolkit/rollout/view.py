@@ -1,0 +1,93 @@
+"""What one host has read about its rollout, and since when it has known it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+
+from .ledger import Shared
+from .members import without_dead
+from .records import HostRecord
+from .stamps import Inputs
+
+
+class View:
+    """The shared keys and the other hosts, as the host ``name`` last read them."""
+
+    def __init__(self, name: str) -> None:
+        self.shared = Shared()
+        self.live: Set[str] | None = None
+        """The live sessions, if they were listed right after ``shared`` was read."""
+        self.records: Mapping[str, HostRecord] | None = None
+        self.predecessors: Set[str] = set()
+        """The members with this host's name at its first read."""
+        self.is_outdated = False
+        """Whether the last consistent read has found other data than the host has."""
+        self._name = name
+        self._has_read = False
+        self._counted = 0
+        self._first_seen: dict[int | str, float] = {}
+        """When this host first saw each claim, and each interruption."""
+        self._verified: tuple[int, Inputs] | None = None
+
+    @property
+    def hosts(self) -> int:
+        """The size of the fleet, or 0 if it is unknown."""
+        return self.shared.state.hosts or self._counted
+
+    @property
+    def rivals(self) -> int:
+        """The number of hosts that might make the same write as this one."""
+        return max(self.hosts - self.shared.state.done, 1)
+
+    def observed(
+        self,
+        now: float,
+        shared: Shared,
+        live: Set[str] | None,
+        records: Mapping[str, HostRecord] | None,
+    ) -> None:
+        """Record the result of a read."""
+        self.shared, self.live, self.records = shared, live, records
+        if self._verified is not None and self._verified[0] != shared.ledger_index:
+            self._verified = None  # A restore can bring the index back.
+        trial = shared.ledger.trial
+        members = trial.members.items() if trial else ()
+        seen: list[int | str] = [slot.claim for slot in shared.state.slots.values()]
+        seen += [key for key, member in members if member.is_interrupted]
+        self._first_seen = {key: self._first_seen.get(key, now) for key in seen}
+        if not self._has_read:
+            self._has_read = True
+            self.predecessors = {key for key, m in members if m.host == self._name}
+        if live is not None:
+            self._counted = max(len(live), 1)
+
+    def verified(self, inputs: Inputs, *, is_same: bool) -> None:
+        """Record whether a consistent read has found ``inputs``."""
+        self.is_outdated = not is_same
+        if is_same:
+            self._verified = self.shared.ledger_index, inputs
+
+    def is_verified(self, inputs: Inputs) -> bool:
+        """Return whether ``inputs`` were confirmed after the ledger was read."""
+        index, verified = self._verified or (-1, {})
+        return index == self.shared.ledger_index and inputs.items() <= verified.items()
+
+    def overdue(self, now: float) -> set[str]:
+        """Return the holders whose reservation has passed."""
+        state, seen = self.shared.state, self._first_seen
+        return {
+            session
+            for session in state.holders
+            if (slot := state.slots.get(session)) is None
+            or now >= seen[slot.claim] + slot.reserved_s
+        }
+
+    def without_dead(self, now: float, session: str, return_s: float) -> Shared:
+        """Return the record without dead hosts; ``session`` is this host's."""
+        shared, live = self.shared, self.live
+        if live is not None:
+            shared = shared.with_state(shared.state.without(self.overdue(now) - live))
+            live = {*live, session}
+        since = now - return_s
+        overdue = {key for key, seen_at in self._first_seen.items() if seen_at <= since}
+        return without_dead(shared, live, overdue, self.predecessors)

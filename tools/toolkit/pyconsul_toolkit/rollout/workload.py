@@ -1,0 +1,240 @@
+"""What one host runs and wants to run, and its turns between the two."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from .admission import Admission
+from .decision import Decision, changes, decide_about
+from .ledger import Failure, Shared
+from .messages import Accept, Action, Apply, Start, Stop
+from .pacing import Pacing
+from .records import PROTOCOL, HostRecord, HostStatus, WaitsFor
+from .rules import Rules
+from .stamps import Candidate
+from .turn import Turn
+
+T = TypeVar("T")
+
+
+class _Rollback(Struct, Generic[T], frozen=True):
+    """A change that this host has rolled back."""
+
+    candidate: Candidate[T]
+    reason: str
+    has_failed: bool = True
+
+
+class Workload(Generic[T]):
+    """One host's data. Its methods append the ``actions`` for the tool."""
+
+    def __init__(
+        self, name: str, key: str, rules: Rules, wanted: Candidate[T], pacing: Pacing
+    ) -> None:
+        self.name = name
+        self.key = key
+        """The process's key among the members of a trial."""
+        self.rules = rules
+        self.actions: list[Action[T]] = []
+        self.wanted = wanted
+        self.is_quiet: bool = True
+        self.accepted: Candidate[T] | None = None
+        self.turn: Turn[T] | None = None
+        self.start: Admission[T] | None = None
+        self.refresh_by: float | None = None
+        self.has_stopped = False
+        self.failure: tuple[int, Failure] | None = None
+        """A failure that the host has yet to report, with the ID of its trial."""
+        self.finished: Turn[T] | None = None
+        """A successful change that the host has yet to report."""
+        self._pacing = pacing
+        self._rollback: _Rollback[T] | None = None
+        self._decided: tuple[object, Decision] | None = None
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the host has anything to apply or to report."""
+        has_data = self.wanted is not self.accepted or self.refresh_by is not None
+        is_busy = self.turn is not None or self.start is not None
+        return has_data or is_busy or self.failure is not None
+
+    @property
+    def is_baking(self) -> bool:
+        """Whether the host is a healthy member of a trial, and has freed its slot."""
+        turn = self.turn
+        return (
+            turn is not None and turn.has_passed and not (turn.session or turn.is_over)
+        )
+
+    def is_leading(self, shared: Shared) -> bool:
+        """Return whether it is healthy, and the first member of a trial with steps."""
+        turn, trial = self.turn, shared.ledger.trial
+        if turn is None or trial is None or turn.trial != trial.id or trial.is_over:
+            return False
+        is_first = next(iter(trial.members), "") == self.key
+        return is_first and turn.has_passed and trial.steps > 0
+
+    def decide(self, shared: Shared) -> Decision:
+        """Decide about the newest data."""
+        start, wanted = self.start, self.wanted
+        inputs = start.accepted if start else self.accepted and self.accepted.inputs
+        # Most events change none of these. The inputs are copied because they can.
+        given = shared, wanted, start, dict(wanted.inputs), inputs and dict(inputs)
+        if self._decided is None or self._decided[0] != given:
+            decision = decide_about(shared, wanted, inputs, is_start=start is not None)
+            self._decided = given, decision
+        return self._decided[1]
+
+    def record(self, shared: Shared, *, is_outdated: bool) -> HostRecord:
+        """Return what the host publishes about itself."""
+        turn, rollback, accepted = self.turn, self._rollback, self.accepted
+        status: HostStatus = "current"
+        waits_for: WaitsFor = ""
+        target, is_rolling_back = self.wanted, False
+        if turn is not None and turn.kind != "rollback" and not turn.is_over:
+            status, target = "canary" if turn.is_canary else "applying", turn.candidate
+        elif turn is not None and rollback is not None and rollback.has_failed:
+            status, target, is_rolling_back = "failed", rollback.candidate, True
+        elif turn is not None:
+            status = "applying"
+        elif accepted is None or target.differences(accepted.inputs):
+            own = "inputs" if is_outdated else "slot" if self.is_quiet else "quiet"
+            status, waits_for = "waiting", self.decide(shared).waits_for or own
+            if waits_for == "failure":
+                is_own = rollback and not target.differences(rollback.candidate.inputs)
+                status = "failed" if is_own else "held"
+        elif self.refresh_by is not None:
+            status, waits_for = "waiting", "slot"
+        sources = accepted.marks if accepted else {}
+        return HostRecord(
+            self.name,
+            status,
+            accepted.version if accepted else None,
+            None if status == "current" else target.version,
+            rollback.reason if rollback and status == "failed" else "",
+            is_rolling_back,
+            PROTOCOL,
+            sources,
+            {} if self.wanted is accepted else changes(self.wanted.marks, sources),
+            waits_for,
+            is_starting=accepted is None,
+        )
+
+    def failure_of(self, turn: Turn[T], reason: str) -> Failure:
+        """Return the ledger's entry for a change that has failed on this host."""
+        marks = turn.candidate.marks.items()
+        return Failure(
+            version=turn.candidate.version or 0,
+            changed=turn.changed,
+            context={name: mark for name, mark in marks if name not in turn.changed},
+            host=self.name,
+            reason=reason,
+        )
+
+    # Transitions without a turn
+
+    def conclude(self, result: Start[T] | Stop | None) -> None:
+        """End a start or a reload with its result, if it has one."""
+        if isinstance(result, Stop):
+            self.start, self.has_stopped = None, True
+            self.actions.append(result)
+        elif result is not None:
+            self.accepted, self.start = result.candidate, None
+            self._pacing.must_read = True
+            self.actions += Accept(result.candidate), result
+
+    def keep(self) -> None:
+        """Accept the newest data, whose content the host already runs."""
+        if self.accepted is not None and self.wanted is not self.accepted:
+            self.accepted, self._rollback = self.wanted, None
+            self.actions.append(Accept(self.wanted))
+
+    def tick(self, now: float) -> None:
+        """Act on the timers that have expired."""
+        if self.turn is not None and now >= self.turn.timeout_at:
+            self.fail(now, f"it was not healthy after {self.rules.timeout_s:g}s")
+        if self.refresh_by is None or now < self.refresh_by:
+            return
+        self.refresh_by = None
+        if self.turn is not None:
+            self._apply(now, self.turn)
+        elif self.accepted is not None:
+            self.actions.append(Apply(self.accepted))
+
+    # The turn
+
+    def begin(self, now: float, turn: Turn[T]) -> None:
+        """Apply a turn for which the host has got a slot."""
+        self._apply(now, turn)
+        if turn.kind == "change":
+            self._rollback = None
+
+    def finish(self, turn: Turn[T]) -> None:
+        """End the turn, and accept its change."""
+        self.turn, self._pacing.must_read = None, True
+        self._pacing.wake()
+        if turn.kind == "change":
+            self.finished, self.accepted = turn, turn.candidate
+            self.actions.append(Accept(turn.candidate))
+
+    def fail(self, now: float, reason: str) -> None:
+        """End the turn, and roll back its change."""
+        if (turn := self.turn) is None:
+            return
+        if turn.kind != "change":
+            self.finish(turn)
+            return
+        if not turn.is_over:
+            self.failure = turn.trial, self.failure_of(turn, reason)
+        self.roll_back(now, turn, reason)
+
+    def follow(self, now: float, shared: Shared) -> None:
+        """Act on what other hosts and operators have decided about the turn."""
+        turn = self.turn
+        if turn is None or turn.kind != "change" or turn.is_over:
+            return
+        ledger, trial = shared.ledger, shared.ledger.trial
+        if turn.trial == ledger.passed:
+            turn.trial = 0
+        is_member = trial is not None and trial.is_active and self.key in trial.members
+        if turn.trial and is_member:
+            return
+        candidate, unproven = turn.candidate, ledger.unreleased(turn.changed)
+        failure = shared.failure_of(unproven, candidate.marks, candidate.version or 0)
+        if failure is None and not turn.trial:
+            if turn.has_passed:
+                self.finish(turn)
+            return
+        if failure is None:
+            reason = "its trial has ended"
+        elif failure.is_aborted:
+            reason = "the rollout was aborted"
+        else:
+            reason = f"it failed on {failure.host}"
+        if turn.has_passed and not (failure and (turn.session or not self.accepted)):
+            # All members would otherwise restart at the same time.
+            turn.is_over = True
+        else:
+            self.roll_back(now, turn, reason)
+        self._rollback = _Rollback(candidate, reason, failure is not None)
+
+    def roll_back(self, now: float, turn: Turn[T], reason: str) -> None:
+        """Return to the accepted data, or stop the tool if it has none."""
+        self._rollback = _Rollback(turn.candidate, reason)
+        self._pacing.wake()
+        if self.accepted is None:
+            self.turn = None
+            version = f"version {turn.candidate.version}"
+            self.conclude(
+                Stop(f"stopping {version}: {reason}; the host has no earlier version")
+            )
+        else:
+            self._apply(now, Turn("rollback", self.accepted, turn.session))
+
+    def _apply(self, now: float, turn: Turn[T]) -> None:
+        """Apply the turn's data, or apply it again together with a refresh."""
+        turn.begin(now, self.rules)
+        self.turn, self.refresh_by = turn, None
+        self.actions.append(Apply(turn.candidate, turn.kind == "change"))
