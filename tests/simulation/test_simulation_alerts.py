@@ -261,6 +261,7 @@ class Views:
 
     def get(self, query):
         view = SimpleNamespace(query=query, ready=False, error=None, data=None, at=0)
+        view.omission = ""
         view = self.views.setdefault(query, view)
         if "/state/" in query.path:
             self.refresh()
@@ -397,6 +398,12 @@ async def one_outage(seed, kind):
         world.register("web", False, a="passing")
         await anyio.sleep(80)
         sent = world.counts.copy()
+        if seed % 2:  # Somebody deletes the prefix, and the sender is elected again.
+            world.kv.clear()
+            world.is_up = False
+            await anyio.sleep(1)
+            world.is_up = True
+            await anyio.sleep(50)
         kill()  # The next sender must not repeat the outage.
         start("c")
         await anyio.sleep(50)

@@ -275,6 +275,10 @@ def test_a_tag_or_branch_is_synced_and_recorded(cluster, source, sync, tmp_path)
     sync("-ref=main", "-path=prod")
     assert (cluster.values()["port"], recorded(cluster)) == (b"81", second)
     sync("-undo")
+    git(source, "branch", "v1")
+    assert "is both a branch and a tag" in sync("-ref=v1", "-path=prod", status=1)
+    sync("-ref=refs/tags/v1", "-path=prod", "-check")
+    sync("-ref=refs/heads/v1", "-path=prod", "-check", status=2)
     assert 'no branch or tag is named "v2"' in sync("-ref=v2", "-prune", status=1)
     assert "no such file" in sync("-ref=main", "-path=dev", "-prune", status=1)
     assert "leads out" in sync("-ref=main", "-path=outside", status=1)
@@ -385,6 +389,12 @@ def test_an_import_keeps_folders_and_ttls_or_warns(cluster, capfd):
     }
     assert main(["kv", "import", "-prefix=apps", '{"x//y": 1, "x/y": 2}']) == 1
     assert "both become apps/x/y" in capfd.readouterr().err
+    for words, text in (
+        (["-prefix=apps/x", '{"y": 1, "..": {"z": 2}}'], "leads out of the prefix"),
+        (['{"apps/x/y": 1, "apps": {"/z": 2}}'], "has an empty"),
+    ):
+        assert main(["kv", "import", *words]) == 1
+        assert text in capfd.readouterr().err
     assert "x/y" not in cluster.values()
 
 

@@ -233,8 +233,9 @@ def test_a_configuration_of_vault_agent(home, tool, method):
     )
     done = run(tool, folder, "-config=c.hcl", VAULT_ADDR=url, VAULT_TOKEN="wrong")
     assert "hunter2" in done.stdout, done.stderr
-    assert (folder / "used-secret").exists() == ("cert" in method)
-    if tool == "envconsul":  # The template tool makes a dry run.
+    is_dry = tool != "envconsul"
+    assert (folder / "used-secret").exists() == ("cert" in method or is_dry)
+    if not is_dry:
         assert (folder / "sink").read_text().startswith(("hvs.", "s."))
         assert (folder / "sink").stat().st_mode & 0o777 == 0o600
 

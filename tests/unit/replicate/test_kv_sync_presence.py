@@ -86,10 +86,14 @@ def test_only_the_keys_of_deleted_files_are_absent(tmp_path, monkeypatch, seed):
     rng.shuffle(there)
     excludes, hidden = [], there[:4]
     for name, way in zip(hidden, rng.sample(range(5), 4), strict=False):
-        if way <= 1 or (way == 2 and view in ("archive", "gitless")):
-            excludes.append(rng.choice(("", "/", "./")) + name)
+        if way <= 1:
+            spelling = rng.choice(("%s", "/%s", "./%s", "**/%s", "{none,%s}"))
+            excludes.append(spelling % name)
             if way:
                 (root / name).unlink()
+        elif way == 2 and view in ("archive", "gitless"):
+            write(work, {".gitignore": f"/{top}{name}\n"})
+            (root / name).unlink()
         elif way == 2:
             git(root, "rm", "--cached", "--sparse", name)
             (work / ".git/info/exclude").write_text(f"/{top}{name}\n")
@@ -209,9 +213,10 @@ def test_a_symlink_cannot_publish_the_repository_s_configuration(tmp_path):
         snapshot(tmp_path / "d")
 
 
-def test_a_fresh_clone_keeps_the_keys_of_ignored_files(tmp_path):
+@pytest.mark.parametrize("create", [commit, write])
+def test_a_clone_or_archive_keeps_the_keys_of_ignored_files(tmp_path, create):
     rules = "secret\nsecrets.yaml\nlocal/\n*.local.json\n*.yml\n*.log\n!kept.log\n"
-    commit(tmp_path / "d", {".gitignore": rules, "a/web.yaml": "x: 1"})
+    create(tmp_path / "d", {".gitignore": rules, "a/web.yaml": "x: 1"})
     (tmp_path / "d/link").symlink_to("a")
     ignored = {
         "secret",
@@ -239,3 +244,24 @@ def test_git_s_own_files_and_plain_symlinks_are_not_values(tmp_path):
     with pytest.raises(SourceError, match=r"link: .*core\.symlinks=true"):
         snapshot(tmp_path / "plain")
     assert snapshot(tmp_path / "plain", excludes=["link"]).values == {"a/k": b"1"}
+
+
+def test_a_double_star_matches_any_depth_and_braces_each_word():
+    selection = Selection(excludes=["**/secrets/**", "a/**/pw", "{x,y/{1,2}}.pem"])
+    matched = "secrets/db b/c/secrets/db a/pw a/b/c/pw x.pem y/2.pem"
+    assert all(map(selection.excludes, matched.split()))
+    assert not any(map(selection.excludes, ["mysecrets/db", "a/xpw", "y/3.pem"]))
+    with pytest.raises(ValueError, match="too many alternatives"):
+        Selection(excludes=["{a,b,c}" * 20])
+
+
+def test_a_file_that_becomes_empty_is_synced_only_after_a_delay(tmp_path, monkeypatch):
+    write(tmp_path / "d", {"a": "1", "b": ""})
+    source = Directory(str(tmp_path / "d"), Selection())
+    assert source.snapshot().values == {"a": b"1", "b": b""}
+    write(tmp_path / "d", {"a": ""})
+    for _ in range(2):
+        with pytest.raises(BusyError, match="a has become empty"):
+            source.snapshot()
+    monkeypatch.setattr(directory_module, "EMPTY_S", 0)
+    assert source.snapshot().values == {"a": b"", "b": b""}

@@ -288,3 +288,18 @@ def test_the_process_supervisor_of_vault_agent() -> None:
     assert child.command.kill_signal == signal.SIGUSR1
     with pytest.raises(ConfigError, match="-on-change=none"):
         read(restart_on_secret_changes="never")
+
+
+def test_top_level_keys_of_vault_agent_without_effect_are_accepted() -> None:
+    values = {
+        "log_format": "standard",
+        "disable_idle_connections": ["auto-auth"],
+        "telemetry": {"disable_hostname": True, "statsd_address": "127.0.0.1:8125"},
+    }
+    read = settings(
+        template={"contents": "1", "destination": "o"},
+        **vault_agent.translate(values, "f"),
+    )
+    assert read.telemetry.statsd_address == "127.0.0.1:8125"
+    with pytest.raises(ConfigError, match='only "standard"'):
+        vault_agent.translate({"log_format": "json"}, "f")

@@ -14,6 +14,7 @@ from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.outbox import Outbox, decode_records
 
 BOTH = ("critical", "warning")
+HIDDEN = "The token cannot read a check with this output."
 
 
 def check(node, service="", status="critical", check_id="c", output=""):
@@ -35,16 +36,19 @@ class Catalog:
     """The views of a catalog that has one instance for each service check."""
 
     def __init__(self):
-        self.checks, self.views = [], {}
+        self.checks, self.views, self.omission = [], {}, ""
 
     def update(self, checks):
-        self.checks = checks
+        self.checks = [c for c in checks if c.output != HIDDEN]
+        self.omission = "filtered" if self.checks != checks else ""
         for query, view in self.views.items():
-            view.data = self.read(query)
+            view.data, view.omission = self.read(query), self.omission
 
     def read(self, query):
         *_, kind, name = query.path.split("/")
         instances = {(c.node, c.service_id) for c in self.checks if c.service_id}
+        if query.path.startswith("/v1/health/node/"):
+            return [c for c in self.checks if c.node == name]
         if kind == "node":
             services = {i: AgentService(service=i) for n, i in instances if n == name}
             return SimpleNamespace(services=services)
@@ -67,7 +71,11 @@ class Catalog:
     def get(self, query):
         if query not in self.views:
             self.views[query] = SimpleNamespace(
-                query=query, data=self.read(query), ready=True, error=None
+                query=query,
+                data=self.read(query),
+                ready=True,
+                error=None,
+                omission=self.omission,
             )
         return self.views[query]
 
@@ -299,3 +307,22 @@ def test_a_check_that_fails_most_of_the_time_is_reported(failing_s, count, other
 
 def test_a_service_that_recovered_can_be_deregistered():
     assert messages({0: [check("a", "web")], 20: passing("a"), 22: []}) == []
+
+
+@pytest.mark.parametrize("service", ["", "web"])
+def test_a_failure_that_acls_hide_is_not_a_recovery(service):
+    others = passing("b", service=service)
+    history = {
+        0: [check("a", service), *others],
+        40: [check("a", service, output=HIDDEN), *others],
+        100: passing("a", "b", service=service),
+    }
+    [(_, failure), (time, recovery)] = messages(history)
+    assert "is critical" in failure
+    assert (time, recovery.endswith("has no failing checks")) == (135, True)
+
+
+def test_the_recovery_of_a_deregistered_node_says_so():
+    assert messages({0: [check("n")], 40: []})[1:] == [
+        (75, "node n or its checks were deregistered, and it is now ignored")
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from functools import cache
 from pathlib import Path
@@ -16,8 +17,17 @@ from pyconsul_support.system.text_file import decoded
 
 from .documents import expand
 from .git import Checkout
+from .ignore_files import would_ignore
 from .selection import Selection, is_valid_key
-from .snapshot import IGNORED, LEFT_ALONE, Severity, Snapshot, SourceError, Unknown
+from .snapshot import (
+    IGNORED,
+    LEFT_ALONE,
+    BusyError,
+    Severity,
+    Snapshot,
+    SourceError,
+    Unknown,
+)
 
 DIRECTORY_BYTES = Limit(128 << 20, "kv_sync_directory_bytes")
 """Size of the files, keys and values that `kv sync` reads; the run changes nothing.
@@ -26,6 +36,8 @@ The command holds all values in memory, and reads the prefix in one response.
 """
 QUIET_S = 0.3
 """How long the files must stay unchanged, so that several edits are synced together."""
+EMPTY_S = 10.0
+"""How long a file that had content must stay empty; ``command > file`` empties it."""
 _ENTRY_BYTES = 128
 """What a file or key counts toward the limit in addition to its name and content."""
 _REPOSITORY = "this is a Git repository without a checkout; sync it with -ref=BRANCH"
@@ -65,6 +77,9 @@ class Directory:
         self._selection = selection
         self._name = name or path
         self._needs_commit = needs_commit
+        self._filled: set[str] = set()
+        """The files that had content in the last snapshot."""
+        self._emptied_at: dict[str, float] = {}
 
     def contains(self, path: Path) -> bool:
         """Return whether a file at ``path`` would be synced."""
@@ -101,6 +116,8 @@ class Directory:
             path = os.path.join(self._name, scan.at) if scan.at else self._name
             raise SourceError(f"{path}: {reason}") from error
         scan.require_idle()
+        self._require_written(scan.empty)
+        self._filled = scan.files.keys() - scan.empty
         key_of = self._selection.key_of
         return Snapshot(
             name=self._name,
@@ -114,6 +131,17 @@ class Directory:
             ignored_files=scan.ignored_files,
             commit=commit,
         )
+
+    def _require_written(self, empty: set[str]) -> None:
+        """Raise BusyError if a file has only just become empty."""
+        now, earlier = time.monotonic(), self._emptied_at
+        self._emptied_at = {n: earlier.get(n, now) for n in empty & self._filled}
+        for name, since in sorted(self._emptied_at.items()):
+            if now - since < EMPTY_S:
+                raise BusyError(
+                    f"{os.path.join(self._name, name)} has become empty; waiting up "
+                    f"to {EMPTY_S:g} s for its content"
+                )
 
     def _watched_files(self, _: Path) -> list[Path]:
         scan = _Scan(os.path.realpath(self._path), self._selection, asks_git=False)
@@ -133,6 +161,7 @@ class _Scan:
         """The path that is being read, for error messages."""
         self.files: dict[str, str] = {}
         """Each file, with ``""`` or why it is unusable."""
+        self.empty: set[str] = set()
         self.unknown: dict[str, Unknown] = {}
         self.checkouts: list[Checkout] = []
         self._outer: Checkout | None = None
@@ -165,6 +194,8 @@ class _Scan:
             with open(f"{self._root}/{name}", "rb", buffering=0) as file:
                 size = _grown(size, os.fstat(file.fileno()).st_size)
                 data = file.readall()
+            if not data:
+                self.empty.add(name)
             for key, value in self._keys(name, data):
                 size = _grown(size, len(key) + (len(value) if key != name else 0))
                 if key in origins:
@@ -184,8 +215,6 @@ class _Scan:
 
         A fresh clone has no ignored files, so their absence proves nothing.
         """
-        if not self.checkouts:
-            return {}
         selection, real = self._selection, cache(os.path.realpath)
         files = {
             key: [name for name in selection.files_of(key) if name not in self.files]
@@ -197,15 +226,15 @@ class _Scan:
             parent, _, last = f"{self._root}/{name}".rpartition("/")
             paths[name] = f"{real(parent)}/{last}"
         remaining, ignored = set(paths.values()), set[str]()
-        for checkout in reversed(
-            self.checkouts
-        ):  # Inner checkouts have their own rules.
-            own = set(filter(checkout.contains, remaining))
-            remaining -= own
-            try:
+        try:
+            # Inner checkouts have their own rules.
+            for checkout in reversed([c for c in self.checkouts if c.has_git]):
+                own = set(filter(checkout.contains, remaining))
+                remaining -= own
                 ignored |= checkout.would_ignore(own, selection.suffixes)
-            except ValueError as error:
-                raise SourceError(f"{self._root}: {error}") from error
+            ignored |= would_ignore(remaining, selection.suffixes)
+        except (OSError, ValueError) as error:
+            raise SourceError(f"{self._root}: {error}") from error
         return {
             k: n for k, names in files.items() for n in names if paths[n] in ignored
         }

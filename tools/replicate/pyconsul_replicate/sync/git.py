@@ -33,7 +33,7 @@ _UNLISTED = Unknown(
 )
 
 
-_PROBE = "\x01"
+PROBE = "\x01"
 """A file name that only a pattern for all files of a type matches."""
 
 
@@ -75,6 +75,8 @@ class Checkout:
         self.unknown: dict[str, Unknown] = {}
         self.false_links: set[str] = set()
         """The symlinks that Git wrote as files that contain the target's name."""
+        self.has_git = True
+        """Whether Git could list the checkout."""
         self._has_ignore_rules = False
 
     @classmethod
@@ -129,7 +131,7 @@ class Checkout:
         """
         if not (paths and self._has_ignore_rules):
             return set()
-        probes = [f"./{_PROBE}{suffix}" for suffix in ("", *suffixes)]
+        probes = [f"./{PROBE}{suffix}" for suffix in ("", *suffixes)]
         names = [*probes, *(f".{path[len(self._directory) :]}" for path in paths)]
         options = "--no-index", "--verbose", "-z", "--stdin"
         try:
@@ -203,6 +205,7 @@ class Checkout:
         self.ignored = {f"{self._directory}/{name}" for name in names}
 
     def _inspect_without_git(self) -> None:
+        self.has_git = False
         if os.path.exists(self._git_dir / "info/sparse-checkout"):
             self.unknown[self._directory] = _UNLISTED
         with suppress(FileNotFoundError):

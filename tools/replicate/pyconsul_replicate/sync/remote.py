@@ -72,6 +72,7 @@ class Remote:
         await self._git_shallow("fetch", "--no-tags", "--", "origin", self._ref)
         commit = (await self._git("rev-parse", "FETCH_HEAD^{commit}")).strip()
         if self._last is None or self._last.commit != commit:
+            await self._require_unambiguous()
             self._last = None
             await self._check_out(commit)
             self._last = replace(await self._directory(commit).read(), commit=commit)
@@ -82,6 +83,19 @@ class Remote:
         while True:
             await asyncio.sleep(self._interval_s)
             changed()
+
+    async def _require_unambiguous(self) -> None:
+        """Reject a name that Git resolved to a tag, if a branch also has it."""
+        branch, tag = f"refs/heads/{self._ref}", f"refs/tags/{self._ref}"
+        record = Path(self._clone, ".git/FETCH_HEAD")
+        fetched = os.fsdecode(await asyncio.to_thread(record.read_bytes))
+        if f"\ttag '{self._ref}' of " in fetched and await self._git(
+            "ls-remote", "--", "origin", branch
+        ):
+            raise SourceError(
+                f'{self._name}: "{self._ref}" is both a branch and a tag; '
+                f"use -ref={branch} or -ref={tag}"
+            )
 
     def _directory(self, commit: str) -> Directory:
         name = os.path.join(f"{self._name}@{commit[:12]}", self._path).rstrip("/")
@@ -146,6 +160,11 @@ class Remote:
             reason = _CREDENTIALS.sub("", " ".join(os.fsdecode(errors).split()))
             if "remote ref" in reason:
                 reason = f'no branch or tag is named "{self._ref}"; check -ref'
+            elif "transport 'file' not allowed" in reason:
+                reason = (
+                    "Git does not clone submodules from local paths; if you trust the "
+                    "repository, set GIT_ALLOW_PROTOCOL=file:https:ssh"
+                )
             elif "terminal prompts disabled" in reason:
                 reason += "; configure a Git credential helper or use an SSH key"
             raise SourceError(f"{self._name}: git {arguments[0]}: {reason}")

@@ -23,6 +23,22 @@ _VIM_PROBES = frozenset(str(4913 + 123 * attempt) for attempt in range(4))
 """The empty files with which Vim tests whether it can write to a directory."""
 _ANCHOR = re.compile(r"\A(?:\.?/)+")
 _INVALID_PART = re.compile(r"(?:^|/)\.{0,2}(?:/|\Z)|[\ud800-\udfff]")
+_CHOICE = re.compile(r"\{([^{}]*,[^{}]*)\}|(?:\A|(?<=/))\*\*/")
+_VARIANTS_MAX = 256
+
+
+def _variants(pattern: str) -> list[str]:
+    """Return a glob and its forms for each ``{a,b}`` and each empty ``**/``."""
+    found = [pattern]
+    for text in [] if pattern.startswith("re:") else found:
+        for match in _CHOICE.finditer(text):
+            for part in (match[1] or "").split(","):
+                variant = text[: match.start()] + part + text[match.end() :]
+                if variant and variant not in found:
+                    found.append(variant)
+        if len(found) > _VARIANTS_MAX:
+            raise ValueError(f'"{pattern}" has too many alternatives; split it')
+    return found
 
 
 def is_valid_key(key: str) -> bool:
@@ -53,7 +69,11 @@ class Selection:
         self.suffixes += (PROPERTIES,) if expand_properties else ()
         self._keep_suffix = keep_suffix
         self._backups = backups
-        patterns = [_ANCHOR.sub("", pattern) for pattern in excludes]
+        patterns = [
+            _ANCHOR.sub("", variant)
+            for pattern in excludes
+            for variant in _variants(pattern)
+        ]
         starts = {_ANCHOR.sub("", f"{root.rstrip('/')}/") for root in roots} - {""}
         self._rooted = [
             (pattern, pattern.removeprefix(start))

@@ -20,7 +20,7 @@ class SourceError(ClientError):
 
 
 class BusyError(SourceError):
-    """Git is changing the files, so the state of every path is unknown."""
+    """A program is changing the files, so the state of every path is unknown."""
 
 
 class Severity(Enum):

@@ -13,20 +13,32 @@ if TYPE_CHECKING:
 
 _ROTATION = ("log_rotate_bytes", "log_rotate_duration", "log_rotate_max_files")
 _RESTART = ("restart_on_secret_changes", "restart_stop_signal")
+_CONNECTION_REUSE = ("disable_idle_connections", "disable_keep_alives")
+_TELEMETRY = (
+    "disable_hostname",
+    "enable_hostname_label",
+    "prometheus_retention_time",
+    "unauthenticated_metrics_access",
+)
 
 
 def translate(values: Values, name: str) -> Values:
     """Return the raw values of the file ``name`` in the form of the schema."""
-    values = dict(values)
+    values = {k: value for k, value in values.items() if k not in _CONNECTION_REUSE}
+    if values.pop("log_format", "") not in ("", "standard"):
+        raise ConfigError(f'{name}: log_format: only "standard" is supported')
+    blocks: list[Any] = as_list(values.get("telemetry", []))
+    if any(_has_key(block, _TELEMETRY) for block in blocks):
+        values["telemetry"] = [_without(block, _TELEMETRY) for block in blocks]
     if isinstance(values.get("log_file"), str):
         rotation = {key: values.pop(key) for key in _ROTATION if key in values}
         values["log_file"] = {"path": values["log_file"], **rotation}
     if "exec" in values:
         children: list[Any] = as_list(values["exec"])
-        if any(map(_has_restart_keys, children)):
+        if any(_has_key(block, _RESTART) for block in children):
             values["exec"] = [_child(block, name) for block in children]
     # A string is the tool's own key of this name.
-    blocks: list[Any] = as_list(values.get("cache", ""))
+    blocks = as_list(values.get("cache", ""))
     if all(hasattr(block, "keys") for block in blocks):
         # use_auto_auth_token affects only the requests of a listener.
         keys = {key for block in blocks for key in block} - {"use_auto_auth_token"}
@@ -39,13 +51,19 @@ def translate(values: Values, name: str) -> Values:
     return values
 
 
-def _has_restart_keys(block: Any) -> bool:
-    return hasattr(block, "keys") and any(key in block for key in _RESTART)
+def _has_key(block: Any, keys: tuple[str, ...]) -> bool:
+    return hasattr(block, "keys") and any(key in block for key in keys)
+
+
+def _without(block: Any, keys: tuple[str, ...]) -> Any:
+    if not _has_key(block, keys):
+        return block
+    return {key: block[key] for key in block if key not in keys}
 
 
 def _child(block: Any, name: str) -> Any:
     """Translate an ``exec`` block of Vault Agent's process supervisor."""
-    if not _has_restart_keys(block):
+    if not _has_key(block, _RESTART):
         return block
     child: dict[str, Any] = dict(block)
     if child.pop("restart_on_secret_changes", "always") != "always":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import math
 import time
 from collections.abc import Callable, Collection, Coroutine
@@ -59,9 +60,12 @@ class SecretManager:
         """Create the secret manager. Vault is not contacted until a secret is needed.
 
         ``on_update`` is called after each request for a secret. If ``once`` is true,
-        nothing is renewed or revoked. If ``is_dry`` is true, the state file is not
-        written.
+        nothing is renewed or revoked. If ``is_dry`` is true, no file is written or
+        deleted.
         """
+        if is_dry:
+            settings = copy.copy(settings)
+            settings.removes_login_file = False
         self._context = Context(settings, Connection(settings), log)
         self._on_update = on_update
         self._once = once

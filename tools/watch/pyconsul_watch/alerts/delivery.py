@@ -101,12 +101,17 @@ class Delivery:
         self._retry_save_at = 0.0
         self._save_error = ""
 
-    async def load(self) -> Outbox:
-        """Read the outbox; raise ClientError if the KV store is unavailable."""
+    async def load(self, *, creates: bool = False) -> Outbox:
+        """Read the outbox; raise ClientError if the KV store is unavailable.
+
+        With ``creates``, a missing outbox is stored, for ``missed_records``.
+        """
         self._stored = {}
         records: Records = {}
         try:
             data = await self._store.read()
+            if creates and not data:
+                await self._store.write(encode_records({}, time.time()))
             self._stored = decode_records(data or b"{}")
             ended = (each for t in self._trackers for each in t.ended.values())
             records = self._stored | missed_records(data, ended)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import anyio
 from msgspec.structs import replace
 
-from pyconsul_client.advice import OmissionWarnings
+from pyconsul_client.advice import FILTERED, OmissionWarnings
 from pyconsul_client.client import Client
 from pyconsul_client.queries import Query
 from pyconsul_client.records import ServiceEntry
@@ -30,6 +30,10 @@ from .health_rules import (
 from .source import TICK_S, Source
 
 _FORGOTTEN_MAX = 1000
+_ABSENT = {
+    "service": "service {} still has no instances and is now ignored",
+    "node": "node {} or its checks were deregistered, and it is now ignored",
+}
 
 
 class _Service:
@@ -44,6 +48,14 @@ class _Service:
         self.is_in_maintenance = False
         """Whether all instances were in maintenance mode when it last had any."""
         self.absent_since = math.inf
+        self.was_complete = False
+        """Whether the token could once read all instances."""
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether the token has lost access to instances that might be failing."""
+        is_filtered = self.view.omission == FILTERED
+        return self.was_complete and is_filtered and not self.condition.checks
 
 
 class HealthSource(Source):
@@ -71,6 +83,7 @@ class HealthSource(Source):
         self._failing: set[str] = set()
         self._services: dict[str, _Service] = {}
         self._forgotten: dict[str, None] = {}
+        """The IDs of the subjects that ended by disappearing."""
 
     async def run(self) -> None:
         """Follow the checks until cancelled."""
@@ -85,11 +98,10 @@ class HealthSource(Source):
                 await anyio.sleep(TICK_S)
 
     def recovery(self, id: str) -> Alert | None:
-        """Return the recovery of a subject, which says if a service is still absent."""
+        """Return the recovery of a subject, which says if it has only disappeared."""
         alert = super().recovery(id)
-        if alert and alert.kind == "service" and alert.name in self._forgotten:
-            text = f"service {alert.name} still has no instances and is now ignored"
-            return replace(alert, summary=text)
+        if alert and id in self._forgotten:
+            return replace(alert, summary=_ABSENT[alert.kind].format(alert.name))
         return alert
 
     def conditions(
@@ -122,6 +134,21 @@ class HealthSource(Source):
                 names.update(s.service for s in node.data.services.values())
             if not rules.services:
                 conditions[f"node/{name}"] = condition
+        hidden: list[str] = []
+        for id in open_ids:
+            if id.startswith("node/") and id not in conditions:
+                # The list also omits a node that the token can no longer read.
+                query = replace(self._client.queries.checks(), path=f"/v1/health/{id}")
+                used.append(view := views.get(query))
+                has_checks = any(not check.service_id for check in view.data or ())
+                if view.error or not view.ready:
+                    conditions[id] = None
+                elif has_checks:
+                    self._forgotten.pop(id, None)
+                elif view.omission == FILTERED:
+                    hidden.append(id)
+                else:
+                    self._forget(id)
         if "" in rules.minimums and not rules.services:
             used.append(catalog := views.get(self._client.queries.services()))
             names.update(catalog.data or ())
@@ -141,13 +168,18 @@ class HealthSource(Source):
                 conditions[f"service/{name}"] = None
                 continue
             self._judge(name, service, now)
-            if name not in named and not self._is_kept(service, now):
-                self._forget(name)
+            if service.is_hidden and f"service/{name}" in open_ids:
+                hidden.append(f"service/{name}")
+            elif name not in named and not self._is_kept(service, now):
+                self._forget(f"service/{name}")
             elif service.condition.checks or service.condition.problem:
                 conditions[f"service/{name}"] = service.condition
         views.keep({view.query for view in used})
         self.error = next((str(view.error) for view in used if view.error), "")
-        return conditions
+        if hidden and not self.error:
+            subject = hidden[0].replace("/", " ", 1)
+            self.error = f"ACLs hide {subject}; grant node:read and service:read"
+        return conditions | dict.fromkeys(hidden)
 
     def _judge(self, name: str, service: _Service, now: float) -> None:
         entries: list[ServiceEntry] | None = service.view.data
@@ -160,7 +192,8 @@ class HealthSource(Source):
             if entries:
                 statuses = (entry.status for entry in entries)
                 service.is_in_maintenance = all(s == "maintenance" for s in statuses)
-                self._forgotten.pop(name, None)
+                self._forgotten.pop(f"service/{name}", None)
+        service.was_complete |= service.view.omission != FILTERED
         service.absent_since = math.inf if entries else min(service.absent_since, now)
 
     def _is_kept(self, service: _Service, now: float) -> bool:
@@ -169,7 +202,7 @@ class HealthSource(Source):
         is_retired = service.is_in_maintenance and not service.is_down
         return now - service.absent_since < (0 if is_retired else limit)
 
-    def _forget(self, name: str) -> None:
-        self._forgotten[name] = None
+    def _forget(self, id: str) -> None:
+        self._forgotten[id] = None
         if len(self._forgotten) > _FORGOTTEN_MAX:
             del self._forgotten[next(iter(self._forgotten))]

@@ -55,12 +55,13 @@ def missed_records(data: bytes, ended: Iterable[tuple[Alert, float]]) -> Records
     """Return a record for each of ``Tracker.ended`` that a stored outbox missed.
 
     A sender writes its outbox at each alert and each recovery. It has therefore missed
-    a failure that is not listed and that lasted beyond the last write.
+    a failure that is not listed and that lasted beyond the last write. It also writes
+    the outbox when it is elected, so a missing one was deleted and proves nothing.
     """
     records = msgspec.json.decode(data or b"{}", type=Records)
-    if data and _SAVED not in records:
+    if _SAVED not in records:
         return {}
-    saved_at = records.get(_SAVED, Record()).since
+    saved_at = records[_SAVED].since
     return {
         alert.id: replace(record, since=alert.since, unsent=alert.status)
         for alert, failed_at in ended

@@ -148,7 +148,7 @@ class Sender:
             )
             for receiver in settings.receivers
         ]
-        outboxes = [await delivery.load() for delivery in deliveries]
+        outboxes = [await delivery.load(creates=True) for delivery in deliveries]
         self._logger.info("this process is now the sender")
         self._is_leader = self._has_led = True
         try:

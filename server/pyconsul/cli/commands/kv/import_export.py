@@ -97,11 +97,21 @@ def _names(prefix: str, keys: list[str]) -> list[str]:
     """Return the name to write for each key, or reject all before the first write."""
     names = [_joined(prefix, key) for key in keys]
     origins: dict[str, str] = {}
+    root = _joined(prefix, "")
     for name, key in zip(names, keys, strict=True):
         if name.startswith("/"):
             raise CommandError(
                 f"{_WRITE_ERROR} {name}: Invalid key. "
                 f"Key must not begin with a '/': {name}"
+            )
+        if root and not f"{name}/".startswith(f"{root}/"):
+            raise CommandError(
+                f"Error! Key {key} leads out of the prefix; remove its '..' parts"
+            )
+        # The agent would redirect such a request instead of writing the key.
+        if "//" in name or not {".", ".."}.isdisjoint(name.split("/")):
+            raise CommandError(
+                f"Error! Key {name} has an empty, '.' or '..' part; rename it"
             )
         if origins.setdefault(name, key) != key:
             raise CommandError(
