@@ -90,8 +90,9 @@ def seeded_agent(directory):
 
 
 class SeededAgent:
-    def __init__(self, agent, routes, grpc_port):
+    def __init__(self, agent, routes, grpc_port, tls=None):
         self.grpc_port = grpc_port
+        self.tls = tls
         self.agent = agent
         self.routes = routes
         self._tokens = {}
@@ -192,10 +193,17 @@ class SeededAgent:
         failed = header["Error"] or (isinstance(reply, dict) and reply.get("Errors"))
         return Outcome(not failed and not denied, denied, text)
 
+    def _connect(self, address):
+        connection = socket.create_connection(address, TIMEOUT_S)
+        if self.tls is None:
+            return connection
+        connection.sendall(b"\3")
+        return self.tls.wrap_socket(connection, server_hostname=address[0])
+
     def exchange(self, method, body):
         address = ("127.0.0.1", self.agent.ports["server"])
         reader, pair = PairReader(1 << 20), None
-        with socket.create_connection(address, TIMEOUT_S) as connection:
+        with self._connect(address) as connection:
             header = {"ServiceMethod": method, "Seq": 1}
             connection.sendall(b"\0" + encode_pair(header, body))
             while pair is None:
@@ -401,7 +409,8 @@ class Variables:
 
     @cached_property
     def area(self):
-        return self._put("operator/area", {"PeerDatacenter": self.name}, "POST")["ID"]
+        body = {"PeerDatacenter": self.name, "UseTLS": self._seeded.tls is not None}
+        return self._put("operator/area", body, "POST")["ID"]
 
     @cached_property
     def lost_server(self):

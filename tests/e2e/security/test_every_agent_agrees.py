@@ -2,24 +2,30 @@
 
 The requests are the ``GET`` cases of the permission test, which fails if a route or
 page has none. ``DIFFERENT`` and ``MASKS`` list the intended differences.
+The cluster uses ACLs, gossip encryption, mutual TLS for RPC and HTTPS, federation and
+peering.
 """
 
 import difflib
 import itertools
 import json
 import re
+import ssl
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from fnmatch import fnmatchcase
-from http.client import HTTPConnection
+from http.client import HTTPSConnection
+from typing import NamedTuple
 
 import pytest
+from certificates import server_files
 from permission_agent import GOSSIP_KEY, ROOT, SeededAgent, Variables
 from permission_cases_http import HTTP_CASES
 from permission_cases_ui import UI_CASES
 from test_declared_permissions import split
 
-from pyconsul.testing import KINDS, run_agent, run_cluster
+from pyconsul.testing import KINDS, Agent, Cluster, run_agent, run_cluster
 from pyconsul.testing.settings import free_ports
 
 WAIT_S = 20
@@ -63,6 +69,8 @@ MASKS = {
         r'name="form" value="[^"]*"',
         r'data-index="\w*"',
     ],
+    # A server's time in its state grows between the requests.
+    "/ui/dc1/overview": [r'<td class="num soft">\d+ (s|min)\b'],
     # The log is the agent's own, and the last contact changes all the time.
     "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>', r'"last contact">[^<]*'],
 }
@@ -72,35 +80,70 @@ UNORDERED = ("/v1/agent/members*", "/ui/dc1/nodes")
 MESH = {"connect": {"enabled": True}}
 
 
+class World(NamedTuple):
+    cluster: Cluster
+    seeded: SeededAgent
+    connect: Callable[[Agent], HTTPSConnection]
+
+
 def grpc_tls():
-    return {"ports": {"grpc_tls": free_ports(1)[0]}}
+    return {"grpc_tls": free_ports(1)[0]}
+
+
+def tls_settings(files):
+    paths = {
+        name: getattr(files, name) for name in ("ca_file", "cert_file", "key_file")
+    }
+    checks = ("verify_incoming", "verify_outgoing", "verify_server_hostname")
+    return {
+        "tls": {
+            "defaults": paths,
+            "internal_rpc": dict.fromkeys(checks, True),
+            "https": {"verify_incoming": True},
+        }
+    }
 
 
 @pytest.fixture(scope="module")
-def world():
-    settings = MESH | {
-        "encrypt": GOSSIP_KEY,
-        "acl": {"advice": {"enabled": True}},
-        "ui_config": {"enabled": True},
-        "autopilot": {"cleanup_dead_servers": False},
-        # On a loaded machine, the test's short timeouts would report false failures.
-        "gossip_lan": {"probe_timeout": "2s", "probe_interval": "3s"},
-        "gossip_wan": {"probe_timeout": "2s", "probe_interval": "3s"},
-    }
+def world(tmp_path_factory):
+    files, dc2_files = server_files(tmp_path_factory.mktemp("tls"), "dc1", "dc2")
+    context = ssl.create_default_context(cafile=files.ca_file)
+    context.load_cert_chain(files.cert_file, files.key_file)
+    settings = (
+        MESH
+        | tls_settings(files)
+        | {
+            "encrypt": GOSSIP_KEY,
+            "acl": {"advice": {"enabled": True}},
+            "ui_config": {"enabled": True},
+            "autopilot": {"cleanup_dead_servers": False},
+            # On a loaded machine, the short timeouts would report false failures.
+            "gossip_lan": {"probe_timeout": "2s", "probe_interval": "3s"},
+            "gossip_wan": {"probe_timeout": "2s", "probe_interval": "3s"},
+        }
+    )
     with ExitStack() as stack:
         cluster = stack.enter_context(
             run_cluster(3, 1, settings=settings, token=ROOT, election_timeout=1.0)
         )
-        for server in cluster.servers:
-            server.restart(settings=grpc_tls())
+        https = {}
+        for agent in cluster.agents:
+            [https[agent.name]] = free_ports(1)
+            ports = {"https": https[agent.name]} | (grpc_tls() if agent.server else {})
+            agent.restart(settings={"ports": ports})
+
+        def connect(agent):
+            port = https[agent.name]
+            return HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
+
         west = stack.enter_context(
-            run_agent("-datacenter=west", settings=MESH | grpc_tls())
+            run_agent("-datacenter=west", settings=MESH | {"ports": grpc_tls()})
         )
         leader = cluster.leader
         for agent in leader, west:
             agent.wait_for("/v1/connect/ca/roots", lambda r: r["Roots"], 60)
         secondary = {"encrypt": GOSSIP_KEY, "primary_datacenter": "dc1"}
-        secondary |= {
+        secondary |= tls_settings(dc2_files) | {
             "acl": {"tokens": {"initial_management": "", "replication": ROOT}}
         }
         joins = [
@@ -111,7 +154,7 @@ def world():
                 "-datacenter=dc2", *joins, settings=settings | secondary, token=ROOT
             )
         )
-        seeded = SeededAgent(leader, None, 0)
+        seeded = SeededAgent(leader, None, 0, context)
         west.request("PUT", "/v1/agent/service/register", {"Name": "imported"})
         export = {"Name": "imported", "Consumers": [{"Peer": "dc1"}]}
         entry = {"Kind": "exported-services", "Name": "default", "Services": [export]}
@@ -120,7 +163,7 @@ def world():
         seeded.put("peering/establish", token | {"PeerName": "west"}, "POST")
         leader.wait_for("/v1/health/service/imported?peer=west", seconds=60)
         seeded.put("kv/app/expiring?ttl=1h", b"1")
-        yield cluster, seeded
+        yield World(cluster, seeded, connect)
 
 
 def paths(seeded, cases, base):
@@ -139,9 +182,9 @@ def matches(path, patterns):
     return any(fnmatchcase(path, pattern) for pattern in patterns)
 
 
-def response(agent, path):
+def response(world, agent, path):
     """Return the lines of a response without its intended differences."""
-    with closing(HTTPConnection(agent.address, timeout=60)) as connection:
+    with closing(world.connect(agent)) as connection:
         connection.request("GET", path, headers={"X-Consul-Token": ROOT})
         reply = connection.getresponse()
         text = reply.read().decode(errors="replace")
@@ -155,8 +198,8 @@ def response(agent, path):
     return sorted(lines) if matches(path, UNORDERED) else lines
 
 
-def difference(agents, path):
-    lines = {kind: response(agent, path) for kind, agent in agents.items()}
+def difference(world, agents, path):
+    lines = {kind: response(world, agent, path) for kind, agent in agents.items()}
     diffs = [
         [*difflib.unified_diff(lines["leader"], lines[kind], path, kind, n=0)]
         for kind in KINDS[1:]
@@ -164,13 +207,15 @@ def difference(agents, path):
     return "\n".join(line.rstrip()[:400] for diff in diffs for line in diff[:14])
 
 
-def assert_same(cluster, all_paths):
+def assert_same(world, all_paths):
     """Fail for the differences that outlast replication and the pages' refresh."""
     found = {path: "" for path in all_paths if not matches(path, DIFFERENT)}
     deadline = time.monotonic() + WAIT_S
     for attempt in itertools.count():
-        agents = {kind: cluster.agent(kind) for kind in KINDS}
-        found = {path: text for path in found if (text := difference(agents, path))}
+        agents = {kind: world.cluster.agent(kind) for kind in KINDS}
+        found = {
+            path: text for path in found if (text := difference(world, agents, path))
+        }
         if not found:
             return
         if attempt >= 3 and time.monotonic() > deadline:
@@ -179,13 +224,14 @@ def assert_same(cluster, all_paths):
 
 
 def test_read_routes(world):
-    cluster, seeded = world
-    found = paths(seeded, HTTP_CASES, "/v1/")
+    found = paths(world.seeded, HTTP_CASES, "/v1/")
     found += ["/v1/peering/west", "/v1/health/service/imported?peer=west"]
     found += ["/v1/catalog/nodes?dc=dc2", "/v1/acl/replication?dc=dc2"]
     found += [path + ("&" if "?" in path else "?") + "stale" for path in found]
     assert len(found) > 200
-    assert_same(cluster, found)
+    client = world.cluster.agent("client")
+    assert response(world, client, "/v1/catalog/nodes?dc=dc2")[0] == "200 "
+    assert_same(world, found)
 
 
 def give_coordinates(cluster):
@@ -201,7 +247,7 @@ def give_coordinates(cluster):
 
 
 def test_ui_pages(world):
-    cluster, seeded = world
+    cluster, seeded, _ = world
     give_coordinates(cluster)
     found = [
         *paths(seeded, UI_CASES, "/ui/dc1/"),
@@ -209,5 +255,7 @@ def test_ui_pages(world):
         "/ui/dc2/services",
     ]
     assert len(found) > 50
-    assert_same(cluster, found)
-    assert "Active" in "".join(response(cluster.agent("follower"), "/ui/dc1/peers"))
+    assert_same(world, found)
+    assert "Active" in "".join(
+        response(world, cluster.agent("follower"), "/ui/dc1/peers")
+    )

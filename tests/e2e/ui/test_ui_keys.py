@@ -157,6 +157,34 @@ def test_a_deleted_prefix_is_restored_from_its_history(browser, shop):
     page.close()
 
 
+def test_a_rollback_changes_a_locked_key_only_if_it_is_forced(browser, shop):
+    def call(path, body=None):
+        request = Request(shop.replace("ui/dc1/", f"v1/{path}"), body, method="PUT")
+        with urlopen(request) as response:
+            return json.load(response)
+
+    call("kv-history/prefix/held/")
+    put(shop, **{"held/lock": b"free", "held/plain": b"old"})
+    session = call("session/create")["ID"]
+    assert call(f"kv/held/lock?acquire={session}", b"taken")
+    put(shop, **{"held/plain": b"new"})
+    page = browser.new_page()
+    page.goto(f"{shop}kv/held/?do=history")
+    page.get_by_role("link", name="Undo from here").nth(1).click()
+    force, preview = page.get_by_label("keys that a session holds"), page.url
+    assert not force.is_checked()
+    page.get_by_role("button", name="Roll back").click()
+    page.get_by_text("1 left unchanged because a session holds them").wait_for()
+    assert (value(shop, "held/lock"), value(shop, "held/plain")) == (b"taken", b"old")
+    page.goto(preview)
+    force.check()
+    page.get_by_role("button", name="Roll back").click()
+    page.get_by_text("Rolled back: 1 written, 0 deleted, 0 skipped.").wait_for()
+    assert value(shop, "held/lock") == b"free"
+    call(f"session/destroy/{session}")
+    page.close()
+
+
 def test_an_edit_keeps_a_ttl_until_it_is_cleared(browser, shop):
     page = browser.new_page()
     page.goto(f"{shop}kv/create")
