@@ -43,6 +43,7 @@ class Views:
     - ``on_change`` is called with the query when a view gets its first result and after
       each change.
     - ``on_error`` is called with the query, the error and the seconds until the retry.
+    - ``on_recovery`` is called with the query when a failing view succeeds or stops.
     - ``on_omission`` is called when ACLs start to hide results. It gets the query and
       the reason, ``advice.FILTERED`` or ``advice.ANONYMOUS``.
 
@@ -58,6 +59,7 @@ class Views:
         on_change: OnChange,
         *,
         on_error: OnError | None = None,
+        on_recovery: OnChange | None = None,
         on_omission: OnOmission | None = None,
         rules: Rules | None = None,
         patient: bool = False,
@@ -65,6 +67,7 @@ class Views:
         self._client = client
         self._on_change = on_change
         self._on_error = on_error
+        self._on_recovery = on_recovery
         self._on_omission = on_omission
         self._inherited: dict[Query, Any] = {}
         self._rules = rules or Rules()
@@ -128,6 +131,7 @@ class Views:
                 self._on_error,
                 self._on_omission,
                 self._client.options,
+                self._on_recovery,
             )
             if query in self._inherited:
                 view.ready, view.data = True, self._inherited.pop(query)

@@ -156,12 +156,12 @@ groups:
           summary: "{{ $labels.instance }} reached the limit {{ $labels.limit }}."
           description: The limits reference describes the effect.
       - alert: ConsulOperationFailing
-        expr: consul_agent_operations_failures > 0
+        expr: '{__name__=~"(consul_agent|pyconsul_.+)_operations_failures"} > 0'
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The operation {{ $labels.operation }} keeps failing on {{ $labels.instance }}."
-          description: Run pyconsul doctor to see its error.
+          description: Run pyconsul doctor, or read the log of that program.
 
   - name: consul-certificates
     rules:

@@ -36,6 +36,7 @@ class View:
         "_on_change",
         "_on_error",
         "_on_omission",
+        "_on_recovery",
         "_options",
         "_scope",
         "_stopped",
@@ -56,6 +57,7 @@ class View:
         on_error: OnError | None = None,
         on_omission: OnOmission | None = None,
         options: Options | None = None,
+        on_recovery: OnChange | None = None,
     ) -> None:
         self.query = query
         self.core = core
@@ -82,6 +84,7 @@ class View:
         self._options = options
         self._on_change = on_change
         self._on_error = on_error
+        self._on_recovery = on_recovery
         self._scope: anyio.CancelScope | None = None
         self._stopped = False
         self._waiters: list[anyio.Event] = []
@@ -113,8 +116,13 @@ class View:
         Applications should normally stop live queries with ``Views.keep`` instead.
         """
         self._stopped = True
+        self._end_errors()
         if self._scope is not None:
             self._scope.cancel()
+
+    def _end_errors(self) -> None:
+        if self.error is not None and self._on_recovery is not None:
+            self._on_recovery(self.query)
 
     async def run(self, transport: Transport, park: object = None) -> None:
         """Keep this query's result up to date by sending requests until stopped or
@@ -203,6 +211,7 @@ class View:
         except ClientError as error:
             self.fail(error)
             return
+        self._end_errors()
         self.error = None
         core = self.core
         if core.ready:  # Otherwise, the view keeps any inherited data.

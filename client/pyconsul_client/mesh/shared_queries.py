@@ -32,9 +32,11 @@ class SharedQueries:
         self,
         client: Client,
         on_error: Callable[[str, ClientError, float], None] | None = None,
+        on_recovery: Callable[[Query], None] | None = None,
     ) -> None:
         self._client = client
         self._on_error = on_error
+        self._on_recovery = on_recovery
         self._views: Views | None = None
         self._subscribers: dict[Query, list[Callable[[], None]]] = {}
         self._waiting: dict[Query, set[asyncio.Future[None]]] = {}
@@ -103,7 +105,11 @@ class SharedQueries:
 
     async def _run(self, started: asyncio.Future[None]) -> None:
         async with Views(
-            self._client, self._changed, on_error=self._failed, rules=RULES
+            self._client,
+            self._changed,
+            on_error=self._failed,
+            on_recovery=self._on_recovery,
+            rules=RULES,
         ) as views:
             self._views = views
             started.set_result(None)

@@ -91,7 +91,6 @@ class Diagnostics:
     ) -> None:
         self._clock = clock
         self._operations = current_registry()
-        self._metered: set[str] = set()
         self._config = config
         self._agent = agent
         self._pools = pools
@@ -200,11 +199,9 @@ class Diagnostics:
 
     def set_gauges(self, metrics: Metrics) -> None:
         """Set the gauges of failing operations, and reset those that recovered."""
-        failing = self._operations.failing()
-        metrics.gauge("agent.operations.failing", len(failing))
-        self._metered.update(each.name for each in failing)
-        for name in self._metered:
-            most = max((op.failures for op in failing if op.name == name), default=0)
+        count, failures = self._operations.gauges()
+        metrics.gauge("agent.operations.failing", count)
+        for name, most in failures.items():
             metrics.gauge("agent.operations.failures", most, (("operation", name),))
 
     def _system_time(self) -> float:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+from collections.abc import Iterator
 
 from pyconsul.backup.config import Config
 from pyconsul.backup.errors import BackupError
 from pyconsul.backup.login import Authenticator
 from pyconsul.backup.registration import TTL_S, Registration
 from pyconsul.backup.runner import Runner
-from pyconsul.backup.status import Progress
+from pyconsul.backup.status import METRICS_PREFIX, Progress
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul_client.client import Client
 from pyconsul_client.errors import (
@@ -26,6 +28,7 @@ from pyconsul_client.options import Options
 from pyconsul_toolkit.daemon import Daemon
 from pyconsul_toolkit.logger import ToolLogger
 from pyconsul_toolkit.notify import Notifier
+from pyconsul_toolkit.prometheus import Metric
 from pyconsul_toolkit.status import StatusPage
 from pyconsul_toolkit.status_http import StatusServer
 
@@ -97,11 +100,16 @@ class _Agent:
         self._is_registered = False
         self._stepped_down = False
         self._lock_error = ""
+        operation = runner.operations.single
+        self._starts = operation("start", "Cannot start yet, retrying", logging.WARNING)
+        self._heartbeats = operation("heartbeat", "Cannot update the health checks")
+        key = config.snapshot.lock_key
+        self._locking = operation("lock", f'Cannot lock snapshot.lock_key "{key}"')
 
     async def run(self, notifier: Notifier) -> int:
         """Register the service and take backups as the leader, until cancelled."""
         status = self._status
-        page = StatusPage(status.metrics, status.page, self._readiness_problem)
+        page = StatusPage(self._metrics, status.page, self._readiness_problem)
         server = StatusServer(self._config.status_addr, page)
         if self._config.status_addr:
             try:
@@ -124,6 +132,10 @@ class _Agent:
             with contextlib.suppress(ClientError, TimeoutError):
                 await asyncio.wait_for(self._registration.remove(), CLEANUP_S)
         return 0
+
+    def _metrics(self) -> Iterator[Metric]:
+        yield from self._status.metrics()
+        yield from self._runner.operations.metrics(METRICS_PREFIX)
 
     def _on_result(self) -> None:
         self._changed.set()
@@ -161,11 +173,12 @@ class _Agent:
                             f"datacenter: the agent is in {local}; a backup of "
                             f"{wanted} requires -interval=0"
                         )
+                self._starts.succeeded()
                 return
             except ClientError as error:
                 if not error.retryable:
                     raise
-                self._log.warn(f"Cannot start yet, retrying: {error}")
+                self._starts.failed(error)
             await asyncio.sleep(RETRY_S)
 
     async def _publish(self) -> None:
@@ -195,7 +208,9 @@ class _Agent:
                 await self._publish()
             except ClientError as error:
                 self._is_registered = False
-                self._log.error(f"Cannot update the health checks: {error}")
+                self._heartbeats.failed(error)
+            else:
+                self._heartbeats.succeeded()
 
     async def _probe_while_standby(self, target: Progress) -> None:
         """Periodically check a backup destination while this instance is not the
@@ -231,9 +246,10 @@ class _Agent:
                 await self._release(session)
             except LockTimeoutError:
                 self._lock_error = ""
+                self._locking.succeeded()
             except ClientError as error:
                 self._lock_error = f'Cannot lock snapshot.lock_key "{key}": {error}'
-                self._log.error(self._lock_error)
+                self._locking.failed(error)
                 self._changed.set()
                 await asyncio.sleep(RETRY_S)
             else:
@@ -263,6 +279,7 @@ class _Agent:
         """Take backups until a destination has ``max_failures`` failures in a row."""
         self._log.info("Obtained leadership")
         self._status.is_leader, self._lock_error = True, ""
+        self._locking.succeeded()
         self._changed.set()
         targets = self._status.destinations
         earlier = [target.failures for target in targets]

@@ -23,6 +23,7 @@ from pyconsul.backup.inventory import expired, inventory
 from pyconsul.backup.status import Progress, Status
 from pyconsul.backup.storage import Storage
 from pyconsul.lib.futures import fail, succeed
+from pyconsul.lib.operations.tools import ToolOperations
 from pyconsul.lib.tasks import Tasks
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.locks import now
@@ -65,6 +66,11 @@ class Runner:
         self._logged_id = 0
         self._uploads = Tasks()
         self.status = Status(destinations, config.snapshot.interval)
+        self.operations = ToolOperations(log)
+        # Each of their failures is logged here, so these need no message.
+        self._backups = self.operations.group("backup", "", "destination")
+        self._retention = self.operations.group("backup-retention", "", "destination")
+        self._probes = self.operations.group("backup-probe", "", "destination")
         self.changed: Callable[[], object] = lambda: None
 
     def claim_due(self) -> list[Progress]:
@@ -78,7 +84,12 @@ class Runner:
         return due
 
     def release_claims(self) -> None:
-        """Make the destinations due again whose backups were cancelled."""
+        """Make the destinations due again whose backups were cancelled.
+
+        The failures are forgotten, because another instance now takes the backups.
+        """
+        self._backups.forget()
+        self._retention.forget()
         for target in self.status.destinations:
             if target.due == math.inf:
                 target.due = 0.0
@@ -100,7 +111,7 @@ class Runner:
         except Exception as error:
             self._log.error(f"Snapshot failed: {describe(error)}")
             for target in due:
-                target.failed(describe(error), now(), self.status.interval_s)
+                self._record_failure(target, describe(error))
             self.changed()
             return
         with archive.file:
@@ -115,9 +126,11 @@ class Runner:
         try:
             await _in_thread(lambda: self._connect(target.destination.settings).names())
             target.probe_error = ""
+            self._probes.succeeded(target.destination.key)
         except Exception as error:
             target.probe_error = describe(error)
             self._log.error(f"{target.destination}: {target.probe_error}")
+            self._probes.failed(target.destination.key, target.probe_error)
         self.changed()
 
     async def _attempt(
@@ -158,8 +171,14 @@ class Runner:
             if self._logged_id != archive.id:
                 self._logged_id = archive.id
                 self._log.info(f"Saved snapshot {archive.id}")
+            key = target.destination.key
+            self._backups.succeeded(key)
+            self._probes.succeeded(key)
             if retention_error:
                 self._log.error(f"{target.destination}: {retention_error}")
+                self._retention.failed(key, retention_error)
+            else:
+                self._retention.succeeded(key)
             self.changed()
         finally:
             target.busy = False
@@ -199,8 +218,12 @@ class Runner:
 
     def _failed(self, target: Progress, error: str) -> None:
         self._log.error(f"{target.destination}: {error}")
-        target.failed(error, now(), self.status.interval_s)
+        self._record_failure(target, error)
         self.changed()
+
+    def _record_failure(self, target: Progress, error: str) -> None:
+        self._backups.failed(target.destination.key, error)
+        target.failed(error, now(), self.status.interval_s)
 
 
 def _store_static(storage: Storage, archive: Archive, file: BinaryIO, name: str) -> str:

@@ -16,6 +16,7 @@ from pyconsul_toolkit.prometheus import Metric, attribute_metrics
 RETRY_S = 10.0
 """Seconds until the first retry of a failed backup."""
 RETRY_MAX_S = 300.0
+METRICS_PREFIX = "pyconsul_snapshot_"
 
 _METRICS = (
     ("last_success_timestamp_seconds", "gauge", "Time of the last backup.", "saved_at"),
@@ -137,7 +138,7 @@ class Status:
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the samples for ``/metrics``."""
-        prefix = "pyconsul_snapshot_"
+        prefix = METRICS_PREFIX
         text = "Whether this instance holds the lock."
         yield Metric(f"{prefix}leader", "gauge", text, self.is_leader)
         text = "Configured time between backups."

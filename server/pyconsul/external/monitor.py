@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,6 +16,7 @@ from pyconsul.agent.checks.factory import make_probe
 from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.status import Thresholds
 from pyconsul.config.definitions import MIN_INTERVAL
+from pyconsul.lib.operations.tools import ToolOperations
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
@@ -81,6 +81,7 @@ class Monitor:
         self._logger = logger
         self._selector = msgspec.json.encode(settings.node_meta, order="sorted")
         self._checks: dict[tuple[str, str], _Check] = {}
+        self._unwritten: set[tuple[str, str]] = set()
         self._members: list[str] = []
         self._owners: dict[str, str] = {}
         self._limiter = ProbeLimiter()
@@ -88,7 +89,12 @@ class Monitor:
         self._may_ping = may_ping()
         self._has_changed = False
         self._has_joined = False
-        self._last_error = ("", -math.inf)
+        operations = self._operations = ToolOperations(logger)
+        self._joins = operations.single(
+            "join", "no checks run until this process rejoins"
+        )
+        self._watches = operations.group("watch", "cannot read the catalog", "path")
+        self._writes = operations.single("write", "cannot update a check")
         self._problem = _NOT_JOINED
         self._counts = Counter[str]()
         self._result_at = 0.0
@@ -112,11 +118,12 @@ class Monitor:
             except ClientError as error:
                 if not (error.retryable or self._has_joined):
                     raise
-                self._log_error(f"no checks run until this process rejoins: {error}")
+                self._joins.failed(error)
             await anyio.sleep(_LOCK_RULES.retry)
 
     async def _run_share(self, lock: Lock) -> None:
         self._has_joined = True
+        self._joins.succeeded()
         queries = self._client.queries
         meta = [("node-meta", f"{k}:{v}") for k, v in self._settings.node_meta.items()]
         watched = [
@@ -129,9 +136,10 @@ class Monitor:
             async with Views(
                 self._client,
                 self._changed,
-                on_error=lambda query, error, _: self._log_error(
-                    f"{query.path}: {error}"
+                on_error=lambda query, error, _: self._watches.failed(
+                    query.path, error
                 ),
+                on_recovery=lambda query: self._watches.succeeded(query.path),
                 on_omission=lambda query, kind: omissions.note(kind, query.path),
                 rules=Rules(
                     stale=self._client.options.stale, rate=2.0, backoff_cap=5.0
@@ -199,8 +207,16 @@ class Monitor:
                 self._checks[key] = self._start(record, source)
 
     def _stop(self, key: tuple[str, str]) -> None:
-        if runner := self._checks.pop(key).runner:
-            runner.stop()
+        check = self._checks.pop(key)
+        self._writable(check.state.stored)
+        if check.runner:
+            check.runner.stop()
+
+    def _writable(self, check: HealthCheck) -> None:
+        """End the failure of the writes, unless another check still has one."""
+        self._unwritten.discard((check.node, check.check_id))
+        if not self._unwritten:
+            self._writes.succeeded()
 
     def _start(self, record: HealthCheck, source: object) -> _Check:
         settings = self._settings
@@ -291,7 +307,10 @@ class Monitor:
             advice = ""
             if "ermission denied" in str(error):
                 advice = "; the token needs node:write and service:write"
-            self._log_error(f"cannot update {_name(stored)}: {error}{advice}")
+            self._unwritten.add((stored.node, stored.check_id))
+            self._writes.failed(f"{_name(stored)}: {error}{advice}")
+        else:
+            self._writable(stored)
 
     def _metrics(self) -> Iterator[Metric]:
         text = "Whether this process has a share of the nodes and can read the catalog."
@@ -309,13 +328,7 @@ class Monitor:
         yield Metric("last_result_timestamp_seconds", "gauge", text, self._result_at)
         for name, text in _COUNTERS.items():
             yield Metric(f"{name}_total", "counter", text, self._counts[name])
-
-    def _log_error(self, text: str) -> None:
-        """Log an error, but not more than one every few seconds."""
-        last_text, logged_at = self._last_error
-        if time.monotonic() - logged_at >= (60.0 if text == last_text else 5.0):
-            self._last_error = text, time.monotonic()
-            self._logger.error(text)
+        yield from self._operations.metrics()
 
 
 def _name(check: HealthCheck) -> str:

@@ -63,12 +63,11 @@ async def _run(flags: Flags, plan: Plan | str) -> None:
     daemon.handle_signals()
     async with Client(options=from_flags(flags)) as client:
         proxy = Proxy(client)
-        async with serving(
-            flags.text("metrics-addr"), StatusPage(proxy.counts.metrics)
-        ):
+        async with serving(flags.text("metrics-addr"), StatusPage(proxy.metrics)):
             work: list[Coroutine[Any, Any, object]] = [proxy.run(plan)]
             if flags.switch("register") and isinstance(plan, Plan):
-                work.append(Registration(client, plan, flags.text("register-id")).run())
+                suffix = flags.text("register-id")
+                work.append(Registration(client, plan, suffix, proxy.operations).run())
             async with background(*work) as tasks:
                 done, _ = await asyncio.wait(
                     [daemon.stopped, *tasks], return_when=asyncio.FIRST_COMPLETED

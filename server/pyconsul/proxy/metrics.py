@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from pyconsul_toolkit.prometheus import Metric
 
-_PREFIX = "pyconsul_proxy_"
+PREFIX = "pyconsul_proxy_"
 
 
 class Counts:
@@ -47,6 +47,6 @@ class Counts:
         ):
             for (source, destination), value in sorted(counter.items()):
                 labels = (("source", source), ("destination", destination))
-                yield Metric(_PREFIX + name, kind, text, value, labels)
+                yield Metric(PREFIX + name, kind, text, value, labels)
         text = "Leaf certificate or CA root changes."
-        yield Metric(f"{_PREFIX}renewals_total", "counter", text, self.renewals)
+        yield Metric(f"{PREFIX}renewals_total", "counter", text, self.renewals)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from pyconsul.lib.operations.tools import ToolOperations
 from pyconsul.proxy.config import LOOPBACK, Plan
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
@@ -18,12 +19,21 @@ _BEAT_S = 10.0
 class Registration:
     """Registers the proxy as a service on the local agent while ``run`` is active."""
 
-    def __init__(self, client: Client, plan: Plan, suffix: str = "") -> None:
+    def __init__(
+        self,
+        client: Client,
+        plan: Plan,
+        suffix: str = "",
+        operations: ToolOperations | None = None,
+    ) -> None:
         assert plan.public is not None, "registration requires a public listener"
         self._client = client
         name = f"{plan.service}-proxy"
         self._id = f"{name}-{suffix}" if suffix else name
         self._check = f"{self._id}-ttl"
+        self._heartbeats = (operations or ToolOperations(_log)).single(
+            "heartbeat", "heartbeat failed", logging.WARNING
+        )
         self._definition = {
             "Kind": "connect-proxy",
             "ID": self._id,
@@ -53,8 +63,9 @@ class Registration:
                         await agent.register_service(self._definition)
                         is_known = True
                     await agent.update_check(self._check, "passing")
+                    self._heartbeats.succeeded()
                 except ClientError as error:
-                    _log.warning('heartbeat failed: id=%s error="%s"', self._id, error)
+                    self._heartbeats.failed(error)
                     is_known = is_known and not isinstance(error, ApiError)
                 await asyncio.sleep(_BEAT_S)
         finally:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from pyconsul.lib.operations.tools import ToolOperations
 from pyconsul.proxy.config import (
     LOOPBACK,
     Plan,
@@ -17,7 +18,7 @@ from pyconsul.proxy.config import (
     plan_from_registration,
 )
 from pyconsul.proxy.listeners import Credentials, Port, PublicPort, UpstreamPort
-from pyconsul.proxy.metrics import Counts
+from pyconsul.proxy.metrics import PREFIX, Counts
 from pyconsul.types.errors import format_os_error
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
@@ -29,6 +30,7 @@ from pyconsul_client.mesh.shared_queries import SharedQueries
 from pyconsul_client.mesh.upstream import Upstream
 from pyconsul_client.queries import Query
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_toolkit.prometheus import Metric
 
 _log = logging.getLogger("proxy")
 _RETRY_S = 5.0
@@ -44,7 +46,17 @@ class Proxy:
     def __init__(self, client: Client) -> None:
         self.counts = Counts()
         self._client = client
-        self._queries = SharedQueries(client, self._failed)
+        self.operations = ToolOperations(_log)
+        self._loading = self.operations.single("load-config", "not ready")
+        self._watches = self.operations.group("watch", "Watch errored", "path")
+        self._listeners = self.operations.group(
+            "listen", "listener stopped with error", "listener"
+        )
+        self._queries = SharedQueries(
+            client,
+            lambda path, error, _: self._watches.failed(path, error),
+            lambda query: self._watches.succeeded(query.path),
+        )
         self._plans: asyncio.Queue[Plan] = asyncio.Queue()
         self._plan: Plan | None = None
         self._credentials: Credentials | None = None
@@ -82,10 +94,10 @@ class Proxy:
                 'new config rejected, keeping the previous one: error="%s"', error
             )
 
-    def _failed(self, path: str, error: ClientError, again_s: float) -> None:
-        _log.error(
-            'Watch errored: path=%s error="%s" retry=%.1fs', path, error, again_s
-        )
+    def metrics(self) -> Iterator[Metric]:
+        """Yield the samples for ``/metrics``."""
+        yield from self.counts.metrics()
+        yield from self.operations.metrics(PREFIX)
 
     async def _apply_with_retry(self, plan: Plan) -> None:
         """Apply a proxy configuration, retrying after failures.
@@ -94,12 +106,11 @@ class Proxy:
         """
         _log.debug("got new config")
         is_first = self._plan is None
+        self._listeners.forget()
         while self._plans.empty():
-            try:
+            is_done = False
+            with self._loading.attempt(ClientError):
                 is_done = await self._apply(plan)
-            except ClientError as error:
-                _log.error('not ready: error="%s" retry=%.0fs', error, _RETRY_S)
-                is_done = False
             if is_done:
                 self._plan = plan
                 if is_first:
@@ -190,11 +201,12 @@ class Proxy:
     def _try_open(self, name: str, place: str, open_it: Callable[[], P]) -> P | None:
         _log.info('Starting listener: listener="%s" bind_addr=%s', name, place)
         try:
-            return open_it()
+            port = open_it()
         except OSError as error:
-            reason = format_os_error(error)
-            _log.error('listener stopped with error: "%s" error="%s"', name, reason)
+            self._listeners.failed(place, format_os_error(error))
             return None
+        self._listeners.succeeded(place)
+        return port
 
     async def _load_credentials(self, service: str) -> Credentials:
         if self._credentials is None or self._credentials.identity.service != service:

@@ -82,6 +82,22 @@ def test_a_standby_takes_over_from_a_failing_leader(daemon, tmp_path):
         assert agent.request("GET", "/v1/session/list") == []
 
 
+def test_failing_operations_are_in_the_metrics_until_they_recover(daemon, tmp_path):
+    with run_agent() as agent:
+        address = f"127.0.0.1:{free_port()}"
+        flags = f"-http-addr={agent.address}", f"-status-addr={address}"
+        process = daemon(*flags, "-local-path=a", "-interval=1s", "-max-failures=1000")
+
+        def metrics():
+            with urllib.request.urlopen(f"http://{address}/metrics") as response:
+                return response.read().decode()
+
+        logs(process, "backup keeps failing: destination=")
+        assert "pyconsul_snapshot_operations_failing 1\n" in metrics()
+        (tmp_path / "a").mkdir()
+        eventually(metrics, lambda text: 'failures{operation="backup"} 0\n' in text)
+
+
 def test_a_hung_destination_does_not_delay_the_others(daemon, config, tmp_path):
     with run_agent() as agent, socket.create_server(("127.0.0.1", 0)) as silent:
         aws = {"s3_bucket": "b", "s3_region": "auto", "access_key_id": "id"}

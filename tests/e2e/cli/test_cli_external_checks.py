@@ -64,7 +64,12 @@ def test_processes_share_the_nodes_and_take_over(agent, tmp_path):
         wait_for(agent, "ext-web0", ["warning"])
         with urlopen(f"http://{address}/metrics") as response:
             metrics = response.read().decode().replace("pyconsul_external_checks_", "")
-        for line in ("active 1", "processes 1", 'checks{status="skipped"} 1'):
+        for line in (
+            "active 1",
+            "processes 1",
+            "operations_failing 0",
+            'checks{status="skipped"} 1',
+        ):
             assert line in metrics.splitlines()
         assert 'checks{status="warning"} 30' in metrics
         second.terminate()

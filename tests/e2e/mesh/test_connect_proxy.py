@@ -103,6 +103,24 @@ def test_an_intention_ends_what_is_open_and_refuses_what_is_new(agent, tmp_path)
         assert until(lambda: ask(up)) == b"through the mesh"
 
 
+def test_a_failing_watch_is_in_the_metrics_until_it_recovers(agent, tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+
+    def metrics():
+        with urllib.request.urlopen(f"http://{address}/metrics") as response:
+            return response.read().decode()
+
+    with proxy(agent, tmp_path, "-proxy-id=late", f"-metrics-addr={address}") as log:
+        until(lambda: "Watch errored: path=/v1/agent/service/late" in log.read_text())
+        until(lambda: "pyconsul_proxy_operations_failing 1\n" in metrics())
+        service = {"Kind": "connect-proxy", "Name": "late", "Port": free_port()}
+        service["Proxy"] = {"DestinationServiceName": "other"}
+        url = f"http://127.0.0.1:{agent.ports['http']}/v1/agent/service/register"
+        body = json.dumps(service).encode()
+        urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
+        until(lambda: 'failures{operation="watch"} 0\n' in metrics(), 90)
+
+
 def test_a_proxy_told_by_flags_registers_itself(agent, tmp_path):
     port = free_port()
     flags = (

@@ -1,4 +1,4 @@
-"""Every retry loop of the agent reports to the registry in ``lib/operations``."""
+"""Every retry loop of a long-running program reports to ``lib/operations``."""
 
 import ast
 import re
@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 SERVER = Path(__file__).parents[3] / "server" / "pyconsul"
-OTHER_PROGRAMS = {"backup", "cli", "external", "proxy", "testing"}
+OTHER_PROGRAMS = {"cli", "testing"}
+"""Their loops wait for one result, and their caller gets the last error."""
 REPORTS = {"failed", "attempt", "retry", "report_round"}
 DELAYS = {"Backoff", "backoff_delay", "default_backoff", "next_delay", "retry_delay_s"}
 WAITS = {"sleep", "wait_for_event", "wait"}
@@ -20,17 +21,21 @@ EXEMPT = {
     "agent/cluster/pools.py:retry_delay_s": _HELPER,
     "agent/dataplane/tokens.py:_call_as_group": _REQUEST,
     "agent/local/anti_entropy.py:_next_full": _HELPER,
+    "backup/daemon.py:_release": "It only speeds up the expiry of a lost lock.",
+    "backup/status.py:failed": _HELPER,
     "calls/query_cache.py:_wait": _REQUEST,
     "calls/watch.py:default_backoff": _HELPER,
     "dns/server.py:_tcp_session": _INPUT,
     "endpoints/peering/exchange.py:exchange_secret": _REQUEST,
     "endpoints/peering/peer.py:_keep_dialing": "It reports through PeerStatus.",
+    "external/ping.py:run": "It resends within one probe, whose check reports it.",
     "http/wire/tls_listener.py:_first_byte": _INPUT,
     "net/gossip/packet_links.py:_pump": _INPUT,
     "net/raft/connections.py:reset": "Autopilot reports an unreachable Raft peer.",
     "net/raft/transport.py:_serve": _INPUT,
     "net/rpc/streaming/grpc_client.py:run": _INPUT,
     "net/rpc/streaming/subscription.py:end": _REQUEST,
+    "proxy/tunnel.py:handshake": _INPUT,
 }
 
 
@@ -86,7 +91,7 @@ def silent_loops(source):
     if not re.search("except |suppress|ackoff|_delay|on_error", source):
         return []
     functions = [n for n in ast.walk(ast.parse(source)) if isinstance(n, FUNCTIONS)]
-    has_registry = "pyconsul.lib.operations" in source or "class Registry" in source
+    has_registry = re.search(r"\.operations\b|class Registry", source)
     return [
         function.name
         for function in functions

@@ -52,11 +52,12 @@ _log = logging.getLogger("agent")
 
 
 class Registry:
-    """The operations of one agent whose latest attempt failed."""
+    """The operations of one agent or tool whose latest attempt failed."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
         self._failed: dict[str, list[Operation]] = {}
+        self._metered: set[str] = set()
         self._lock = threading.RLock()  # Disk writers and xDS have their own threads.
 
     def install(self) -> None:
@@ -95,6 +96,19 @@ class Registry:
                 persistent = (each for each in alike if each.keeps_failing)
                 ranked += ((at, name, each) for at, each in enumerate(persistent))
         return [row[2] for row in sorted(ranked, key=lambda row: row[:2])]
+
+    def gauges(self) -> tuple[int, dict[str, int]]:
+        """Return how many operations keep failing, and the most failures by name.
+
+        A name that has recovered stays in the result with 0.
+        """
+        with self._lock:
+            failing = self.failing()
+            self._metered.update(each.name for each in failing)
+            return len(failing), {
+                name: max((op.failures for op in failing if op.name == name), default=0)
+                for name in sorted(self._metered)
+            }
 
 
 _current: ContextVar[Registry] = ContextVar("operations")
@@ -256,8 +270,9 @@ class OperationGroup:
         lifetime: Lifetime = "task",
         log: logging.Logger = _log,
         level: int = logging.WARNING,
+        registry: Registry | None = None,
     ) -> None:
-        registry = current_registry()
+        registry = registry or current_registry()
         self._create: Callable[[str], Operation] = lambda subject: Operation(
             name,
             message,
