@@ -117,3 +117,29 @@ async def test_retry_after_outlasts_the_backoff():
     stub = Stub(a=("429 Slow\r\nRetry-After: 200", '{"errors": ["quota"]}'))
     [subscription] = await stub.read(["kv/a"], retry={"backoff": 1})
     assert subscription.next_at > time.monotonic() + 150
+
+
+async def test_a_missing_mount_keeps_a_secret_but_a_deletion_does_not():
+    stub, updates, warnings = Stub(), asyncio.Queue(), []
+
+    async def after_error(errors, text):
+        stub.replies["a"] = "404 Not Found", json.dumps({"errors": errors})
+        while text not in str(subscription.error):
+            subscription.retry_now()
+            await updates.get()
+        return subscription.secret
+
+    async with await asyncio.start_server(stub.serve, "127.0.0.1", 0) as server:
+        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        block = {"address": address, "refresh_interval": 0.05}
+        manager = SecretManager(
+            vault_settings({"vault": block}, {}),
+            updates.put_nowait,
+            lambda level, text: warnings.append(text) if level == "warn" else None,
+        )
+        subscription = manager.subscribe(parse_request("kv/a")[0])
+        await updates.get()
+        assert await after_error(["no handler for route"], "is mounted") is not None
+        assert await after_error([], "no secret exists") is None
+        await manager.aclose()
+    assert len([text for text in warnings if "no secrets engine" in text]) == 1

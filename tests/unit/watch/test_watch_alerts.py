@@ -326,3 +326,11 @@ def test_the_recovery_of_a_deregistered_node_says_so():
     assert messages({0: [check("n")], 40: []})[1:] == [
         (75, "node n or its checks were deregistered, and it is now ignored")
     ]
+
+
+def test_the_recovery_of_a_subject_that_new_flags_exclude_says_so():
+    sent = b'{"service/db": ["critical", "x"], "node/n": ["critical", "x"]}'
+    checks = [check("n"), check("n", "db"), *passing("a")]
+    assert messages({0: checks}, sent, services=frozenset({"web"})) == [
+        (35, "node n is no longer monitored", "service db is no longer monitored")
+    ]

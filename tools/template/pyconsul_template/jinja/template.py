@@ -75,7 +75,10 @@ class _Loader(BaseLoader):
         candidates = (Path(directory, *pieces) for directory in self._directories)
         path = next(filter(self._source.has_file, candidates), None)
         if path is None:
-            raise TemplateNotFound(template)
+            own = self._source.path
+            is_own = own is not None and own.name == template
+            reason = "a template must be a regular file, not a pipe" if is_own else None
+            raise TemplateNotFound(template, reason)
         stamp = _stamp(path)
         text = decoded(self._source.read(path))
         self.read.add(path)

@@ -15,6 +15,7 @@ from .core import kv2_path
 from .errors import (
     DeniedError,
     InvalidTokenError,
+    MissingMountError,
     MissingSecretError,
     NotReadyError,
     RejectedError,
@@ -88,7 +89,7 @@ class Api:
             self._mounts.pop(mount, None)  # It might be in the middle of an upgrade.
             raise NotReadyError(str(error), 400) from None
         except MissingSecretError as error:
-            if "versioned" in str(error) or "mounted" in str(error):
+            if "versioned" in str(error) or isinstance(error, MissingMountError):
                 self._mounts.pop(mount, None)  # It was upgraded or removed.
             if request.operation != "list":
                 raise

@@ -27,6 +27,10 @@ class MissingSecretError(VaultError):
     retryable = True
 
 
+class MissingMountError(MissingSecretError):
+    """No secrets engine is mounted at the path, which says nothing about the secret."""
+
+
 class NotReadyError(VaultError):
     """Status 400 that can pass, such as for a role that has not been created yet."""
 

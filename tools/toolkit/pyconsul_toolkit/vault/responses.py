@@ -12,6 +12,7 @@ import msgspec
 from .errors import (
     DeniedError,
     InvalidTokenError,
+    MissingMountError,
     MissingSecretError,
     RejectedError,
     UnavailableError,
@@ -95,7 +96,7 @@ def _error(reply: Reply, path: str, private: Mapping[str, str]) -> VaultError:
     text = scrub("; ".join(failure.errors or failure.warnings or ()), private.items())
     if status == 404:
         if "no handler for route" in text:
-            return MissingSecretError(f"no secrets engine is mounted at {path}", status)
+            return MissingMountError(f"no secrets engine is mounted at {path}", status)
         detail = f": {text}" if text else ""
         return MissingSecretError(f"no secret exists at {path}{detail}", status)
     kind = RejectedError

@@ -15,6 +15,7 @@ from .errors import (
     DeniedError,
     GaveUpError,
     InvalidTokenError,
+    MissingMountError,
     MissingSecretError,
     VaultError,
 )
@@ -249,7 +250,10 @@ class Subscription:
             left = self.schedule.expires_at - time.monotonic()
             if isinstance(error, MissingSecretError):
                 delay = min(delay, self._policy().interval_s)
-                if self.secret is not None and (self.is_polled or left <= 0):
+                is_deleted = not isinstance(error, MissingMountError)
+                if self.secret is not None and (
+                    is_deleted if self.is_polled else left <= 0
+                ):
                     self.secret, self.schedule = None, Schedule(replace_at=0.0)
                     self.version += 1
             elif left > 0:
@@ -340,7 +344,7 @@ class Subscription:
             return False
 
     def _succeeded(self) -> None:
-        if self.error is not None and not isinstance(self.error, MissingSecretError):
+        if self.error is not None and type(self.error) is not MissingSecretError:
             self._context.log("info", f"secret {self.request}: available again")
         self.error, self._retry_at = None, 0.0
         self._backoff.reset()
@@ -353,7 +357,7 @@ class Subscription:
             is_new = now >= context.throttled_at + THROTTLED_LOG_S
             context.throttled_at = now if is_new else context.throttled_at
         # Only the tool knows whether a missing secret is optional.
-        if is_new and not isinstance(error, MissingSecretError):
+        if is_new and type(error) is not MissingSecretError:
             context.log("warn", f"secret {self.request}: {error}")
         delay, attempts = self._backoff.next_delay(), context.settings.retry.attempts
         is_lost = isinstance(error, DeniedError) and self._api.is_token_lost

@@ -100,6 +100,9 @@ class HealthSource(Source):
     def recovery(self, id: str) -> Alert | None:
         """Return the recovery of a subject, which says if it has only disappeared."""
         alert = super().recovery(id)
+        if alert and not self._selects(id):
+            text = f"{alert.kind} {alert.name} is no longer monitored"
+            return replace(alert, summary=text)
         if alert and id in self._forgotten:
             return replace(alert, summary=_ABSENT[alert.kind].format(alert.name))
         return alert
@@ -136,7 +139,7 @@ class HealthSource(Source):
                 conditions[f"node/{name}"] = condition
         hidden: list[str] = []
         for id in open_ids:
-            if id.startswith("node/") and id not in conditions:
+            if id.startswith("node/") and id not in conditions and self._selects(id):
                 # The list also omits a node that the token can no longer read.
                 query = replace(self._client.queries.checks(), path=f"/v1/health/{id}")
                 used.append(view := views.get(query))
@@ -180,6 +183,11 @@ class HealthSource(Source):
             subject = hidden[0].replace("/", " ", 1)
             self.error = f"ACLs hide {subject}; grant node:read and service:read"
         return conditions | dict.fromkeys(hidden)
+
+    def _selects(self, id: str) -> bool:
+        kind, _, name = id.partition("/")
+        rules = self._rules
+        return rules.selects(name) if kind == "service" else not rules.services
 
     def _judge(self, name: str, service: _Service, now: float) -> None:
         entries: list[ServiceEntry] | None = service.view.data
