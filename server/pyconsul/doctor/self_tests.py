@@ -29,8 +29,9 @@ _JOIN_FIX = (
     "8301."
 )
 _KEY_FIX = (
-    "Give that agent the cluster's key in encrypt, delete serf/local.keyring in its "
-    "data_dir, and restart it. 'pyconsul keyring -list' shows the key."
+    "Either agent can be the wrong one; 'pyconsul members' shows which is outside the "
+    "cluster. Give it the key from 'pyconsul keyring -list' in encrypt, move "
+    "serf/local.keyring out of its data_dir, and restart it."
 )
 _GATEWAY_FIX = (
     "Run 'pyconsul connect envoy -gateway=mesh -register -expose-servers' in that "
@@ -105,8 +106,8 @@ _EXPLANATIONS = {
     ("gossip", "conflict"): Explanation(
         "warning",
         "A joining agent was rejected ({})",
-        "Give each agent a unique node_name and node ID, and the right datacenter. On "
-        "a cloned machine, delete node-id in data_dir.",
+        "Give each agent a unique node_name and node ID, and the right datacenter. If "
+        "a machine was cloned, delete node-id in the data_dir of the clone only.",
     ),
     ("gossip", "join"): Explanation(
         "critical", "Joining the cluster fails ({})", _JOIN_FIX

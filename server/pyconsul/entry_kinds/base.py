@@ -88,6 +88,8 @@ class Entry(Record, frozen=True, kw_only=True):
     """Whether only the leader of each datacenter writes the entries."""
     COMPUTED_FIELDS: ClassVar[tuple[str, ...]] = ()
     """The fields that each leader sets, which writes and replication ignore."""
+    DERIVED_FIELDS: ClassVar[tuple[str, ...]] = ()
+    """The fields in which Consul stores a copy of another setting."""
     SECRET_FIELDS: ClassVar[tuple[str, ...]] = ()
     """The fields that the UI hides."""
     HAS_NAME: ClassVar[bool] = True

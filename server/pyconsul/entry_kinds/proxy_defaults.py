@@ -34,6 +34,7 @@ class ProxyDefaults(Entry, frozen=True, kw_only=True):
     FIXED_NAME = "global"
     WRITE_ORDER = 0
     PACKED = True
+    DERIVED_FIELDS = ("Protocol",)
 
     name: Shown[str] = ""
     """Required. It must be `global`."""

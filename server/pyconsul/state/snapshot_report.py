@@ -196,6 +196,7 @@ class _Survey:
             _SUBSCRIPT.sub("", field.path)
             for field in newer_fields(KINDS[entry.kind].definitions(), entry.fields)
             if not field.has_effect
+            and field.path not in KINDS[entry.kind].DERIVED_FIELDS
         }
         place = f"{entry.kind} config entries"
         self._add_unsupported(paths, entry.kind, entry.fields, place)
@@ -211,8 +212,9 @@ class _Survey:
     def report(self) -> SnapshotReport:
         rejections = [
             f"the snapshot has {_TENANCIES[field]} other than the default one "
-            f"({_listed(names)}), which pyconsul does not support; delete them in "
-            "Consul and take a new snapshot"
+            f"({_listed(names)}), which pyconsul does not support; copy their data "
+            "through the API, or delete them in a restored copy of the Consul cluster "
+            "and take a new snapshot there"
             for field, names in self._tenants.items()
             if names
         ]

@@ -318,7 +318,7 @@ def test_wrong_gossip_key(drill):
     node = drill.new_client(encrypt=gossip_key())
     node.start()
     cause = f"{node.address} has a wrong or missing gossip encryption key"
-    drill.expect("gossip", cause, "delete serf/local.keyring")
+    drill.expect("gossip", cause, "move serf/local.keyring")
     drill.expect("quorum", "No known Consul servers", "encryption key", node=node)
     node.kill()
     (node.folder / "data/serf/local.keyring").unlink()

@@ -55,7 +55,9 @@ def keep_out_a_cluster_of_its_own(cluster: Cluster) -> None:
     )
     leader = cluster.leader(among=cluster.servers[:3])
     wait_for_log(leader, "Server belongs to another cluster, not adding Raft peer")
-    wait_for_log(stranger, "Server belongs to another cluster, not adding Raft peer")
+    wait_for_log(leader, "If that server is new")
+    # The stranger must not advise removing the data of the healthy servers.
+    wait_for_log(stranger, "Keep the cluster that has your data. If this server is new")
     assert leader.get("/v1/kv/kept?raw") == "for ever"
     assert len(stranger.get("/v1/status/peers")) == 1
     assert len(leader.get("/v1/status/peers")) == 3

@@ -38,8 +38,9 @@ def jwt_method(**config):
         (record(12, {"ID": "1", "DestinationName": "db"}), 0, "Destinations: db"),
         (entry("service-splitter", "web", Splits=[]), 2, "service-splitter/web"),
         (entry("service-defaults", "web", Protocol="http"), 0, ""),
+        (entry("proxy-defaults", "global", Protocol="http"), 0, ""),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_snapshot_findings(run, tmp_path, item, status, text):
     path = tmp_path / "a.snap"

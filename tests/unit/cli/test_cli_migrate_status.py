@@ -1,6 +1,7 @@
 """``migrate status`` compares two servers and names the next step."""
 
 import json
+import random
 
 import pytest
 from captured_consul import SNAPSHOT, snapshot_state
@@ -8,9 +9,11 @@ from memory_archives import write_archive
 from newer_snapshots import archive_of, entry, instance, record, state_of, virtual_ip
 
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
+from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.state.snapshot_archive import SnapshotMeta
 from pyconsul.state.store import StateStore
 from pyconsul.types.gomsgpack import pack
+from pyconsul.types.peering.records import Peering, PeeringSecrets, Secret
 
 SECRET = "5ec2e700-1111-4222-8333-444444444444"
 SERVER = "GET /v1/snapshot/server?address="
@@ -152,7 +155,7 @@ def test_differences_are_named_without_values_or_secrets(agent, run):
         record(17, {"SecretID": SECRET}),
         record(7, {"ID": SECRET, "Token": SECRET}),
         record(31, {"Key": "server-management-token", "Value": SECRET}),
-        record(40, SECRET),
+        record(40, encode_struct(PeeringSecrets(establishment=Secret(secret=SECRET)))),
         virtual_ip("web", 1),
     )
     ours = archive_of(*shared, key("password\x1b", "other"), virtual_ip("web", 2))
@@ -172,6 +175,115 @@ def test_differences_are_named_without_values_or_secrets(agent, run):
     assert SECRET[9:] not in out + json.dumps(status(run))
 
 
+def same_data(agent, names, *records):
+    agent.answer("GET /v1/snapshot?stale", archive_of(*records))
+    for name in names.split():
+        agent.answer(SERVER + name, archive_of(*records))
+
+
+def outcome(run, *flags):
+    code, report = status(run, *flags)
+    return code, report["NextStep"]["Action"], report["NextStep"]["Findings"]
+
+
+def test_every_server_is_compared_and_each_difference_can_be_overridden(agent, run):
+    cluster(agent, "go1 go2 py1 py2")
+    agent.answer(SERVER + "py2", archive_of(key("a", "2"), key("b c", "")))
+    code, out, _ = run("migrate", "status")
+    assert code == 3
+    assert "  key a differs in Value on py2\n" in out
+    assert "  key b c is missing on go1, go2 and py1\n" in out
+    assert "the leader go1, pause the applications that write, and run: pyc" in out
+    assert out.endswith("add: -ignore=key:a -ignore=key:b%20c\n")
+    assert outcome(run, "-ignore=key:a", "-ignore=key") == (3, "stop", ["key:b%20c"])
+    code, report = status(run, "-ignore=key:a", "-ignore=key:b%20c")
+    assert (code, report["Ignored"]) == (0, ["key:a", "key:b%20c"])
+
+
+def test_private_and_derived_fields_are_not_differences(agent, run):
+    cluster(agent, "py1 go1")
+    http = {"Config": {"protocol": "http"}}
+    for name, stamp, derived in (
+        ("py1", {"Stamp": {"Time": 1}}, {}),
+        ("go1", {}, {"Protocol": "http"}),
+    ):
+        stored = record(2, {"Key": "a", **stamp})
+        defaults = entry("proxy-defaults", "global", **http, **derived)
+        same_data(agent, name, stored, defaults)
+    assert outcome(run, "-rollback") == (0, "transfer-leader", [])
+
+
+ACCEPTED = record(35, encode_struct(Peering(id="1", name="far")))
+DIALED = record(35, encode_struct(Peering(name="far", peer_server_addresses=["a:1"])))
+
+
+@pytest.mark.parametrize("has_port", [False, True])
+@pytest.mark.parametrize(
+    ("item", "needs_port"),
+    [(ACCEPTED, True), (DIALED, False), (instance("pod", "p", Kind="proxy"), True)],
+    ids=["acceptor", "dialer", "agentless"],
+)
+def test_a_closed_grpc_port_stops_the_migration(agent, run, item, needs_port, has_port):
+    cluster(agent, "go1 py1")
+    members = [member("go1"), member("py1")]
+    for server in members if has_port else members[:1]:
+        server["Tags"]["grpc_tls_port"] = "8503"
+    agent.answer("GET /v1/agent/members?segment=_all", members)
+    same_data(agent, "go1 py1", item)
+    safe, stop = (0, "transfer-leader", []), (3, "stop", ["grpc-tls-port"])
+    assert outcome(run) == (stop if needs_port and not has_port else safe)
+    assert outcome(run, "-ignore=grpc-tls-port") == safe
+
+
+@pytest.mark.parametrize("names", ["py1", "go1 py1"])
+def test_a_network_area_stops_a_rollback(agent, run, names):
+    cluster(agent, names)
+    same_data(agent, names, key(".pyconsul/areas/branch", ""))
+    assert outcome(run, "-rollback") == (3, "stop", ["network-areas"])
+    assert outcome(run, "-rollback", "-ignore=network-areas")[0] == 0
+    code, report = status(run)
+    assert (code, "areas with branch" in report["Rollback"]["Message"]) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("names", "tags", "flags", "finding"),
+    [
+        ("go1", {"build": "2.0.0:abc"}, [], "consul-version"),
+        ("py1", {"segment": "a"}, ["-rollback"], "network-segments"),
+        ("go1", {"raft_vsn": "2"}, [], ""),
+        ("go1 py-new", {}, [], ""),
+    ],
+)
+def test_only_named_findings_can_be_overridden(agent, run, names, tags, flags, finding):
+    cluster(agent, names, **tags)
+    code, _, findings = outcome(run, *flags)
+    assert (code > 1, findings) == (True, [finding] if finding else [])
+    assert (outcome(run, *flags, f"-ignore={finding}")[0] == 0) == bool(finding)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_exactly_the_planted_differences_are_found_under_writes(seed):
+    rng, keys, log = random.Random(seed), "abcdef", []
+    size = rng.randint(2, 5)
+    planted = {name: rng.randrange(size) for name in rng.sample("xyz", seed % 3)}
+
+    def read(server):
+        """Apply the whole log, which has grown since the last read."""
+        written = rng.choices(keys, k=rng.randint(0, 3))
+        log.extend((name, rng.random() < 0.7) for name in written)
+        state = {name: (name, 0) for name in "xyz"}
+        for index, (name, is_written) in enumerate(log, 1):
+            state[name] = (str(index), index) if is_written else None
+        for name, at in planted.items():
+            if at == server:
+                state[name] = None if seed % 2 else ("wrong", 0)
+        stored = (key(name, *version) for name, version in state.items() if version)
+        return hash_records(len(log), [state_of(*stored)])
+
+    result = compare(*(lambda at=at: read(at) for at in range(size)))
+    assert {item.name for item in result.differences} == {*planted}
+
+
 def test_writes_during_the_comparison_are_not_differences():
     def server(*states):
         snapshots = (hash_records(index, [state_of(*rest)]) for index, *rest in states)
@@ -185,7 +297,7 @@ def test_writes_during_the_comparison_are_not_differences():
     )
     result = compare(consul, ours)
     assert (result.equal, result.changing) == (0, 2)
-    assert result.differences == [("key", "bad", None, ["Value"])]
+    assert result.differences == [("key", "bad", [], ["Value"], [1])]
 
 
 def test_a_snapshot_of_consul_equals_the_one_that_pyconsul_saves():

@@ -302,10 +302,15 @@ class Autopilot:
             return
         led_by: str = done.result().value
         if rules.is_in_other_cluster(self._server.log.configuration, server, led_by):
+            # Each leader sees the other's servers, and neither knows which is right.
+            size = len(self._server.log.configuration.servers)
+            suspect = "this server" if size == 1 else "that server"
             self._keep_out(
                 server,
-                "Server belongs to another cluster, not adding Raft peer. Stop it, "
-                f"empty its data_dir and start it without -bootstrap: leader={led_by}",
+                "Server belongs to another cluster, not adding Raft peer. Keep the "
+                f"cluster that has your data. If {suspect} is new and has bootstrap or "
+                "bootstrap_expect = 1, stop it, move its data_dir aside and start it "
+                f"without that setting: leader={led_by} servers_in_this_cluster={size}",
             )
             return
         handover = self._prepare_for(server, is_newcomer=True)

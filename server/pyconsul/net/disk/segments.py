@@ -237,10 +237,10 @@ class LogSegments:
         """
         return CorruptLogError(
             f"raft: the log is damaged: {path} at offset {offset}: {what}. Nothing "
-            "was changed. To recover: if other servers are healthy, move "
+            "was changed. To recover: if the other servers have a leader, move "
             f"{self._directory} away and restart this server, which will rejoin and "
-            "replicate their state. Otherwise, move it away, start the server, and "
-            "restore the latest backup with 'snapshot restore'."
+            "replicate their state. If this is the only server, move it away, start "
+            "the server, and restore the latest backup with 'snapshot restore'."
         )
 
     def _scan(self, recovered: RecoveredState) -> None:

@@ -104,9 +104,11 @@ def _reject_consul_log(directory: Path) -> None:
     """
     if log := find_consul_log(directory):
         raise StartError(
-            f"{log} is the log of a Consul server, which cannot be "
-            'read. Save a snapshot there ("consul snapshot save"), start with an '
-            'empty data_dir and restore it ("pyconsul snapshot restore")'
+            f"{log} is the log of a Consul server, which cannot be read. Move the "
+            "data_dir aside, and keep it. If other servers of the cluster still run, "
+            "start with retry_join and restore nothing: the leader sends the data. "
+            "Only if you replace all servers at once, first save a snapshot with "
+            "Consul, and then restore it into the new cluster"
         )
 
 

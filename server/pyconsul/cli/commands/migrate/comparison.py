@@ -1,6 +1,6 @@
-"""Compare the records of two servers while the cluster is being written to.
+"""Compare the records of the servers while the cluster is being written to.
 
-Two servers never take a snapshot at the same Raft index. A record therefore counts as
+Servers never take a snapshot at the same Raft index. A record therefore counts as
 different only if a second snapshot of each server still has the same version of it.
 Only hashes of the values are kept, so no value can reach the output.
 """
@@ -12,11 +12,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
+from urllib.parse import quote
+
+import msgspec
 
 from pyconsul.entry_kinds.malformed import as_map, maps_in
+from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.state.commands import KVS, RECORD_NAMES, REGISTER
 from pyconsul.state.snapshot_inspect import Record, plain, records
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY
+from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.types.gomsgpack import Plain
 
 Name = tuple[str, str]
@@ -25,7 +30,6 @@ Name = tuple[str, str]
 _SHORT_ID = 8
 """The characters shown of an ID that grants access, such as a prepared query's."""
 _KINDS: dict[int, tuple[str, str]] = {
-    KVS: ("key", "Key"),
     3: ("session", "ID"),
     7: ("prepared query", "ID"),
     9: ("autopilot configuration", ""),
@@ -41,6 +45,12 @@ _KINDS: dict[int, tuple[str, str]] = {
     31: ("system metadata", "Key"),
 }
 """The kind of each record type, and the field that identifies a record."""
+_PROTOBUF_KINDS: dict[int, tuple[str, Callable[[Any], Any], str]] = {
+    PEERINGS.number: ("peering", PEERINGS.read, "Name"),
+    TRUST_BUNDLES.number: ("trust bundle", TRUST_BUNDLES.read, "PeerName"),
+    PEERING_SECRETS.number: ("peering secret", PEERING_SECRETS.read, "PeeringId"),
+}
+"""These records are decoded, because equal messages can have different encodings."""
 _SHORTENED = (3, 7)
 _FEDERATION_STATE, _VIRTUAL_IP, _FREE_VIRTUAL_IP = 30, 32, 33
 _SKIPPED = (5, 6, 11, 16, 29, 34)
@@ -67,13 +77,22 @@ class ServerData:
 
 
 class Difference(NamedTuple):
-    """A record that two servers disagree on."""
+    """A record that some servers do not store as the first server does."""
 
     kind: str
     name: str
-    missing_on: int | None
-    """0 or 1 if the first or the second server lacks the record."""
+    missing_on: list[int]
+    """The positions of the servers that lack the record."""
     fields: list[str]
+    """The fields in which the other servers differ."""
+    differs_on: list[int]
+    """The servers whose fields differ from those of the first one with the record."""
+
+    @property
+    def finding(self) -> str:
+        """The name for ``-ignore``, which needs no quotes in a shell."""
+        name = quote(self.name, errors="replace")
+        return f"{quote(self.kind.lower().replace(' ', '-'))}:{name}".rstrip(":")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,22 +119,32 @@ def hash_records(index: int, state: Iterable[bytes]) -> ServerData:
 
 
 def compare(*readers: Callable[[], ServerData]) -> Comparison:
-    """Compare two servers, each of which has a function that reads its records."""
-    first = readers[0]()
-    second = _read_since(readers[1], first.index)
-    names = first.records.keys() | second.records.keys()
-    differences = list(_differences(names, first, second))
-    equal, index = len(names) - len(differences), second.index
-    for read, earlier in zip(readers, (first, second), strict=True):
+    """Compare servers, each of which has a function that reads its records."""
+    servers = [readers[0]()]
+    for read in readers[1:]:
+        data = _read_since(read, servers[-1].index)
+        _share_equal_versions(servers[0], data)
+        servers.append(data)
+    names = {name for data in servers for name in data.records}
+    differences = list(_differences(names, servers))
+    equal, index = len(names) - len(differences), max(data.index for data in servers)
+    for read, earlier in zip(readers, servers, strict=True):
         if differences:
             later = _read_since(read, index)
-            index = later.index
+            index = max(index, later.index)
             differences = [
                 item
                 for item in differences
                 if later.records.get(item[:2]) == earlier.records.get(item[:2])
             ]
     return Comparison(equal, len(names) - equal - len(differences), differences)
+
+
+def _share_equal_versions(first: ServerData, other: ServerData) -> None:
+    """Keep one copy of the hashes, so that more servers need little more memory."""
+    for name, version in first.records.items():
+        if other.records.get(name) == version:
+            other.records[name] = version
 
 
 def _read_since(read: Callable[[], ServerData], index: int) -> ServerData:
@@ -131,14 +160,19 @@ def _read_since(read: Callable[[], ServerData], index: int) -> ServerData:
 
 
 def _differences(
-    names: Iterable[Name], first: ServerData, second: ServerData
+    names: Iterable[Name], servers: list[ServerData]
 ) -> Iterator[Difference]:
     for name in sorted(names):
-        left, right = first.records.get(name), second.records.get(name)
-        if left is None or right is None:
-            yield Difference(*name, 0 if left is None else 1, [])
-        elif unequal := left.fields.items() ^ right.fields.items():
-            yield Difference(*name, None, sorted({field for field, _ in unequal}))
+        versions = [data.records.get(name) for data in servers]
+        stored = {at: version.fields for at, version in enumerate(versions) if version}
+        first = next(iter(stored.values()))
+        missing = [at for at in range(len(servers)) if at not in stored]
+        others = [at for at, fields in stored.items() if fields != first]
+        if missing or others:
+            unequal = {
+                f for at in others for f, _ in first.items() ^ stored[at].items()
+            }
+            yield Difference(*name, missing, sorted(unequal), others)
 
 
 def _identify(record: Record) -> tuple[Name, Plain]:
@@ -151,7 +185,16 @@ def _identify(record: Record) -> tuple[Name, Plain]:
         # pyconsul drops the optional hash when it changes an entry. A Consul leader
         # reorders a gateway's status without a Raft command (observed).
         entry = as_map(fields.get("Entry")) | {"Hash": 0, "Status": None}
+        if known := KINDS.get(str(entry.get("Kind"))):
+            entry |= dict.fromkeys(known.DERIVED_FIELDS)
         return (f"{entry.get('Kind')} entry", str(entry.get("Name", ""))), entry
+    if number == KVS:
+        # Only pyconsul stores the stamp of KV history, which outlasts the history.
+        return ("key", str(fields.get("Key"))), fields | {"Stamp": None}
+    if number in _PROTOBUF_KINDS:
+        kind, read, key = _PROTOBUF_KINDS[number]
+        decoded: Plain = msgspec.to_builtins(read(record.body), enc_hook=int)
+        return (kind, str(decoded[key])), decoded
     if number == _FEDERATION_STATE:
         # A log of pyconsul 0.2 leaves this index at 0, and replication overwrites it.
         state = as_map(fields.get("State")) | {"PrimaryModifyIndex": 0}
@@ -165,7 +208,7 @@ def _identify(record: Record) -> tuple[Name, Plain]:
         return ("virtual IP", "(last)" if fields.get("IsCounter") else "(free)"), fields
     kind, key = _KINDS.get(number, (f"{RECORD_NAMES.get(number, number)} record", None))
     if key is None or (key and not fields.get(key)):
-        # Peering records and legacy tokens have no name that is safe to show.
+        # Resources and legacy tokens have no name that is safe to show.
         content = repr(_without_defaults(body, _INDEXES)).encode()
         return (kind, f"with hash {hashlib.sha256(content).hexdigest()[:16]}"), {}
     name = str(fields.get(key, ""))

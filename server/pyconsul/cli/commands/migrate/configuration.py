@@ -70,5 +70,6 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
     if log := find_consul_log(Path(data_dir) / "raft"):
         yield Finding(
             Severity.NOTE,
-            f"pyconsul cannot read {log}. Give the server an empty data_dir",
+            f"pyconsul cannot read {log}. Give the server an empty data_dir, and keep "
+            "the old directory until the migration is finished",
         )

@@ -10,6 +10,7 @@ from typing import Any, BinaryIO, cast
 
 from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.commands.migrate.usage import read_usage
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.mesh import guards
@@ -17,14 +18,11 @@ from pyconsul.state.commands import KVS, REGISTER
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_archive
-from pyconsul.state.tables.catalog import SERF_CHECK
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
 from pyconsul.state.tables.declared import AUTH_METHODS, INTENTIONS, POLICIES
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
-from pyconsul.state.tables.peerings import PEERINGS
 from pyconsul.state.unused_records import describe_unused, imported_from
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.gomsgpack import unpack
 
 _CHUNK_BYTES = 1 << 20
 _RESERVED = HIDDEN_PREFIX.encode()
@@ -87,13 +85,20 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
         read_archive_file(archive, state)
         state.seek(0)
         yield from _check_records(iter(partial(state.read, _CHUNK_BYTES), b""))
+        state.seek(0)
+        usage = read_usage(iter(partial(state.read, _CHUNK_BYTES), b""))
+    for finding, names in (
+        (_ACCEPTED_PEERINGS, usage.dialing_peers),
+        (_AGENTLESS, usage.agentless_nodes),
+    ):
+        if names:
+            yield Finding(finding.severity, f"{finding.message}: {listed(names)}")
 
 
 def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
     """Report snapshot records that pyconsul restores but Consul treats differently."""
     names: dict[Finding, set[str]] = defaultdict(set)
     services: dict[str, set[str]] = defaultdict(set)
-    with_proxies, with_agent = set[str](), set[str]()
     for number, packed in split_state(chunks)[2]:
         if number == REGISTER:
             fields = as_map(unpack_for_display(packed))
@@ -103,20 +108,11 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
             if service := instance.get("Service"):
                 services[node].add(str(service))
             if instance.get("Kind"):
-                with_proxies.add(node)
                 for finding in _guard_problems("", as_map(instance.get("Proxy"))):
                     names[finding].add(f"{service} on {node}")
-            if as_map(fields.get("Check")).get("CheckID") == SERF_CHECK:
-                with_agent.add(node)
-        elif number == PEERINGS.number:
-            peering = PEERINGS.read(unpack(packed))
-            if peering.is_active and not peering.is_dialer:
-                names[_ACCEPTED_PEERINGS].add(peering.name)
         elif number in _INSPECTED or (number == KVS and _RESERVED in packed):
             for finding, name in _problems(number, unpack_for_display(packed)):
                 names[finding].add(name)
-    if agentless := with_proxies - with_agent:
-        names[_AGENTLESS] = agentless
     for node, on_node in services.items():
         if _SERVER_SERVICE in on_node:
             for service in on_node - {_SERVER_SERVICE}:

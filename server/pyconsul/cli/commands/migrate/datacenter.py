@@ -65,15 +65,15 @@ class Datacenter:
         """The agents that are servers."""
         return [agent for agent in self.agents if agent.role != CLIENT]
 
+    @property
+    def peers(self) -> list[Agent]:
+        """The live Raft peers, of which the leader is the first."""
+        peers = [s for s in self.servers if s.raft_address and s.status == "alive"]
+        return sorted(peers, key=lambda server: server.role != LEADER)
+
     def peer(self, program: str) -> Agent | None:
         """Return a live Raft peer that runs ``program``, preferably not the leader."""
-        peers = [
-            server
-            for server in self.servers
-            if server.program == program
-            and server.raft_address
-            and server.status == "alive"
-        ]
+        peers = [server for server in self.peers if server.program == program]
         return min(peers, key=lambda server: server.role == LEADER, default=None)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
 
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.serf.consul import (
@@ -22,6 +23,14 @@ _MIXED_RANGE = "Consul 1.7 to 1.22"
 _TESTED = ((1, 7), (1, 10), (1, 20))
 
 
+class Obstacle(NamedTuple):
+    """A reason why servers cannot be replaced one at a time."""
+
+    message: str
+    finding: str
+    """The name for ``-ignore``, or ``""`` if a pyconsul server could not join."""
+
+
 def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Finding]:
     """Yield migration findings for a datacenter's agents, such as unsupported versions.
 
@@ -31,7 +40,7 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
     consul = {name: tags for name, tags in members.items() if runs_consul(tags)}
     servers = {n: tags for n, tags in consul.items() if tags.get("role") == ROLE_SERVER}
     clients = {n: tags for n, tags in consul.items() if n not in servers}
-    notes = server_obstacles(servers)
+    notes = [obstacle.message for obstacle in server_obstacles(servers)]
     if servers and not notes:
         notes = [f"You can replace these servers one at a time: {listed([*servers])}"]
         if names := _versioned(consul, lambda version: version not in _TESTED):
@@ -60,10 +69,11 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
         )
 
 
-def server_obstacles(servers: Mapping[str, Tags]) -> list[str]:
+def server_obstacles(servers: Mapping[str, Tags]) -> list[Obstacle]:
     """Return the reasons why Consul servers cannot be replaced one at a time."""
+    untested = f"run a version other than {_MIXED_RANGE}"
     obstacles = {
-        f"run a version other than {_MIXED_RANGE}": _unmixable(servers),
+        untested: _unmixable(servers),
         f"do not use raft_protocol = {RAFT_VERSION}": [
             n
             for n, tags in servers.items()
@@ -74,7 +84,10 @@ def server_obstacles(servers: Mapping[str, Tags]) -> list[str]:
         ],
     }
     return [
-        f"Migrate with a snapshot, because these servers {reason}: {listed(names)}"
+        Obstacle(
+            f"Migrate with a snapshot, because these servers {reason}: {listed(names)}",
+            "consul-version" if reason == untested else "",
+        )
         for reason, names in obstacles.items()
         if names
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from pyconsul.cli.commands.migrate.comparison import Comparison
@@ -16,7 +17,10 @@ from pyconsul.cli.commands.migrate.datacenter import (
 )
 from pyconsul.cli.commands.migrate.finding import Severity, listed
 from pyconsul.cli.commands.migrate.members import server_obstacles
+from pyconsul.cli.commands.migrate.rollback import Rollback
+from pyconsul.cli.commands.migrate.usage import Usage
 
+_GRPC_TLS_TAG = "grpc_tls_port"
 _TRANSFERS_SINCE = (1, 15)
 """The first Consul version with ``operator raft transfer-leader``."""
 
@@ -29,42 +33,132 @@ class Step(NamedTuple):
     node: str = ""
     """The agent to act on. For a leadership transfer, this is the new leader."""
     severity: Severity = Severity.NOTE
+    finding: str = ""
+    """The name with which the operator can override this obstacle, if any."""
+
+
+class Evidence(NamedTuple):
+    """What is known about the data of the datacenter."""
+
+    comparison: Comparison | str
+    """A string gives the reason why no servers were compared."""
+    usage: Usage | None
+    rollback: Rollback | None
+    """``None`` while a Consul server is a Raft peer."""
 
 
 def next_step(
-    datacenter: Datacenter, comparison: Comparison | str, target: str
-) -> Step:
+    datacenter: Datacenter, evidence: Evidence, target: str, ignored: Collection[str]
+) -> tuple[Step, list[str]]:
     """Return the next step towards a datacenter that runs only the program ``target``.
 
-    ``comparison`` is a string that gives the reason if no servers were compared.
+    The second result lists the findings of ``ignored`` that would have prevented it.
     """
+    overridden: list[str] = []
+    for step in _steps(datacenter, evidence, target):
+        if not step.finding or step.finding not in ignored:
+            return step, overridden
+        overridden.append(step.finding)
+    raise AssertionError("the last step has no finding")
+
+
+def _steps(datacenter: Datacenter, evidence: Evidence, target: str) -> Iterator[Step]:
+    """Yield each obstacle, and finally the step that is safe without them."""
+    if target == CONSUL:
+        yield from _rollback_obstacles(datacenter, evidence)
     if datacenter.problems:
         reasons = "; ".join(datacenter.problems)
-        return _wait(f"Change nothing until the servers are stable: {reasons}.")
-    if not isinstance(comparison, str) and comparison.differences:
-        message = "Remove no server that has the correct data: the servers disagree."
-        return Step("stop", message, severity=Severity.BLOCKER)
+        yield _wait(f"Change nothing until the servers are stable: {reasons}.")
+    if not isinstance(evidence.comparison, str):
+        message = _repair(datacenter.peers[0])
+        for difference in evidence.comparison.differences:
+            yield _stop(message, difference.finding)
+    if evidence.usage is not None:
+        yield from _closed_port(datacenter, evidence.usage, target)
     remaining = [agent for agent in datacenter.agents if agent.program != target]
     if servers := [agent for agent in remaining if agent.role != CLIENT]:
-        return _server_step(datacenter, comparison, target, servers)
-    if remaining:
+        yield from _server_steps(datacenter, evidence.comparison, target, servers)
+    elif remaining:
         name, more = remaining[0].name, len(remaining) - 1
         message = f"Restart the client agent {name} as {target}"
         message += f", and then {more} more." if more else "."
-        return Step("replace-client", message, name)
-    return Step("done", f"None. Every agent of {datacenter.name} runs {target}.")
+        yield Step("replace-client", message, name)
+    else:
+        yield Step("done", f"None. Every agent of {datacenter.name} runs {target}.")
 
 
-def _wait(message: str) -> Step:
-    return Step("wait", message, severity=Severity.WARNING)
+def _wait(message: str, finding: str = "") -> Step:
+    return Step("wait", message, severity=Severity.WARNING, finding=finding)
 
 
-def _server_step(
+def _stop(message: str, finding: str = "", node: str = "") -> Step:
+    return Step("stop", message, node, Severity.BLOCKER, finding)
+
+
+def _repair(leader: Agent) -> str:
+    # Writing a record again is no repair: a leader skips a write or deletion that
+    # would not change its own data. A new server would replay the same log.
+    return (
+        "Remove no server that has the correct data: the servers disagree. To give "
+        f"every server the data of the leader {leader.name}, pause the applications "
+        "that write, and run: pyconsul snapshot save repair.snap && pyconsul snapshot "
+        "restore repair.snap"
+    )
+
+
+def _rollback_obstacles(datacenter: Datacenter, evidence: Evidence) -> Iterator[Step]:
+    rollback, usage = evidence.rollback, evidence.usage
+    if rollback and rollback.losses:
+        # An override would not help, because the leader keeps Consul out of Raft.
+        yield _stop(f"Remove {' and '.join(rollback.losses)}, which Consul would lose.")
+    if usage and usage.areas:
+        yield _stop(
+            "Consul does not join pyconsul's network areas, so a rollback cuts the "
+            f"link to {listed(usage.areas)}. First federate over the WAN pool with "
+            "retry_join_wan, and then run: pyconsul operator area delete",
+            "network-areas",
+        )
+    if names := [a.name for a in datacenter.agents if a.tags.get("segment")]:
+        yield _stop(
+            "Consul's community edition has no network segments. First move these "
+            f"agents to the default segment: {listed(names)}.",
+            "network-segments",
+        )
+
+
+def _closed_port(datacenter: Datacenter, usage: Usage, target: str) -> Iterator[Step]:
+    """Yield an obstacle if the new servers would turn away the old ones' clients."""
+    closed = [
+        server.name
+        for server in datacenter.servers
+        if server.program == target and _GRPC_TLS_TAG not in server.tags
+    ]
+    clients: list[str] = []
+    if usage.dialing_peers:
+        clients.append(f"the peers {listed(usage.dialing_peers)} dial that port")
+    # Without the port on any server, such proxies must be using another one.
+    if usage.agentless_nodes and _has_grpc_tls(datacenter.servers):
+        nodes = listed(usage.agentless_nodes)
+        clients.append(f"the agentless proxies on {nodes} can depend on that port")
+    if closed and clients:
+        yield _stop(
+            f"Set ports.grpc_tls (8503 in Consul) on {listed(closed)} and restart one "
+            f"server at a time, because {' and '.join(clients)}.",
+            "grpc-tls-port",
+            closed[0],
+        )
+
+
+def _has_grpc_tls(servers: list[Agent]) -> bool:
+    return any(_GRPC_TLS_TAG in server.tags for server in servers)
+
+
+def _server_steps(
     datacenter: Datacenter, comparison: Comparison | str, target: str, old: list[Agent]
-) -> Step:
+) -> Iterator[Step]:
     if target == PYCONSUL:
         for obstacle in server_obstacles({server.name: server.tags for server in old}):
-            return Step("stop", f"{obstacle}.", severity=Severity.BLOCKER)
+            yield _stop(f"{obstacle.message}.", obstacle.finding)
     servers = datacenter.servers
     secondaries = {
         server.tags.get("dc", "")
@@ -73,26 +167,35 @@ def _server_step(
     }
     if secondaries and len(old) == len(servers):
         names = listed([*secondaries])
-        return _wait(
-            f"Replace the servers of the secondary datacenters first: {names}."
+        yield _wait(
+            f"Replace the servers of the secondary datacenters first: {names}.",
+            "secondary-datacenters",
         )
     voters = [server for server in servers if server.role in (LEADER, VOTER)]
     new_voters = [server for server in voters if server.program == target]
     leaving = min(old, key=lambda server: (server not in voters, server.role == LEADER))
     if not new_voters or (leaving in voters and not _has_spare_voter(voters)):
         message = f"Start a {target} server with an empty data_dir."
-        return Step("add-server", message)
+        if target == PYCONSUL and _has_grpc_tls(old):
+            message += (
+                " If peers or agentless proxies connect to the servers, set "
+                "ports.grpc_tls, which has no default."
+            )
+        yield Step("add-server", message)
+        return
     if isinstance(comparison, str):
-        return _wait(f"Remove no server before the data is compared: {comparison}.")
+        message = f"Remove no server before the data is compared: {comparison}."
+        yield _wait(message, "not-compared")
     program = leaving.program.lower()
     can_transfer = leaving.program != CONSUL or leaving.version >= _TRANSFERS_SINCE
     if leaving.role == LEADER and can_transfer:
         successor = new_voters[0]
         command = f"{program} operator raft transfer-leader -id={successor.tags['id']}"
         message = f"Make {successor.name} the leader. On {leaving.name}, run: {command}"
-        return Step("transfer-leader", message, successor.name)
-    message = f"On {leaving.name}, run: {program} leave"
-    return Step("remove-server", message, leaving.name)
+        yield Step("transfer-leader", message, successor.name)
+    else:
+        message = f"On {leaving.name}, run: {program} leave"
+        yield Step("remove-server", message, leaving.name)
 
 
 def _has_spare_voter(voters: list[Agent]) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import BinaryIO, cast
 
@@ -25,9 +26,10 @@ from pyconsul.cli.commands.migrate.datacenter import (
     dotted,
     read_datacenter,
 )
-from pyconsul.cli.commands.migrate.finding import Severity, listed
-from pyconsul.cli.commands.migrate.next_step import Step, next_step
+from pyconsul.cli.commands.migrate.finding import listed
+from pyconsul.cli.commands.migrate.next_step import Evidence, Step, next_step
 from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
+from pyconsul.cli.commands.migrate.usage import Usage, read_usage
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import STATES, line, print_json, table
 from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
@@ -36,37 +38,47 @@ from pyconsul_client.commandline import BOOL, Flag, Flags
 from pyconsul_support.system.terminal import printable
 
 _CHUNK_BYTES = 1 << 20
-_DIFFERENCES_SHOWN = 20
+_SHOWN = 20
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    datacenter: Datacenter
+    evidence: Evidence
+    step: Step
+    ignored: list[str]
+    """The findings that ``-ignore`` has overridden."""
 
 
 @command(
     "Usage: pyconsul migrate status [options]\n\n"
-    "  Shows what each agent of the datacenter runs, compares the data of a Consul\n"
-    "  server and a pyconsul server, and names the next safe step of a live\n"
-    "  migration. It changes nothing, and needs a management token. Send it to a\n"
-    "  pyconsul agent as soon as there is one.\n\n"
+    "  Shows what each agent of the datacenter runs, compares the data of all\n"
+    "  servers, and names the next safe step of a live migration. It changes\n"
+    "  nothing, and needs a management token. Send it to a pyconsul agent as soon as\n"
+    "  there is one.\n\n"
     "  The exit status is 0 if the next step is safe or none is left, 2 if you must\n"
     "  wait, 3 if the migration must stop, and 1 if the command could not run.",
     Flag("rollback", "Name the next step of a rollback to Consul instead.", BOOL),
+    Flag(
+        "ignore",
+        "Continue despite the finding with this name, which the report shows. This "
+        "flag can be repeated.",
+        multiple=True,
+    ),
     listing=True,
 )
 def _status(flags: Flags) -> int:
     require_arguments(flags, 0)
     as_json, client = wants_json(flags), AgentClient(flags)
     datacenter = read_datacenter(client)
-    pair = [*filter(None, map(datacenter.peer, (CONSUL, PYCONSUL)))]
-    comparison = _compare(client, datacenter, pair)
-    step = next_step(
-        datacenter, comparison, CONSUL if flags.switch("rollback") else PYCONSUL
-    )
-    rollback = _rollback(client, datacenter)
-    if flags.switch("rollback") and isinstance(rollback, Rollback) and rollback.losses:
-        message = f"Remove {' and '.join(rollback.losses)}, which Consul would lose."
-        step = Step("stop", message, severity=Severity.BLOCKER)
+    evidence = _gather(client, datacenter)
+    target = CONSUL if flags.switch("rollback") else PYCONSUL
+    step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
+    report = _Report(datacenter, evidence, step, ignored)
     if as_json:
-        print_json(_as_json(datacenter, pair, comparison, step, rollback))
+        print_json(_as_json(report))
     else:
-        _print_report(datacenter, pair, comparison, step, rollback)
+        _print_report(report)
     return step.severity.value
 
 
@@ -91,45 +103,64 @@ def _snapshot(
             raise CommandError(f"{failing}: {error}") from None
 
 
-def _compare(
-    client: AgentClient, datacenter: Datacenter, pair: list[Agent]
-) -> Comparison | str:
-    """Compare two servers, or return the reason why that is not possible."""
+def _gather(client: AgentClient, datacenter: Datacenter) -> Evidence:
+    """Read the servers' data."""
+    usage: Usage | None = None
 
     def read(server: Agent) -> ServerData:
+        nonlocal usage
         query, failing = {"address": server.raft_address}, f"cannot read {server.name}"
         with _snapshot(client, "/v1/snapshot/server", query, failing) as (index, state):
+            usage = usage or read_usage(state())
             return hash_records(index, state())
 
-    if len(pair) < 2:
-        return "the Raft peers do not include both programs"
+    comparison = _compare(datacenter, read)
+    if datacenter.peer(CONSUL):
+        return Evidence(comparison, usage, None)
+    failing = "Error reading the cluster's data"
+    with _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state):
+        usage = usage or read_usage(state())
+        return Evidence(comparison, usage, rollback_limits(state))
+
+
+def _compare(
+    datacenter: Datacenter, read: Callable[[Agent], ServerData]
+) -> Comparison | str:
+    """Compare all Raft peers, or return the reason why that is not possible."""
+    ours = datacenter.peer(PYCONSUL)
+    if ours is None:
+        return "no Raft peer runs pyconsul"
+    if len(datacenter.peers) < 2:
+        return "there is only one Raft peer"
     if datacenter.problems:
         return "the servers are not stable"
     if any(
         a.name == datacenter.queried and a.program == CONSUL for a in datacenter.agents
     ):
-        return f"run this command on a pyconsul agent, such as {pair[1].name}"
+        return f"run this command on a pyconsul agent, such as {ours.name}"
     try:
-        return compare(*(partial(read, server) for server in pair))
+        return compare(*(partial(read, server) for server in datacenter.peers))
     except CommandError as error:
         if "wait until the configuration entry" in str(error):
             return "after a server is added, Consul needs one write to take a snapshot"
         return str(error)
 
 
-def _rollback(client: AgentClient, datacenter: Datacenter) -> Rollback | Agent:
-    """Return a Consul server that is still a Raft peer, or the limits of a rollback."""
-    if server := datacenter.peer(CONSUL):
-        return server
-    failing = "Error reading the cluster's data"
-    with _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state):
-        return rollback_limits(state)
+def _rollback(report: _Report) -> tuple[tuple[int, ...], str]:
+    """Return the oldest Consul version for a rollback, and a description."""
+    rollback, usage = report.evidence.rollback, report.evidence.usage
+    if rollback is None:
+        server = cast(Agent, report.datacenter.peer(CONSUL))
+        version = server.version
+        text = f"Possible to Consul {dotted(version)}, which {server.name} still runs."
+    else:
+        version, text = rollback.version, _limits_text(rollback)
+    if usage and usage.areas:
+        text += f" Consul would not join the network areas with {listed(usage.areas)}."
+    return version[:2], text
 
 
-def _rollback_text(rollback: Rollback | Agent) -> str:
-    if isinstance(rollback, Agent):
-        version = dotted(rollback.version)
-        return f"Possible to Consul {version}, which {rollback.name} still runs."
+def _limits_text(rollback: Rollback) -> str:
     text = f"Possible to Consul {dotted(rollback.version)} or later."
     if rollback.needed_by:
         text += f" Older versions cannot keep {listed(rollback.needed_by)}."
@@ -143,20 +174,34 @@ def _rollback_text(rollback: Rollback | Agent) -> str:
     return text
 
 
-def _difference_text(difference: Difference, pair: list[Agent]) -> str:
-    record = f"{difference.kind} {difference.name}".rstrip()
-    if difference.missing_on is None:
-        return f"{record} differs in {', '.join(difference.fields)}"
-    return f"{record} is missing on {pair[difference.missing_on].name}"
+def _joined(servers: Iterable[Agent]) -> str:
+    *names, last = (server.name for server in servers)
+    return f"{', '.join(names)} and {last}" if names else last
 
 
-def _print_report(
-    datacenter: Datacenter,
-    pair: list[Agent],
-    comparison: Comparison | str,
-    step: Step,
-    rollback: Rollback | Agent,
-) -> None:
+def _difference_text(difference: Difference, servers: list[Agent]) -> str:
+    parts: list[str] = []
+    if difference.missing_on:
+        lacking = _joined(servers[at] for at in difference.missing_on)
+        parts.append(f"is missing on {lacking}")
+    if difference.differs_on:
+        parts.append(f"differs in {', '.join(difference.fields)}")
+        if len(servers) > 2:
+            parts[-1] += f" on {_joined(servers[at] for at in difference.differs_on)}"
+    return f"{difference.kind} {difference.name}".rstrip() + f" {' and '.join(parts)}"
+
+
+def _open_findings(report: _Report) -> list[str]:
+    """Return the names that ``-ignore`` needs to get past the reported step."""
+    comparison, ignored = report.evidence.comparison, {*report.ignored}
+    differences = () if isinstance(comparison, str) else comparison.differences
+    names = [d.finding for d in differences if d.finding not in ignored]
+    finding = report.step.finding
+    return names if finding in names else [finding] if finding else []
+
+
+def _print_report(report: _Report) -> None:
+    datacenter, comparison = report.datacenter, report.evidence.comparison
     rows = [
         (agent.name, agent.role, agent.status, agent.program, dotted(agent.version))
         for agent in datacenter.agents
@@ -165,40 +210,42 @@ def _print_report(
     if isinstance(comparison, str):
         lines = [f"Data: Not compared: {comparison}."]
     else:
-        differences = comparison.differences
+        servers, ignored = datacenter.peers, {*report.ignored}
+        differences = sorted(comparison.differences, key=lambda d: d.finding in ignored)
         lines = [
-            f"Data: {pair[0].name} and {pair[1].name} have {comparison.equal} equal "
-            f"and {len(differences)} different records. {comparison.changing} changed "
+            f"Data: {_joined(servers)} have {comparison.equal} equal and "
+            f"{len(differences)} different records. {comparison.changing} changed "
             "during the comparison.",
-            *(
-                f"  {_difference_text(d, pair)}"
-                for d in differences[:_DIFFERENCES_SHOWN]
-            ),
+            *(f"  {_difference_text(d, servers)}" for d in differences[:_SHOWN]),
         ]
-        if len(differences) > _DIFFERENCES_SHOWN:
+        if len(differences) > _SHOWN:
             lines.append("  Use -format=json to list all differences.")
-    lines += [f"Rollback: {_rollback_text(rollback)}", f"Next step: {step.message}"]
+    if report.ignored:
+        lines.append(f"Ignored: {listed(report.ignored, _SHOWN)}")
+    lines += [f"Rollback: {_rollback(report)[1]}", f"Next step: {report.step.message}"]
+    if names := _open_findings(report)[:_SHOWN]:
+        flags = " ".join(f"-ignore={name}" for name in names)
+        lines.append(f"To accept the risk instead, add: {flags}")
     for text in ("", *lines):
         line(printable(text, ""))
 
 
-def _as_json(
-    datacenter: Datacenter,
-    pair: list[Agent],
-    comparison: Comparison | str,
-    step: Step,
-    rollback: Rollback | Agent,
-) -> dict[str, object]:
+def _as_json(report: _Report) -> dict[str, object]:
+    datacenter, comparison = report.datacenter, report.evidence.comparison
     if isinstance(comparison, str):
         data: dict[str, object] = {"Compared": False, "Reason": comparison}
     else:
+        servers = datacenter.peers
         data = {
             "Compared": True,
-            "Servers": [server.name for server in pair],
+            "Servers": [server.name for server in servers],
             "Equal": comparison.equal,
             "Changing": comparison.changing,
-            "Differences": [_difference_text(d, pair) for d in comparison.differences],
+            "Differences": [
+                _difference_text(d, servers) for d in comparison.differences
+            ],
         }
+    step, (version, message) = report.step, _rollback(report)
     return {
         "Datacenter": datacenter.name,
         "Agents": [
@@ -212,9 +259,12 @@ def _as_json(
             for agent in datacenter.agents
         ],
         "Data": data,
-        "Rollback": {
-            "Version": dotted(rollback.version[:2]),
-            "Message": _rollback_text(rollback),
+        "Ignored": report.ignored,
+        "Rollback": {"Version": dotted(version), "Message": message},
+        "NextStep": {
+            "Action": step.action,
+            "Node": step.node,
+            "Message": step.message,
+            "Findings": _open_findings(report),
         },
-        "NextStep": {"Action": step.action, "Node": step.node, "Message": step.message},
     }
