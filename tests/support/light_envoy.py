@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import importlib
 import json
 import re
@@ -13,14 +14,14 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 
+from pyconsul.agent.xds.protobuf import MESSAGE_TYPES
 from pyconsul.lib.grpc import framed, messages
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
-    import pyconsul.agent.xds.protobuf  # noqa: F401  # knows all messages
-
     discovery: Any = importlib.import_module("envoy.service.discovery.v3.discovery_pb2")
     clusters: Any = importlib.import_module("envoy.config.cluster.v3.cluster_pb2")
+    Packed: Any = importlib.import_module("google.protobuf.any_pb2").Any
     json_format: Any = importlib.import_module("google.protobuf.json_format")
 
 PREFIX = "type.googleapis.com/envoy.config."
@@ -29,6 +30,7 @@ TYPES = {
     "endpoints": PREFIX + "endpoint.v3.ClusterLoadAssignment",
     "listeners": PREFIX + "listener.v3.Listener",
     "routes": PREFIX + "route.v3.RouteConfiguration",
+    "secrets": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret",
 }
 KINDS = {url: kind for kind, url in TYPES.items()}
 PATH = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
@@ -55,7 +57,9 @@ class LightEnvoy(asyncio.Protocol):
         """When something of a kind came last."""
         self.responses: list[tuple[str, list[str], list[str]]] = []
         self._proxy, self._token, self._version = proxy, token, version
-        self._subscribed: dict[str, set[str]] = {"endpoints": set(), "routes": set()}
+        self._subscribed: dict[str, set[str]] = {
+            kind: set() for kind in ("endpoints", "routes", "secrets")
+        }
         self._http = H2Connection(H2Configuration(client_side=True))
         self._data = bytearray()
         self.transport: Any = None
@@ -138,10 +142,12 @@ class LightEnvoy(asyncio.Protocol):
             self._subscribe("endpoints", {n for n, one in have.items() if _by_eds(one)})
         elif kind == "listeners":
             text = b"".join(one.value for one in have.values())
-            if b"HttpConnectionManager" in text:
-                named = json.dumps([plain(one) for one in have.values()])
+            if b"HttpConnectionManager" in text or b"DownstreamTlsContext" in text:
+                named = "".join(_as_json(one.value) for one in have.values())
                 wanted = re.findall(r'"route_config_name": "([^"]*)"', named)
                 self._subscribe("routes", set(wanted))
+                wanted = re.findall(r'"name": "([^"]*)", "sds_config": {"ads"', named)
+                self._subscribe("secrets", set(wanted))
 
     def _subscribe(self, kind: str, wanted: set[str]) -> None:
         have, self._subscribed[kind] = self._subscribed[kind], wanted
@@ -165,10 +171,17 @@ class LightEnvoy(asyncio.Protocol):
             self.transport.write(data)
 
 
+@functools.lru_cache(maxsize=256)
+def _as_json(listener: bytes) -> str:
+    return json.dumps(plain(Packed(type_url=TYPES["listeners"], value=listener)))
+
+
 def _by_eds(resource: Any) -> bool:
     return clusters.Cluster.FromString(resource.value).type == clusters.Cluster.EDS
 
 
 def plain(resource: Any) -> dict[str, Any]:
     """Return a resource as JSON has it."""
-    return json_format.MessageToDict(resource, preserving_proto_field_name=True)
+    return json_format.MessageToDict(
+        resource, preserving_proto_field_name=True, descriptor_pool=MESSAGE_TYPES
+    )

@@ -10,6 +10,10 @@ from typing import Any
 
 FOLDER = Path(__file__).parents[1] / "data" / "xds"
 HTTP2 = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_NEWER = (
+    *("upgrade_configs", "alpn_protocols", "validate_clusters"),
+    *("forward_client_cert_details", "set_current_client_cert_details"),
+)
 _ANY_SERVICE = "^spiffe://[^/]+/ns/default/dc/[^/]+/svc/[^/]+$"
 
 
@@ -35,6 +39,16 @@ def _harden(value: Any, denies: bool = False) -> None:
             _harden(item, denies or value.get("action") == "DENY")
 
 
+def maps(value: Any) -> Iterator[dict[str, Any]]:
+    """Yield every map in a JSON value, outer ones first."""
+    if isinstance(value, dict):
+        yield value
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from maps(item)
+
+
 def scenarios() -> dict[str, dict[str, Any]]:
     """Return all that one datacenter is enough for."""
     found = {path.stem: recorded(path.stem) for path in sorted(FOLDER.glob("*.json"))}
@@ -47,6 +61,18 @@ def general(resources: Any, trust_domain: str) -> Any:
     text = re.sub(r'"[0-9a-f]{8}~', '"HASH~', text)
     pem = r"-----BEGIN ([A-Z ]+)-----[^\"]*-----END [A-Z ]+-----(?:\\n)*"
     return json.loads(re.sub(pem, lambda m: "PEM:" + m[1], text))
+
+
+def without_newer_features(resources: Any) -> Any:
+    """Remove what Consul 1.10 lacks; ``make differential`` compares that with 1.20."""
+    for item in maps(resources):
+        for name in _NEWER:
+            item.pop(name, None)
+        if filters := item.get("http_filters"):
+            filters[:] = [one for one in filters if "to_metadata" not in one["name"]]
+        if item.pop("use_downstream_protocol_config", None):
+            item["explicit_http_config"] = {"http2_protocol_options": {}}
+    return resources
 
 
 def canonical(value: Any) -> Any:
@@ -80,7 +106,7 @@ def differences(expected: Any, actual: Any, path: str) -> Iterator[str]:
     if isinstance(expected, dict) and isinstance(actual, dict):
         for key in sorted(expected.keys() | actual.keys()):
             if key not in actual:
-                yield f"{path}.{key}: missing"
+                yield f"{path}.{key}: missing, {json.dumps(expected[key])[:200]}"
             elif key not in expected:
                 yield f"{path}.{key}: unexpected, {json.dumps(actual[key])[:200]}"
             else:

@@ -9,6 +9,7 @@ from datetime import datetime
 from pyconsul.doctor import (
     anti_entropy,
     guards,
+    mesh_settings,
     network,
     operations,
     peerings,
@@ -283,6 +284,7 @@ CHECKS: dict[str, Check] = {
     "anti-entropy": anti_entropy.compare,
     "peerings": peerings.check,
     "mesh-guards": guards.check,
+    "mesh-settings": mesh_settings.check,
     "rollouts": rollouts.check,
     "wan-gateways": self_tests.wan_gateways,
     "backup": _backup,

@@ -147,8 +147,14 @@ def _tags_by_service(
 
 
 def service_list(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
-    """``Catalog.ServiceList``: return the sorted names of the readable services."""
+    """``Catalog.ServiceList``: return the sorted names of the readable services.
+
+    Mesh gateways use it, so it includes services of which only a proxy is registered.
+    """
     read = list_services(server, args, authz)
+    if not (args.filter or args.node_meta_filters or args.peer_name):
+        proxied: list[str] = read.depend_on(server.state.mesh_services())
+        read.value = read.value | dict.fromkeys(filter(authz.service_read, proxied))
     names: dict[str, Any] | LazyValue[dict[str, Any]] = read.value
     read.value = (
         LazyValue(_sorted_keys(names.work))

@@ -88,6 +88,11 @@ _AFTER_1_20 = {
     "APIGatewayListener.MaxRequestHeadersKB",
     *("HTTPService.Limits", "HTTPService.TLS", "TCPService.Limits", "TCPService.TLS"),
     "MeshHTTP.Incoming",
+    *(
+        "PassiveHealthCheck.Consecutive5xx",
+        "PassiveHealthCheck.ConsecutiveGatewayFailure",
+    ),
+    "PassiveHealthCheck.EnforcingConsecutiveGatewayFailure",
     "PermissionHeader.Contains",
     "PermissionHeader.IgnoreCase",
 }

@@ -52,8 +52,8 @@ class MeshHTTP(Record, frozen=True, kw_only=True):
     """The settings for HTTP-based services."""
 
     sanitize_x_forwarded_client_cert: Newer[bool] = False
-    """Removes the `X-Forwarded-Client-Cert` header also from the requests to services
-    that are exported to a peer. Other services never get the header.
+    """Removes the [`X-Forwarded-Client-Cert`](how-to/mesh/envoy.md#caller-identity)
+    header, instead of adding the caller's certificate to it.
     """
     incoming: IncomingHTTP | None = None
     """Settings for requests to sidecars and terminating gateways."""

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from pyconsul.entry_kinds.base import Find, check_range
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Details, Trait
+from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.proxy_config import PERMISSIVE
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import (
@@ -24,6 +24,10 @@ EXACT_BALANCE = "exact_balance"
 UINT32_MAX = (1 << 32) - 1
 BY_LOCALITY = Details(unsupported="routing by locality")
 _PERCENT = 100
+_OUTLIERS = FieldFeature(
+    "Outlier detection by kind of failure", level=4, consul_since=(2, 0)
+)
+_Outliers = Annotated[int | None, Trait.UINT32, Details(feature=_OUTLIERS)]
 
 
 class PassiveHealthCheck(Record, frozen=True, kw_only=True):
@@ -46,6 +50,16 @@ class PassiveHealthCheck(Record, frozen=True, kw_only=True):
     base_ejection_time: Newer[Annotated[int | None, Trait.NANOSECONDS]] = None
     """How long a failing instance is ejected from load balancing the first time.
     Repeated ejections last longer. The default is 30 s.
+    """
+    consecutive_5xx: _Outliers = wire_name("Consecutive5xx", None)
+    """Overrides `MaxFailures`."""
+    consecutive_gateway_failure: _Outliers = None
+    """The number of consecutive responses with status 502, 503 or 504 after which an
+    instance is ejected. The default is 5.
+    """
+    enforcing_consecutive_gateway_failure: _Outliers = None
+    """The probability, in percent, that an instance is ejected when it reaches
+    `ConsecutiveGatewayFailure`. The default is 0.
     """
 
 
@@ -86,6 +100,8 @@ def check_passive_health_check(where: str, stored: Plain | None) -> None:
     where += "PassiveHealthCheck."
     check_range(f"{where}EnforcingConsecutive5xx", check.enforcing, _PERCENT)
     check_range(f"{where}MaxEjectionPercent", check.max_ejection_percent, _PERCENT)
+    gateway = check.enforcing_consecutive_gateway_failure
+    check_range(f"{where}EnforcingConsecutiveGatewayFailure", gateway, _PERCENT)
     if (check.base_ejection_time or 0) < 0:
         raise ConsulError(f"{where}BaseEjectionTime cannot be negative")
 

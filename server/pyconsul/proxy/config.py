@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
+from pyconsul.mesh.proxy_keys import normalized
 from pyconsul_support.formats.host_port import join_host_port
 
 LOOPBACK = "127.0.0.1"
@@ -74,7 +75,7 @@ def plan_from_registration(service: Mapping[str, Any]) -> Plan:
     if service.get("Kind") != "connect-proxy":
         raise PlanError(f"service {service.get('ID')} is not a sidecar proxy")
     proxy = cast("dict[str, Any]", service.get("Proxy") or {})
-    config = cast("dict[str, Any]", proxy.get("Config") or {})
+    config = normalized(proxy.get("Config"))
     public = None
     port = _port(config, "bind_port") or int(service.get("Port") or 0)
     if port:
@@ -102,7 +103,7 @@ def plan_from_registration(service: Mapping[str, Any]) -> Plan:
 
 
 def _upstream_listener(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
-    config = cast("dict[str, Any]", upstream.get("Config") or {})
+    config = normalized(upstream.get("Config"))
     return UpstreamListener(
         host=upstream.get("LocalBindAddress") or LOOPBACK,
         port=int(upstream["LocalBindPort"]),

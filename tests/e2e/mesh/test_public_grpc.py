@@ -95,7 +95,7 @@ def health(envoy):
 
 
 def certificate(envoy):
-    text = json.dumps([plain(item) for item in envoy.resources["listeners"].values()])
+    text = json.dumps([plain(item) for item in envoy.resources["secrets"].values()])
     match = re.search(r'"certificate_chain": {"inline_string": "([^"]*)"', text)
     return match and match[1]
 

@@ -16,8 +16,18 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from envoy_validation import inlined
 from light_envoy import LightEnvoy, plain
-from recorded_xds import FOLDER, canonical, differences, general, recorded, scenarios
+from recorded_xds import (
+    FOLDER,
+    canonical,
+    differences,
+    general,
+    maps,
+    recorded,
+    scenarios,
+    without_newer_features,
+)
 from running_agent import free_ports
 
 from pyconsul.net.rpc.pool import RpcPool
@@ -123,17 +133,27 @@ def steered(
 class Compared:
     """What differs between the resources expected and those of an Envoy."""
 
-    def __init__(self, expected: Resources, domain: str) -> None:
+    def __init__(self, expected: Resources, domain: str, *, is_old=True) -> None:
         self.differences = ["nothing was told"]
-        self._expected = canonical(expected)
+        self._is_old = is_old
+        self._expected = self._comparable(expected)
         self._domain = domain
+
+    def _comparable(self, resources: Resources) -> Any:
+        resources = inlined(resources)
+        for host in maps(resources):
+            if "domains" in host:
+                del host["name"]
+        return canonical(
+            without_newer_features(resources) if self._is_old else resources
+        )
 
     def is_right(self, envoy: LightEnvoy) -> bool:
         told = {
             kind: {name: plain(one) for name, one in listed.items()}
             for kind, listed in envoy.resources.items()
         }
-        actual = canonical(general(told, self._domain))
+        actual = self._comparable(general(told, self._domain))
         self.differences = list(differences(self._expected, actual, ""))
         return not self.differences
 

@@ -45,7 +45,7 @@ def differences_from(scenario, **how):
     ((proxy, resources),) = scenario["resources"].items()
     expected = json.loads(json.dumps(resources).replace("127.0.7.31", "127.0.0.1"))
     with run_agent(name="node1", settings=settings) as agent:
-        compared = Compared(expected, trust_domain(agent))
+        compared = Compared(expected, trust_domain(agent), is_old=False)
         for request in scenario["requests"]:
             agent.request(*request)
         steered(port, proxy, compared.is_right, token=token, **how)
@@ -60,13 +60,12 @@ def test_an_api_gateway(node):
         body = {"Node": node, "Address": "127.0.0.2", "Service": service}
         scenario["requests"][-1] = ["PUT", "/v1/catalog/register", body]
     listeners = resources["listeners"]
-    # An inline certificate is a secret, so that a change drains no connection.
-    (chain,) = listeners["http:0.0.0.0:8443"]["filter_chains"]
+    files = {"certificate_chain": "tls/shop.crt", "private_key": "tls/shop.key"}
+    pair = {field: {"filename": path} for field, path in files.items()}
+    (chain,) = listeners["db:0.0.0.0:5433"]["filter_chains"]
     context = chain["transport_socket"]["typed_config"]["common_tls_context"]
-    del context["tls_certificates"]
-    source = {"ads": {}, "resource_api_version": "V3"}
-    secret = {"name": "inline-certificate/shop", "sds_config": source}
-    context["tls_certificate_sds_secret_configs"] = [secret]
+    (source,) = context["tls_certificate_sds_secret_configs"]
+    resources["secrets"] = {source["name"]: {"tls_certificate": pair}}
     # These two follow pyconsul's other proxies.
     (chain,) = listeners["db:0.0.0.0:5432"]["filter_chains"]
     chain["filters"][0]["typed_config"]["stat_prefix"] = "upstream.db.default.dc1"
@@ -100,7 +99,7 @@ def test_a_sidecar_that_requires_tokens():
     (listener,) = resources["listeners"].values()
     (chain,) = listener["filter_chains"]
     manager = chain["filters"][0]["typed_config"]
-    authn, rbac, _, router = manager["http_filters"]
+    authn, rbac, *others = manager["http_filters"]
     providers = authn["typed_config"]["providers"]
     providers["corp"]["local_jwks"]["inline_string"] = keys
     providers["far"]["remote_jwks"]["cache_duration"] = "300s"
@@ -109,12 +108,7 @@ def test_a_sidecar_that_requires_tokens():
         provider["clock_skew_seconds"] = 30
     # The rest is how pyconsul's sidecars differ without a JWT.
     rbac = json.loads(json.dumps(rbac).replace("//TRUSTDOMAIN", "//[^/]+"))
-    manager["http_filters"] = [authn, rbac, router]
-    del manager["forward_client_cert_details"], manager["upgrade_configs"]
-    del manager["set_current_client_cert_details"]
-    del chain["transport_socket"]["typed_config"]["common_tls_context"][
-        "alpn_protocols"
-    ]
+    manager["http_filters"] = [authn, rbac, *others]
     assert differences_from(scenario) == []
 
 

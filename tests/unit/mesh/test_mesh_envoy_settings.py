@@ -11,7 +11,7 @@ from pyconsul.entry_kinds.service_resolver import (
     LoadBalancer,
     RingHashConfig,
 )
-from pyconsul.mesh.envoy.clusters import _load_balancing
+from pyconsul.mesh.envoy.clusters import load_balancing
 from pyconsul.mesh.envoy.settings import milliseconds, parse_custom_json, upstream
 from pyconsul.types.durations import SECOND
 from pyconsul.types.proxy_config import Upstream
@@ -39,13 +39,13 @@ def test_own_resources_need_a_name(given: str) -> None:
 
 def test_balancers_are_made_to_fit() -> None:
     ring = RingHashConfig(minimum_ring_size=100, maximum_ring_size=10)
-    found = _load_balancing(LoadBalancer(policy="ring_hash", ring_hash_config=ring))
+    found = load_balancing(LoadBalancer(policy="ring_hash", ring_hash_config=ring))
     sizes = {"minimum_ring_size": 10, "maximum_ring_size": 10}
     assert found == {"lb_policy": "RING_HASH", "ring_hash_lb_config": sizes}
     ring = RingHashConfig(minimum_ring_size=9 << 20)
-    found = _load_balancing(LoadBalancer(policy="ring_hash", ring_hash_config=ring))
+    found = load_balancing(LoadBalancer(policy="ring_hash", ring_hash_config=ring))
     assert found["ring_hash_lb_config"] == {}
     for count, shown in ((0, {}), (1, {"choice_count": 2}), (5, {"choice_count": 5})):
         least = LeastRequestConfig(choice_count=count)
         given = LoadBalancer(policy="least_request", least_request_config=least)
-        assert _load_balancing(given)["least_request_lb_config"] == shown
+        assert load_balancing(given)["least_request_lb_config"] == shown

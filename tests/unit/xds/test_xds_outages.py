@@ -59,7 +59,7 @@ async def test_an_agent_that_restarts_in_an_outage_changes_nothing(servers):
     assert envoy.responses == []
     servers.failing = {"Health.ServiceNodes", "PreparedQuery.Execute"}
     await servers.changed()
-    assert envoy.responses == [("listeners", [PUBLIC_LISTENER], [])]  # the new leaf
+    assert envoy.responses == [("secrets", ["leaf/web"], [])]
     servers.failing = set()
     await servers.changed()
     assert [kind for kind, names, _ in envoy.responses if API in names] == [
@@ -218,8 +218,8 @@ async def test_a_new_envoy_gets_no_certificate_that_a_clock_jump_expired(servers
     servers.failing = {"ConnectCA.Sign"}
     new = await Envoy().connect(agent, 1)
     assert new.resources["listeners"] == {}
-    old = envoy.resources["listeners"][PUBLIC_LISTENER]
+    old = envoy.resources["secrets"]["leaf/web"]
     servers.failing = set()
     await servers.changed()
     assert new.resources == envoy.resources
-    assert envoy.resources["listeners"][PUBLIC_LISTENER] != old
+    assert envoy.resources["secrets"]["leaf/web"] != old

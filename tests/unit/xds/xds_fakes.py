@@ -166,7 +166,8 @@ class Servers:
             "Peering.TrustBundles": self.bundles,
             "Catalog.GatewayServices": list(self.gateway_services),
             "Catalog.ListDatacenters": list(self.datacenters),
-            "Catalog.ListServices": {},
+            "Catalog.ServiceList": [],
+            "ConfigEntry.List": [],
             "Intention.Match": [[]],
         }[method]
 

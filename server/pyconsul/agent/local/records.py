@@ -21,7 +21,7 @@ from pyconsul.config.definitions import (
     complete_proxy,
     validate_meta,
 )
-from pyconsul.mesh.envoy.settings import number, text
+from pyconsul.mesh.proxy_keys import normalized, number, text
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, multi_error
 from pyconsul.types.records import (
@@ -357,7 +357,9 @@ def _listens_at(proxy: dict[str, Any], address: str, port: int) -> str:
     loopback address.
     """
     config = proxy.get("Config")
-    config = cast("dict[str, Any]", config) if isinstance(config, dict) else {}
+    config = normalized(
+        cast("dict[str, Any]", config) if isinstance(config, dict) else {}
+    )
     host = text(config, "bind_address") or address
     if not host or host in _ANYWHERE:
         host = "::1" if ":" in host else "127.0.0.1"

@@ -32,7 +32,7 @@ from pyconsul.agent.xds.watches import (
 )
 from pyconsul.lib.tasks import Timer
 from pyconsul.mesh.envoy.inputs import Exposed, InputKey, InputUnavailableError, Proxy
-from pyconsul.mesh.envoy.settings import text
+from pyconsul.mesh.proxy_keys import normalized, text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import IssuedCert, ServiceConfig
 from pyconsul.types.messages import Caller
@@ -323,7 +323,7 @@ class DataSources:
             self._hide_checks(proxy.id)
             return ()
         self._exposing[proxy.id] = owner
-        bound = text(settings.config or {}, "bind_address")
+        bound = text(normalized(settings.config), "bind_address")
         host = proxy.address if bound in _ANY else bound
         return self._agent.exposed_checks.expose(owner, host)
 

@@ -5,7 +5,9 @@ This module is not imported until the first Envoy connects.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import pkgutil
 import re
 import warnings
 from typing import Any, NamedTuple
@@ -20,36 +22,40 @@ with warnings.catch_warnings():  # the generated code is older than the library
     # These classes are created at run time and have no static types.
     _messages: Any = importlib.import_module("envoy.service.discovery.v3.discovery_pb2")
     _json: Any = importlib.import_module("google.protobuf.json_format")
-    _MESSAGES = (
-        "config.cluster.v3.cluster",
-        "config.endpoint.v3.endpoint",
-        "config.listener.v3.listener",
-        "config.route.v3.route",
-        "extensions.access_loggers.file.v3.file",
-        "extensions.access_loggers.stream.v3.stream",
-        "extensions.filters.http.grpc_http1_bridge.v3.config",
-        "extensions.filters.http.grpc_stats.v3.config",
-        "extensions.filters.http.header_mutation.v3.header_mutation",
-        "extensions.filters.http.jwt_authn.v3.config",
-        "extensions.filters.http.rbac.v3.rbac",
-        "extensions.filters.http.router.v3.router",
-        "extensions.filters.listener.original_dst.v3.original_dst",
-        "extensions.filters.listener.tls_inspector.v3.tls_inspector",
-        "extensions.filters.network.connection_limit.v3.connection_limit",
-        "extensions.filters.network.http_connection_manager.v3.http_connection_manager",
-        "extensions.filters.network.rbac.v3.rbac",
-        "extensions.filters.network.sni_cluster.v3.sni_cluster",
-        "extensions.filters.network.tcp_proxy.v3.tcp_proxy",
-        "extensions.transport_sockets.tls.v3.secret",
-        "extensions.transport_sockets.tls.v3.tls",
-        "extensions.transport_sockets.tls.v3.tls_spiffe_validator_config",
-        "extensions.upstreams.http.v3.http_protocol_options",
-    )
-    for _message in _MESSAGES:  # Any fields are resolved by type name
-        importlib.import_module(f"envoy.{_message}_pb2")
+    _pool: Any = importlib.import_module("google.protobuf.descriptor_pool").Default()
 
+_TYPE_NAME = re.compile(r"((?:envoy|xds|udpa)(?:\.[a-z][a-z0-9_]*)+)\.[A-Z].*")
 _NODE_TAG = b"\x0a"
 _NAME_LENGTH_MAX = 4096
+
+
+class _MessageTypes:
+    """A descriptor pool that imports the types of ``Any`` fields on first use.
+
+    Users can name any of Envoy's extensions, and importing all of them takes seconds.
+    """
+
+    def FindMessageTypeByName(self, name: str) -> Any:
+        """Return the descriptor of a message type; raises ``KeyError``."""
+        try:
+            return _pool.FindMessageTypeByName(name)
+        except KeyError:
+            if match := _TYPE_NAME.fullmatch(name):
+                _import_package(match[1])
+        return _pool.FindMessageTypeByName(name)
+
+
+MESSAGE_TYPES = _MessageTypes()
+
+
+def _import_package(name: str) -> None:
+    """Import the generated modules of a protobuf package, if it exists."""
+    with warnings.catch_warnings(), contextlib.suppress(ImportError):
+        warnings.simplefilter("ignore")
+        paths: list[str] = getattr(importlib.import_module(name), "__path__", [])
+        for module in pkgutil.iter_modules(paths):
+            if module.name.endswith("_pb2"):
+                importlib.import_module(f"{name}.{module.name}")
 
 
 class Node(NamedTuple):
@@ -132,7 +138,7 @@ def resource(name: str, version: str, content: Plain) -> bytes:
     try:
         item: Plain = {"name": name, "version": version, "resource": content}
         message = _messages.DeltaDiscoveryResponse()
-        _json.ParseDict({"resources": [item]}, message)
+        _json.ParseDict({"resources": [item]}, message, descriptor_pool=MESSAGE_TYPES)
     except (_json.ParseError, TypeError) as error:
         raise ValueError(f"{name}: {error}") from None
     return message.SerializeToString()

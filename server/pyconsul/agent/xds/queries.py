@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.mesh.chain_records import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.mesh.envoy.clusters import roots_of
 from pyconsul.mesh.envoy.inputs import InputKey, Trust
@@ -122,10 +123,13 @@ def _query_for(key: InputKey, own_service: str) -> InputQuery:
             args = ConfigEntryQuery(kind=key.name)
             read = partial(_entries, key.detail[0])
             return InputQuery("ConfigEntry.List", args, read)
+        case "direct":
+            args = ConfigEntryQuery(kind=ServiceDefaults.KIND)
+            return InputQuery("ConfigEntry.List", args, _dialed_directly)
         case "served":
             return InputQuery("Catalog.GatewayServices", service)
         case "services":
-            return InputQuery("Catalog.ListServices", DCSpecificRequest(), sorted)
+            return InputQuery("Catalog.ServiceList", DCSpecificRequest(), sorted)
         case "gateways":
             args = DCSpecificRequest(filter='Service.Kind == "mesh-gateway"')
             return InputQuery("Internal.ServiceDump", args, _gateways)
@@ -193,6 +197,15 @@ def _entry(kind: type[Entry], row: Any) -> Entry:
 
 def _entries(kind: type[Entry], rows: Iterable[Any]) -> dict[str, Entry]:
     return {entry.name.lower(): kind.of(entry) for entry in _records(rows)}
+
+
+def _dialed_directly(rows: Iterable[Any]) -> frozenset[str]:
+    entries = (ServiceDefaults.of(entry) for entry in _records(rows))
+    return frozenset(
+        entry.name.lower()
+        for entry in entries
+        if entry.transparent_proxy.dialed_directly
+    )
 
 
 def _gateways(dump: ServiceDump) -> list[Any]:

@@ -6,6 +6,7 @@ before they are sent, so that errors can show the invalid key.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
@@ -55,7 +56,15 @@ def _write(flags: Flags) -> int:
     if response.body.strip() != b"true":
         raise CommandError(f"Config entry not updated: {name}")
     line(f"Config entry written: {name}")
+    _warn_of_unused_settings(entry)
     return 0
+
+
+def _warn_of_unused_settings(entry: ConfigEntry) -> None:
+    from pyconsul.mesh.unused_settings import warnings
+
+    for text in warnings(entry.kind, entry.fields):
+        print(f"Warning: {text}", file=sys.stderr)
 
 
 def _qualified_name(entry: ConfigEntry) -> str:

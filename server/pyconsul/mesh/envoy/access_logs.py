@@ -8,7 +8,8 @@ from typing import Any
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import LISTENER
-from pyconsul.mesh.envoy.settings import nested, table, text
+from pyconsul.mesh.envoy.settings import nested, table
+from pyconsul.mesh.proxy_keys import text
 from pyconsul.types.proxy_config import AccessLogsConfig
 
 _LOGGERS = "type.googleapis.com/envoy.extensions.access_loggers."

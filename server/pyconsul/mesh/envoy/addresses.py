@@ -36,9 +36,9 @@ def address(host: str, port: int) -> Plain:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def pipe(path: str) -> Plain:
-    """Return the Envoy address message for a Unix socket path."""
-    return {"pipe": {"path": path}}
+def pipe(path: str, mode: int = 0) -> Plain:
+    """Return the Envoy address message for a Unix socket with a file ``mode``."""
+    return {"pipe": {"path": path, "mode": mode} if mode else {"path": path}}
 
 
 def instance_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:

@@ -286,7 +286,6 @@ def _listeners(
 def _connection_manager(inputs: Inputs, port: _Port, statistics: str) -> Plain:
     manager = http(inputs, statistics, "http", str(port.listener.port))
     config: Plain = manager["typed_config"]
-    config["upgrade_configs"] = [{"upgrade_type": "websocket"}]
     if port.headers_kb:
         config["max_request_headers_kb"] = min(port.headers_kb, HEADERS_KB_MAX)
     checks = jwt_authn.verifying_filters(inputs, port.jwt_providers(), for_routes=True)
@@ -327,7 +326,9 @@ def _tls_chains(
         socket = tls.sds_socket(shared, versions)
     else:
         names = tuple(filter(None, [listener.hostname.lower().removesuffix("*")]))
-        socket = tls.ingress_socket(inputs, port.gateway.name, names, versions)
+        socket = tls.ingress_socket(
+            inputs, port.gateway.name, names, versions, label="".join(names)
+        )
     return [*chains, with_alpn(socket)]
 
 

@@ -21,6 +21,7 @@ from pyconsul.mesh.envoy.endpoints import ENDPOINTS
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import (
     COMPLETENESS,
+    ROUTED_TO,
     Completeness,
     InputKey,
     Inputs,
@@ -31,6 +32,7 @@ from pyconsul.mesh.envoy.inputs import (
     Settings,
 )
 from pyconsul.mesh.envoy.listeners import LISTENER
+from pyconsul.mesh.envoy.proxy_options import with_proxy_options
 from pyconsul.mesh.envoy.routes import ROUTES
 from pyconsul.mesh.envoy.tls import SECRET
 
@@ -200,6 +202,7 @@ class ConfigBuilder:
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
         try:
             parts = _KINDS[proxy.service.kind](inputs, proxy)
+            parts = with_proxy_options(inputs, proxy, parts, self._encode)
             parts = with_access_logs(inputs, proxy, parts)
         except (MissingError, InputUnavailableError):
             is_complete = False
@@ -219,7 +222,8 @@ class ConfigBuilder:
             if latest is not None and inputs.repeat(latest.read):
                 resources = latest.resources
             else:
-                resources = tuple(map(self._resource, part.make(inputs, *part.args)))
+                made = [*part.make(inputs, *part.args), *inputs.attached.values()]
+                resources = tuple(map(self._resource, made))
         except (MissingError, InputUnavailableError):
             is_complete = False
         except ValueError as error:
@@ -240,11 +244,12 @@ class ConfigBuilder:
         kind: str = content["@type"]
         name: str = content.get("name") or content.get("cluster_name") or ""
         completeness = content.pop(COMPLETENESS, Completeness.COMPLETE)
+        routed_to = content.pop(ROUTED_TO, ())
         text = json.dumps(content, sort_keys=True, separators=(",", ":"))
         version = hashlib.sha256(text.encode()).hexdigest()
         needs: frozenset[str] = frozenset()
         if kind in (LISTENER, ROUTES):
-            needs = frozenset(_cluster_names(content))
+            needs = frozenset((*routed_to, *_cluster_names(content)))
         elif kind == CLUSTER and content.get("type") == "EDS":
             needs = frozenset((name,))
         data = self._encode(name, version, content)

@@ -36,6 +36,8 @@ from pyconsul.types.mesh import CARoots
 CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 _HTTP = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 HTTP2 = frozenset(("http2", "grpc"))
+NO_PANIC: Plain = {"healthy_panic_threshold": {}}
+"""Keeps Envoy from using unhealthy endpoints when most endpoints are unhealthy."""
 _RING_MAX = 8 << 20
 """The largest hash ring size that Envoy accepts."""
 _POLICIES = {
@@ -64,30 +66,39 @@ def eds_cluster(name: str, timeout: int, **more: object) -> Plain:
     return _cluster(name, "EDS", timeout, **defaults | more)
 
 
-def static_cluster(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
+def static_cluster(name: str, timeout: int, place: Plain, **more: object) -> Plain:
     """Return a static Envoy cluster whose only endpoint is the address ``place``.
 
     ``timeout`` is the connect timeout in nanoseconds.
     """
     endpoints = _inline_endpoints(name, [{"endpoint": {"address": place}}])
-    options = protocol_options(protocol)
-    return _cluster(name, "STATIC", timeout, load_assignment=endpoints, **options)
+    return _cluster(name, "STATIC", timeout, load_assignment=endpoints, **more)
 
 
-def original_dst_cluster(name: str, **more: object) -> Plain:
+def original_dst_cluster(
+    name: str, timeout: int = CONNECT_TIMEOUT, **more: object
+) -> Plain:
     """Return a cluster that connects to each connection's original destination."""
-    return _cluster(
-        name, "ORIGINAL_DST", CONNECT_TIMEOUT, lb_policy="CLUSTER_PROVIDED", **more
-    )
+    return _cluster(name, "ORIGINAL_DST", timeout, lb_policy="CLUSTER_PROVIDED", **more)
 
 
-def dns_cluster(name: str, timeout: int, members: list[Plain], **more: object) -> Plain:
-    """Return a cluster whose endpoints are host names that Envoy resolves."""
+def dns_cluster(
+    name: str,
+    timeout: int,
+    members: list[Plain],
+    *,
+    is_strict: bool = False,
+    **more: object,
+) -> Plain:
+    """Return a cluster whose endpoints are host names that Envoy resolves.
+
+    If ``is_strict`` is true, Envoy uses all addresses of a name instead of the first.
+    """
     # LOGICAL_DNS allows only one endpoint. STRICT_DNS also accepts IP addresses.
     is_single = len(members) == 1
     return _cluster(
         name,
-        "LOGICAL_DNS" if is_single else "STRICT_DNS",
+        "LOGICAL_DNS" if is_single and not is_strict else "STRICT_DNS",
         timeout,
         dns_refresh_rate="10s",
         dns_lookup_family="V4_ONLY" if is_single else "V4_PREFERRED",
@@ -97,15 +108,21 @@ def dns_cluster(name: str, timeout: int, members: list[Plain], **more: object) -
     )
 
 
-def protocol_options(protocol: str) -> Plain:
-    """Return the cluster options that enable HTTP/2, if the protocol needs it."""
+def protocol_options(protocol: str, *, follows_caller: bool = False) -> Plain:
+    """Return the cluster options that enable HTTP/2, if the protocol needs it.
+
+    With ``follows_caller``, a request that arrives in HTTP/1.1 is forwarded as such.
+    """
     if protocol not in HTTP2:
         return {}
-    explicit: Plain = {"http2_protocol_options": {}}
-    options: Plain = {
-        "@type": f"type.googleapis.com/{_HTTP}",
-        "explicit_http_config": explicit,
-    }
+    http2: Plain = {"http2_protocol_options": {}}
+    options: Plain = {"@type": f"type.googleapis.com/{_HTTP}"}
+    if follows_caller:
+        options["use_downstream_protocol_config"] = http2 | {
+            "http_protocol_options": {}
+        }
+    else:
+        options["explicit_http_config"] = http2
     return {"typed_extension_protocol_options": {_HTTP: options}}
 
 
@@ -138,8 +155,8 @@ def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
                 name,
                 timeout,
                 **options,
-                **_load_balancing(node.load_balancer),
-                common_lb_config={"healthy_panic_threshold": {}},
+                **load_balancing(node.load_balancer),
+                common_lb_config=NO_PANIC,
                 alt_stat_name=name,
             )
         )
@@ -209,7 +226,8 @@ def _limits(upstream: Upstream) -> Plain:
     return {"circuit_breakers": limits, "outlier_detection": dict(upstream.outliers)}
 
 
-def _load_balancing(balancer: LoadBalancer | None) -> Plain:
+def load_balancing(balancer: LoadBalancer | None) -> Plain:
+    """Return the cluster fields for a resolver's load balancer."""
     if balancer is None or balancer.policy not in _POLICIES:
         return {}
     fields: Plain = {"lb_policy": _POLICIES[balancer.policy]}

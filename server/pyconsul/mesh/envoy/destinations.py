@@ -21,7 +21,8 @@ from pyconsul.mesh.envoy.listeners import (
     listener_filters,
     tcp,
 )
-from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, PORT_MAX
+from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT
+from pyconsul.mesh.proxy_keys import PORT_MAX
 from pyconsul.types.catalog_keys import ScopedName
 from pyconsul.types.config_entries import GatewayService
 
@@ -52,14 +53,20 @@ def targets(inputs: Inputs, service: str) -> list[Target]:
 
 
 def external_clusters(
-    inputs: Inputs, link: GatewayService, timeout: int, more: Plain
+    inputs: Inputs, link: GatewayService, timeout: int, more: Plain, *, is_strict: bool
 ) -> list[Plain]:
     """Return a terminating gateway's clusters for the addresses of a destination."""
     return [
-        clusters.static_cluster(name, timeout, address(host, port)) | more
+        clusters.static_cluster(
+            name, timeout, address(host, port), outlier_detection={}, **more
+        )
         if is_ip(host)
         else clusters.dns_cluster(
-            name, timeout, [{"endpoint": {"address": address(host, port)}}], **more
+            name,
+            timeout,
+            [{"endpoint": {"address": address(host, port)}}],
+            is_strict=is_strict,
+            **more,
         )
         for name, host, port in targets(inputs, link.service)
     ]
@@ -76,7 +83,11 @@ def gateway_clusters(inputs: Inputs, caller: str, service: str) -> list[Plain]:
         socket = tls.upstream_socket(inputs, caller, [inputs.uri(name)], cluster)
         resources += [
             clusters.eds_cluster(
-                cluster, CONNECT_TIMEOUT, transport_socket=socket, **options
+                cluster,
+                CONNECT_TIMEOUT,
+                transport_socket=socket,
+                common_lb_config=clusters.NO_PANIC,
+                **options,
             ),
             endpoints.assignment(cluster, [gateways]),
         ]

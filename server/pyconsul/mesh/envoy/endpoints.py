@@ -34,7 +34,8 @@ from pyconsul.mesh.envoy.inputs import (
     Plain,
     unless_unavailable,
 )
-from pyconsul.mesh.envoy.settings import PORT_MAX, Upstream
+from pyconsul.mesh.envoy.settings import Upstream
+from pyconsul.mesh.proxy_keys import PORT_MAX
 from pyconsul.types.records import CheckServiceNode
 
 ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"

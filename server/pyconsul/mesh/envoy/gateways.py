@@ -16,9 +16,14 @@ from pyconsul.entry_kinds.ingress_gateway import (
     IngressListener,
     IngressService,
 )
-from pyconsul.entry_kinds.service_resolver import ServiceResolver, ServiceResolverSubset
+from pyconsul.entry_kinds.service_resolver import (
+    HASH_POLICIES,
+    ServiceResolver,
+    ServiceResolverSubset,
+)
 from pyconsul.entry_kinds.terminating_gateway import LinkedService, TerminatingGateway
 from pyconsul.mesh.envoy import (
+    client_identity,
     clusters,
     control_traffic,
     destinations,
@@ -56,16 +61,16 @@ from pyconsul.mesh.envoy.settings import (
     Upstream,
     limits,
     milliseconds,
-    number,
     outliers,
-    table,
-    text,
+    seconds,
 )
 from pyconsul.mesh.envoy.sidecar import upstream_filter, upstream_fragments
+from pyconsul.mesh.proxy_keys import PORT_MAX, as_block, fields, flag, number, text
 from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY, server_name
 from pyconsul.types.catalog_keys import ScopedName, service_key
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.records import CheckServiceNode
+from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
 from pyconsul.types.wire_fields import is_zero
 
 S = TypeVar("S", IngressService, LinkedService)
@@ -73,13 +78,33 @@ _DESTINATION = "destination"
 _ANYWHERE = "0.0.0.0"
 _BY_SERVICE = attrgetter("service")
 _PORT_SUFFIX = re.compile(r":[0-9]+$")
-_USER_TAGS = frozenset(("lan", "wan", "virtual"))
-"""The names of the tagged addresses that users set.
-
-Tagged addresses that the agent adds, such as ``lan_ipv4``, are not included.
-"""
 Bound = tuple[tuple[str, str, int], ...]
 """The name, host and port of each address that a gateway listens on."""
+
+
+class _Dialing(NamedTuple):
+    """How a terminating or mesh gateway connects to the hosts of its clusters."""
+
+    timeout: int = CONNECT_TIMEOUT
+    is_strict_dns: bool = False
+    keepalive: tuple[tuple[str, int], ...] | None = None
+
+    @classmethod
+    def of(cls, config: Plain) -> _Dialing:
+        prefix = "envoy_gateway_remote_tcp_"
+        names = ("keepalive_time", "keepalive_interval", "keepalive_probes")
+        given = ((name, number(config, prefix + name)) for name in names)
+        keepalive = tuple((name, value) for name, value in given if value)
+        return cls(
+            milliseconds(config, "connect_timeout_ms"),
+            text(config, "envoy_dns_discovery_type").upper() == "STRICT_DNS",
+            keepalive if flag(config, f"{prefix}enable_keepalive") else None,
+        )
+
+    @property
+    def local(self) -> _Dialing:
+        """The settings for the services and servers of this datacenter."""
+        return self._replace(keepalive=None)
 
 
 # -- ingress
@@ -137,7 +162,9 @@ def _listener_socket(
     """Return the ``transport_socket`` field of a listener's default filter chain."""
     settings, certificate = entry.listener_tls(listener), entry.certificate(listener)
     if certificate.cluster_name and certificate.cert_resource:
-        return {"transport_socket": tls.sds_socket(certificate, settings)}
+        return {
+            "transport_socket": tls.sds_socket(certificate, settings, listener.protocol)
+        }
     # A restored entry can have unusable SDS settings, which must not mean plaintext.
     usable = _server_names(entry, listener)
     has_unusable_sds = any(
@@ -146,7 +173,9 @@ def _listener_socket(
     )
     if not (settings.enabled or has_unusable_sds or not is_zero(settings.sds)):
         return {}
-    socket = tls.ingress_socket(inputs, gateway, _dns_names(inputs, entry), settings)
+    socket = tls.ingress_socket(
+        inputs, gateway, _dns_names(inputs, entry), settings, listener.protocol
+    )
     return {"transport_socket": socket}
 
 
@@ -194,9 +223,9 @@ def _ingress(
     chains: list[Plain] = []
     tables: list[Plain] = []
 
-    def add_chain(name: str, hosts: list[Plain], fields: Plain) -> None:
+    def add_chain(name: str, hosts: list[Plain], more: Plain) -> None:
         forward = http(inputs, f"ingress_upstream_{name}", first.protocol, name)
-        chains.append({"filters": [forward], **fields})
+        chains.append({"filters": [forward], **more})
         tables.append(routes.table(name, hosts))
 
     shared_hosts: list[Plain] = []
@@ -211,13 +240,13 @@ def _ingress(
             shared_hosts.append(virtual_host)
             continue
         certificate = entry.certificate(settings, service)
-        fields = {
+        by_name = {
             "filter_chain_match": {"server_names": server_names[service.name]},
             "transport_socket": tls.sds_socket(
-                certificate, entry.listener_tls(settings)
+                certificate, entry.listener_tls(settings), settings.protocol
             ),
         }
-        add_chain(f"{port}_{to.name}", [virtual_host], fields)
+        add_chain(f"{port}_{to.name}", [virtual_host], by_name)
     more: Plain = (
         {"listener_filters": listener_filters(TLS_INSPECTOR)} if chains else {}
     )
@@ -276,11 +305,11 @@ def _dns_names(inputs: Inputs, entry: IngressGateway) -> tuple[str, ...]:
 
 def terminating(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return the fragments that build a terminating gateway's xDS resources."""
-    timeout = milliseconds(proxy.config, "connect_timeout_ms", 0)
+    dialing = _Dialing.of(proxy.config)
     links = sorted(inputs.gateway_services(proxy.service.service), key=_BY_SERVICE)
     # Without the list of hosts, which only ingress uses, a link can be a cache key.
     served = tuple(replace(link, hosts=None) for link in links)
-    fragments = [Fragment(_external_clusters, (link, timeout)) for link in served]
+    fragments = [Fragment(_external_clusters, (link, dialing)) for link in served]
     fragments += [Fragment(_key_servers, (link.service,)) for link in served]
     fragments.append(Fragment(_terminating, (served, bind_addresses(proxy))))
     return fragments
@@ -298,7 +327,6 @@ class _Group(NamedTuple):
 
     name: str
     subset: ServiceResolverSubset
-    timeout: int
 
 
 def _groups(inputs: Inputs, service: str) -> Iterator[_Group]:
@@ -307,11 +335,11 @@ def _groups(inputs: Inputs, service: str) -> Iterator[_Group]:
     sni = inputs.server_name(ScopedName(service))
     for name in ("", *sorted(subsets)):
         subset = subsets.get(name or resolver.default_subset) or ServiceResolverSubset()
-        yield _Group(f"{name}.{sni}" if name else sni, subset, resolver.connect_timeout)
+        yield _Group(f"{name}.{sni}" if name else sni, subset)
 
 
 def _external_clusters(
-    inputs: Inputs, link: GatewayService, timeout: int
+    inputs: Inputs, link: GatewayService, dialing: _Dialing
 ) -> list[Plain]:
     """Return a terminating gateway's clusters and endpoints for one linked service."""
     socket = tls.external_socket(link)
@@ -319,23 +347,28 @@ def _external_clusters(
     more |= clusters.protocol_options(inputs.chain(link.service).protocol)
     if link.service_kind == _DESTINATION:
         return destinations.external_clusters(
-            inputs, link, timeout or CONNECT_TIMEOUT, more
+            inputs, link, dialing.timeout, more, is_strict=dialing.is_strict_dns
         )
-    return _subset_clusters(inputs, link.service, timeout, more, connect=False)
+    return _subset_clusters(inputs, link.service, dialing, more, connect=False)
 
 
 def _subset_clusters(
-    inputs: Inputs, service: str, timeout: int, more: Plain, *, connect: bool
+    inputs: Inputs, service: str, dialing: _Dialing, more: Plain, *, connect: bool
 ) -> list[Plain]:
     """Return a gateway's clusters and endpoints for a service and its subsets."""
     resources: list[Plain] = []
-    for name, subset, own_timeout in _groups(inputs, service):
-        within = timeout or own_timeout or CONNECT_TIMEOUT
+    resolver = inputs.entry(ServiceResolver, service)
+    dialing = dialing._replace(timeout=resolver.connect_timeout or dialing.timeout)
+    balancer = resolver.load_balancer
+    # A mesh gateway passes TLS through, so it has no request to hash.
+    if balancer and not (connect and balancer.policy in HASH_POLICIES):
+        more = more | clusters.load_balancing(balancer)
+    for name, subset in _groups(inputs, service):
         read = partial(
             inputs.instances, ScopedName(service), "", subset.filter, connect=connect
         )
         resources += _cluster(
-            inputs, name, within, read, only_passing=subset.only_passing, more=more
+            inputs, name, dialing, read, only_passing=subset.only_passing, more=more
         )
     return resources
 
@@ -343,7 +376,7 @@ def _subset_clusters(
 def _cluster(
     inputs: Inputs,
     name: str,
-    timeout: int,
+    dialing: _Dialing,
     read_instances: Callable[[], list[CheckServiceNode]],
     *,
     wan: bool = False,
@@ -359,7 +392,10 @@ def _cluster(
     DNS cluster is therefore built if the address of a healthy instance is a host name.
     If no instance is healthy, the addresses of all instances are considered.
     """
-    more = more or {}
+    timeout, more = dialing.timeout, more or {}
+    if dialing.keepalive is not None:
+        options = {"tcp_keepalive": dict(dialing.keepalive)}
+        more = more | {"upstream_connection_options": options}
     instances = unless_unavailable(read_instances)
     if instances is None:
         more = {**more, COMPLETENESS: Completeness.PLACEHOLDER}
@@ -371,7 +407,11 @@ def _cluster(
     used = [member for member in members if endpoints.is_healthy(member)] or members
     if any(map(_has_host_name, used)):
         used = [member for member in used if endpoints.host_of(member)]
-        return [clusters.dns_cluster(name, timeout, used, **more)]
+        return [
+            clusters.dns_cluster(
+                name, timeout, used, is_strict=dialing.is_strict_dns, **more
+            )
+        ]
     members = [member for member in members if not _has_host_name(member)]
     cluster = clusters.eds_cluster(name, timeout, **more)
     return [cluster, endpoints.assignment(name, [members])]
@@ -379,6 +419,21 @@ def _cluster(
 
 def _has_host_name(endpoint: Plain) -> bool:
     return is_host_name(endpoints.host_of(endpoint))
+
+
+def _route_options(inputs: Inputs, link: GatewayService) -> Plain:
+    """Return the fields of a terminating gateway's route action for a service."""
+    if link.service_kind == _DESTINATION:
+        return {}  # The Host header selected the destination.
+    resolver = inputs.entry(ServiceResolver, link.service)
+    options = routes.hash_policies(resolver.load_balancer)
+    if resolver.request_timeout > 0:
+        options["timeout"] = seconds(resolver.request_timeout)
+    entry = inputs.entry(TerminatingGateway, link.gateway)
+    linked = _service_settings(entry.services, link.service)
+    if not (linked and linked.disable_auto_host_rewrite):
+        options["auto_host_rewrite"] = True
+    return options
 
 
 def _terminating(
@@ -406,16 +461,10 @@ def _terminating(
             names = [group.name for group in _groups(inputs, service)]
         for name in names:
             if is_http(speaks):
-                filters = [
-                    rbac.secure_requests(
-                        inputs, service, http(inputs, host, speaks, name)
-                    )
-                ]
-                entry = inputs.entry(TerminatingGateway, link.gateway)
-                linked = _service_settings(entry.services, service)
-                to: Plain = {"cluster": name}
-                if not (linked and linked.disable_auto_host_rewrite):
-                    to["auto_host_rewrite"] = True
+                manager = http(inputs, host, speaks, name)
+                manager = rbac.secure_requests(inputs, service, manager)
+                filters = [client_identity.forwarded(inputs, manager)]
+                to = {"cluster": name, **_route_options(inputs, link)}
                 inline = routes.inline(name, name, to)
                 resources.append(routes.table(name, inline["virtual_hosts"]))
             else:
@@ -449,24 +498,27 @@ def _terminating(
 
 def mesh(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return the fragments that build a mesh gateway's xDS resources."""
-    timeout = milliseconds(proxy.config, "connect_timeout_ms", 0)
+    dialing = _Dialing.of(proxy.config)
     here = inputs.settings.datacenter
     federates = (proxy.service.meta or {}).get(WAN_FEDERATION_META_KEY) == "1"
     federated = unless_unavailable(inputs.federated_gateways) if federates else None
     others = tuple(sorted({*inputs.datacenters(), *(federated or ())} - {here}))
     fragments = [
-        Fragment(_local_clusters, (name, timeout)) for name in sorted(inputs.services())
+        Fragment(_local_clusters, (name, dialing.local))
+        for name in sorted(inputs.services())
     ]
     remote = _federated_datacenter if federates else _datacenter
-    fragments += [Fragment(remote, (name, timeout)) for name in others]
+    fragments += [Fragment(remote, (name, dialing)) for name in others]
     if federates:
-        fragments.append(Fragment(_federated_servers, (timeout,)))
+        fragments.append(Fragment(_federated_servers, (dialing.timeout,)))
     fragments += [
-        Fragment(_imported_cluster, (service, timeout)) for service in inputs.imported()
+        Fragment(_imported_cluster, (service, dialing)) for service in inputs.imported()
     ]
     fragments += [Fragment(exports.resources, (name,)) for name in inputs.exported()]
-    for servers in (control_traffic.local_servers, control_traffic.dialed_servers):
-        fragments.append(Fragment(_server_clusters, (servers, timeout)))
+    fragments += [
+        Fragment(_server_clusters, (control_traffic.local_servers, dialing.local)),
+        Fragment(_server_clusters, (control_traffic.dialed_servers, dialing)),
+    ]
     fragments.append(Fragment(_mesh, (others, bind_addresses(proxy), federates)))
     return fragments
 
@@ -474,41 +526,43 @@ def mesh(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
 def _server_clusters(
     inputs: Inputs,
     read_servers: Callable[[Inputs], dict[str, list[CheckServiceNode]]],
-    timeout: int,
+    dialing: _Dialing,
 ) -> list[Plain]:
     """Return the clusters and endpoints for the streams of peerings."""
     resources: list[Plain] = []
     for name, servers in read_servers(inputs).items():
-        resources += _cluster(inputs, name, timeout or CONNECT_TIMEOUT, servers.copy)
+        resources += _cluster(inputs, name, dialing, servers.copy)
     return resources
 
 
-def _imported_cluster(inputs: Inputs, name: ScopedName, timeout: int) -> list[Plain]:
+def _imported_cluster(
+    inputs: Inputs, name: ScopedName, dialing: _Dialing
+) -> list[Plain]:
     """Return the cluster and endpoints for the gateways of a peer's service."""
     if (service := imported_service(inputs, name)) is None:
         return []
     read = partial(inputs.instances, name)
-    return _cluster(inputs, service.sni, timeout or CONNECT_TIMEOUT, read, wan=True)
+    return _cluster(inputs, service.sni, dialing, read, wan=True)
 
 
-def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
+def _local_clusters(inputs: Inputs, service: str, dialing: _Dialing) -> list[Plain]:
     """Return a mesh gateway's clusters and endpoints for a service in its datacenter.
 
     The result is empty if the service has no mesh-capable instances.
     """
     if not inputs.instances(ScopedName(service)):
         return []
-    return _subset_clusters(inputs, service, timeout, {}, connect=True)
+    return _subset_clusters(inputs, service, dialing, {}, connect=True)
 
 
-def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
+def _datacenter(inputs: Inputs, name: str, dialing: _Dialing) -> list[Plain]:
     """Return the cluster and endpoints for another datacenter's mesh gateways."""
     cluster = inputs.sni_suffix(name)
     read = partial(inputs.gateways, name)
-    return _cluster(inputs, cluster, timeout or CONNECT_TIMEOUT, read, wan=True)
+    return _cluster(inputs, cluster, dialing, read, wan=True)
 
 
-def _federated_datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
+def _federated_datacenter(inputs: Inputs, name: str, dialing: _Dialing) -> list[Plain]:
     """Return the clusters for another datacenter's services and for its servers.
 
     The gateways come from the federation state, because a query of that datacenter's
@@ -518,13 +572,12 @@ def _federated_datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain
     def read() -> list[CheckServiceNode]:
         return inputs.federated_gateways().get(name) or []
 
-    timeout = timeout or CONNECT_TIMEOUT
     servers = server_name(name, inputs.settings.dns_domain)
-    resources = _cluster(inputs, servers, timeout, read, wan=True)
+    resources = _cluster(inputs, servers, dialing, read, wan=True)
     if not unless_unavailable(read):  # It might federate without gateways.
-        return resources + _datacenter(inputs, name, timeout)
+        return resources + _datacenter(inputs, name, dialing)
     return resources + _cluster(
-        inputs, inputs.sni_suffix(name), timeout, read, wan=True
+        inputs, inputs.sni_suffix(name), dialing, read, wan=True
     )
 
 
@@ -537,7 +590,7 @@ def _federated_servers(inputs: Inputs, timeout: int) -> list[Plain]:
     for name, servers in control_traffic.federated_servers(inputs).items():
         members = endpoints.lb_endpoints(inputs, servers)
         addresses = [{"endpoint": member["endpoint"]} for member in members]
-        resources.append(clusters.eds_cluster(name, timeout or CONNECT_TIMEOUT))
+        resources.append(clusters.eds_cluster(name, timeout))
         resources.append(endpoints.assignment(name, [addresses]))
     return resources
 
@@ -579,26 +632,28 @@ def _mesh(
 
 def bind_hosts(proxy: Proxy) -> tuple[str, ...]:
     """Return the hosts of a gateway whose config entry chooses the ports."""
-    if host := text(proxy.config, "bind_address"):
-        return (host,)
-    return tuple(sorted({host for _, host, _ in bind_addresses(proxy)}))
+    default = text(proxy.config, "bind_address")
+    return tuple(sorted({host for _, host, _ in bind_addresses(proxy, default)}))
 
 
-def bind_addresses(proxy: Proxy) -> Bound:
+def bind_addresses(proxy: Proxy, default_host: str = "") -> Bound:
     """Return the addresses that a gateway's registration makes it listen on."""
     service, config = proxy.service, proxy.config
     bound: dict[str, tuple[str, int]] = {}
-    if config.get("envoy_gateway_bind_tagged_addresses"):
+    if not flag(config, "envoy_gateway_no_default_bind"):
+        bound["default"] = (default_host or service.address or _ANYWHERE, service.port)
+    if flag(config, "envoy_gateway_bind_tagged_addresses"):
         for name, tagged in sorted((service.tagged_addresses or {}).items()):
-            if name in _USER_TAGS:
+            if not name.startswith(ASSIGNED_VIRTUAL):
                 bound[name] = (tagged.address, tagged.port or service.port)
-    given = config.get("envoy_gateway_bind_addresses")
-    if table(given):
-        for name, block in sorted(given.items()):
-            if table(block):
-                named = {key.lower(): value for key, value in block.items()}
-                port = number(named, "port") or service.port
-                bound[name] = (text(named, "address") or _ANYWHERE, port)
-    if not config.get("envoy_gateway_no_default_bind") or not bound:
-        bound["default"] = (service.address or _ANYWHERE, service.port)
-    return tuple((name, host, port) for name, (host, port) in bound.items())
+    given = as_block(config.get("envoy_gateway_bind_addresses")) or {}
+    for name, block in sorted(given.items()):
+        if as_block(block) is not None:
+            named = fields(block)
+            port = number(named, "port", PORT_MAX) or service.port
+            bound[name] = (text(named, "address") or _ANYWHERE, port)
+    # Envoy rejects a second listener on the same address.
+    names = {place: name for name, place in reversed(bound.items())}
+    return tuple(
+        (name, *place) for name, place in bound.items() if names[place] == name
+    )

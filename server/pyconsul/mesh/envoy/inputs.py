@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from pyconsul.entry_kinds.base import E
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
+from pyconsul.mesh.proxy_keys import normalized
 from pyconsul.types.catalog_keys import LOCAL, Scope, ScopedName
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.intentions import Intention
@@ -75,6 +76,8 @@ class Completeness(Enum):
 
 COMPLETENESS = "@completeness"
 """The dict key that marks an incomplete xDS resource with its ``Completeness``."""
+ROUTED_TO = "@routed-to"
+"""The dict key with the clusters of a listener's RDS routes, which it must wait for."""
 
 
 def unless_unavailable(read: Callable[[], T]) -> T | None:
@@ -130,7 +133,7 @@ class Proxy(Struct, frozen=True, dict=True):
     @property
     def config(self) -> Plain:
         """The free-form ``Config`` map of the ``Proxy`` block."""
-        return self.settings.config or {}
+        return normalized(self.settings.config)
 
 
 class Settings(NamedTuple):
@@ -160,6 +163,12 @@ class Inputs:
         """The data that was read, by key; ``None`` if it has not been fetched yet."""
         self.problems: dict[str, None] = {}
         """The reasons why some xDS configuration was omitted, as an ordered set."""
+        self.attached: dict[str, Plain] = {}
+        """The secrets to which the function's resources refer, by name."""
+
+    def attach(self, *secrets: Plain) -> None:
+        """Add secrets to the resources that the function returns."""
+        self.attached |= {secret["name"]: secret for secret in secrets}
 
     def report(self, problem: str) -> None:
         """Record why some xDS configuration was omitted, for the agent's log."""
@@ -260,6 +269,10 @@ class Inputs:
     def reachable(self, service: str) -> list[str]:
         """Return the services that a service's transparent proxy may connect to."""
         return self._get(InputKey("reachable", service, token=self._token))
+
+    def dialed_directly(self) -> frozenset[str]:
+        """Return the lowercase services whose defaults set ``DialedDirectly``."""
+        return self._get(InputKey("direct", token=self._token))
 
     def destinations(self, service: str) -> list[str]:
         """Return the destinations that a service's transparent proxy may connect to."""

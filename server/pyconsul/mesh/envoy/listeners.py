@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import copy
-from typing import Any
+from collections.abc import Callable
+from typing import Any, cast
 
 from pyconsul.entry_kinds.http import HTTP_FAMILY
 from pyconsul.entry_kinds.mesh import Mesh
@@ -11,6 +11,7 @@ from pyconsul.entry_kinds.proxies import EXACT_BALANCE
 from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.clusters import HTTP2
 from pyconsul.mesh.envoy.inputs import ADS, Inputs, Plain
+from pyconsul.mesh.envoy.settings import table
 from pyconsul.mesh.normalization import connection_manager_fields
 
 LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
@@ -19,6 +20,11 @@ HTTP_MANAGER = "envoy.filters.network.http_connection_manager"
 _MANAGER_TYPE = "network.http_connection_manager.v3.HttpConnectionManager"
 TLS_INSPECTOR = "envoy.filters.listener.tls_inspector"
 ORIGINAL_DST = "envoy.filters.listener.original_dst"
+EXPOSED_PREFIX = "exposed_path_filter_"
+"""The start of the metric names of a path that is exposed without mTLS."""
+NO_TRACING: Plain = {"random_sampling": {}}
+"""Envoy starts no traces, but continues those of callers."""
+_UPGRADES = [{"upgrade_type": "websocket"}]
 _TYPES = {
     TLS_INSPECTOR: "listener.tls_inspector.v3.TlsInspector",
     ORIGINAL_DST: "listener.original_dst.v3.OriginalDst",
@@ -40,29 +46,44 @@ def tcp_listener(
 
 def custom_listener(inputs: Inputs, given: Plain, *, outbound: bool = False) -> Plain:
     """Return a listener resource from a user-supplied definition."""
-    resource = copy.deepcopy(given) | {"@type": LISTENER}
-    chains: list[Plain] = [
-        *(_member(resource, "filter_chains") or ()),
-        _member(resource, "default_filter_chain") or {},
-    ]
-    for chain in chains:
-        for network_filter in chain.get("filters") or ():
-            config: Plain = _member(network_filter, "typed_config") or {}
-            if config.get("@type") == _FILTERS + _MANAGER_TYPE:
-                _normalize(inputs, config, outbound=outbound)
+    rules = connection_manager_fields(inputs.entry(Mesh), outbound=outbound)
+    return with_managers(
+        given | {"@type": LISTENER},
+        lambda manager: {
+            key: rules[key] for key in rules if member(manager, key) is None
+        },
+    )
+
+
+def with_managers(resource: Plain, fields: Callable[[Plain], Plain]) -> Plain:
+    """Return a copy of a listener with more ``fields`` in each connection manager."""
+
+    def changed(value: Any, path: tuple[str, ...]) -> Any:
+        if isinstance(value, list):
+            return [changed(item, path) for item in cast("list[Any]", value)]
+        if not table(value):
+            return value
+        if not path:
+            is_manager = value.get("@type") == _FILTERS + _MANAGER_TYPE
+            return value | fields(value) if is_manager else value
+        keys = (key for key in _spellings(path[0]) if key in value)
+        return value | {key: changed(value[key], path[1:]) for key in keys}
+
+    for chains in ("filter_chains", "default_filter_chain"):
+        resource = changed(resource, (chains, "filters", "typed_config"))
     return resource
 
 
-def _member(message: Plain, name: str) -> Any:
-    """Return a field of a user's message, in either of protobuf's JSON spellings."""
+def _spellings(name: str) -> tuple[str, str]:
+    """Return both names that a protobuf field can have in JSON."""
     first, *others = name.split("_")
-    return message.get(name, message.get(first + "".join(map(str.title, others))))
+    return name, first + "".join(map(str.title, others))
 
 
-def _normalize(inputs: Inputs, manager: Plain, *, outbound: bool) -> None:
-    """Add the request normalization fields that a connection manager does not set."""
-    fields = connection_manager_fields(inputs.entry(Mesh), outbound=outbound)
-    manager |= {name: fields[name] for name in fields if _member(manager, name) is None}
+def member(message: Plain, name: str) -> Any:
+    """Return a field of a user's message, in either of protobuf's JSON spellings."""
+    snake, camel = _spellings(name)
+    return message.get(snake, message.get(camel))
 
 
 def listener_filters(*names: str) -> list[Plain]:
@@ -139,14 +160,15 @@ def http(
         else {"route_config": routes}
     )
     more: Plain = {"http2_protocol_options": {}} if protocol in HTTP2 else {}
-    _normalize(inputs, more, outbound=outbound)
+    more |= connection_manager_fields(inputs.entry(Mesh), outbound=outbound)
     return typed_filter(
         HTTP_MANAGER,
         _MANAGER_TYPE,
         stat_prefix=statistics,
         **where,
         http_filters=filters,
-        tracing={"random_sampling": {}},
+        tracing=NO_TRACING,
+        upgrade_configs=_UPGRADES,
         **more,
     )
 

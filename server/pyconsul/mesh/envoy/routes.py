@@ -37,17 +37,6 @@ _REQUEST_TIMEOUT = 15 * SECOND
 _DOT_SEGMENT_STARTS = ("..", "./", ".%2", "%2e", "%2E")
 
 
-def needs_routes(chain: CompiledDiscoveryChain) -> bool:
-    """Return whether a chain needs an RDS resource instead of an inline route."""
-    nodes = (chain.nodes or {}).values()
-    return len(nodes) > 1 or any(
-        node.resolver is None
-        or node.load_balancer is not None
-        or node.resolver.request_timeout
-        for node in nodes
-    )
-
-
 def table(name: str, hosts: Iterable[Plain]) -> Plain:
     """Return a route configuration resource that listeners reference by name."""
     return {
@@ -114,7 +103,9 @@ def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
         fields["timeout"] = seconds(
             max(timeout or _REQUEST_TIMEOUT for timeout in timeouts)
         )
-    return {**fields, **_hash_policies(node.load_balancer)}
+    # A route also has one list of hash policies.
+    hashing = (hash_policies(part.load_balancer) for part in (node, *ends))
+    return fields | next(filter(None, hashing), fields)
 
 
 def header_modifications(
@@ -266,7 +257,8 @@ def destination_options(destination: ServiceRouteDestination) -> Plain:
     return fields
 
 
-def _hash_policies(balancer: LoadBalancer | None) -> Plain:
+def hash_policies(balancer: LoadBalancer | None) -> Plain:
+    """Return the route action's fields for a load balancer that hashes requests."""
     if balancer is None or balancer.policy not in HASH_POLICIES:
         return {}
     policies = [_policy(policy) for policy in balancer.hash_policies or ()]

@@ -1,25 +1,28 @@
-"""Parsing of user-supplied proxy and upstream settings.
-
-``Config`` is free-form, so each value is checked here. A value of the wrong type counts
-as unset, because a proxy that runs with defaults is better than no proxy.
-"""
+"""Parsing of user-supplied proxy and upstream settings."""
 
 from __future__ import annotations
 
 import json
+import re
 from typing import Any, NamedTuple, TypeGuard
 
-from pyconsul.entry_kinds.proxies import UINT32_MAX
 from pyconsul.mesh.entries import TCP
 from pyconsul.mesh.envoy.inputs import Plain
+from pyconsul.mesh.proxy_keys import (
+    PERCENT,
+    as_duration,
+    as_number,
+    fields,
+    normalized,
+    number,
+    text,
+)
 from pyconsul.types import proxy_config
 from pyconsul.types.catalog_keys import ScopedName
-from pyconsul.types.durations import MILLISECOND, SECOND, parse_duration
+from pyconsul.types.durations import MILLISECOND, SECOND
 
 CONNECT_TIMEOUT = 5 * SECOND
-_DIGITS = 10
-"""The maximum number of digits in a numeric setting, enough for 32 bits."""
-PORT_MAX = 65535
+_SOCKET_MODE = re.compile(r"0?[0-7]{3}")
 
 
 class Upstream(NamedTuple):
@@ -34,6 +37,7 @@ class Upstream(NamedTuple):
     address: str = "127.0.0.1"
     port: int = 0
     socket: str = ""
+    socket_mode: int = 0
     protocol: str = ""
     timeout: int = 0
     gateway: str = ""
@@ -69,35 +73,6 @@ class Upstream(NamedTuple):
         return self.socket or f"{self.address}:{self.port}"
 
 
-def text(config: Plain, name: str) -> str:
-    """Return a string setting, or ``""`` if it is missing or not a string."""
-    value = config.get(name)
-    return value if isinstance(value, str) else ""
-
-
-def number(config: Plain, name: str, most: int = UINT32_MAX) -> int:
-    """Return the integer setting ``name`` from a proxy's or upstream's ``config`` map.
-
-    Return 0 if the setting is missing, invalid, negative or greater than ``most``.
-    """
-    return optional_number(config, name, most) or 0
-
-
-def optional_number(config: Plain, name: str, most: int = UINT32_MAX) -> int | None:
-    """Return the integer setting ``name`` from a proxy's or upstream's ``config`` map.
-
-    Return ``None`` if the setting is missing, invalid, negative or greater than
-    ``most``. Use this function if an explicit 0 must be distinguished from a missing
-    setting.
-    """
-    value = config.get(name)
-    if isinstance(value, str) and value.isdecimal() and len(value) <= _DIGITS:
-        value = int(value)
-    if not isinstance(value, int | float) or isinstance(value, bool):
-        return None
-    return int(value) if 0 <= value <= most else None
-
-
 def nested(settings: Plain, name: str) -> Plain:
     """Return the nested map under ``name``, or an empty map if there is none."""
     value = settings.get(name)
@@ -124,7 +99,7 @@ def protocol(config: Plain) -> str:
 
 def upstream(given: proxy_config.Upstream, default_gateway: str) -> Upstream:
     """Parse an upstream of a proxy whose mesh gateway mode is ``default_gateway``."""
-    config = given.config or {}
+    config, mode = normalized(given.config), given.local_bind_socket_mode
     return Upstream(
         destination=given.destination,
         datacenter=given.datacenter,
@@ -132,6 +107,7 @@ def upstream(given: proxy_config.Upstream, default_gateway: str) -> Upstream:
         address=given.local_bind_address or "127.0.0.1",
         port=given.local_bind_port,
         socket=given.local_bind_socket_path,
+        socket_mode=int(mode, 8) if _SOCKET_MODE.fullmatch(mode) else 0,
         protocol=text(config, "protocol").lower(),
         timeout=number(config, "connect_timeout_ms") * MILLISECOND,
         gateway=given.mesh_gateway.mode or default_gateway,
@@ -148,8 +124,14 @@ _LIMITS = {
     "maxpendingrequests": "max_pending_requests",
     "maxconcurrentrequests": "max_requests",
 }
+_FAILURE_COUNTS = {
+    "maxfailures": "consecutive_5xx",
+    "consecutive5xx": "consecutive_5xx",
+    "consecutivegatewayfailure": "consecutive_gateway_failure",
+}
 _PERCENTAGES = {
     "enforcingconsecutive5xx": "enforcing_consecutive_5xx",
+    "enforcingconsecutivegatewayfailure": "enforcing_consecutive_gateway_failure",
     "maxejectionpercent": "max_ejection_percent",
 }
 _DURATIONS = {"interval": "interval", "baseejectiontime": "base_ejection_time"}
@@ -157,43 +139,31 @@ _DURATIONS = {"interval": "interval", "baseejectiontime": "base_ejection_time"}
 
 def limits(given: Any) -> tuple[tuple[str, int], ...]:
     """Convert an upstream's limits to the fields of Envoy's circuit breaker."""
-    named = _plain_keys(given)
+    if not given:
+        return ()
+    named = fields(given)
     return tuple(
         (envoy, limit)
         for name, envoy in _LIMITS.items()
-        if (limit := optional_number(named, name)) is not None
+        if (limit := as_number(named.get(name))) is not None
     )
 
 
 def outliers(given: Any) -> tuple[tuple[str, Any], ...]:
     """Convert a passive health check to the fields of Envoy's outlier detection."""
-    named = _plain_keys(given)
-    fields: list[tuple[str, Any]] = []
-    if failures := number(named, "maxfailures"):
-        fields.append(("consecutive_5xx", failures))
+    if not given:
+        return ()
+    named, detection = fields(given), dict[str, Any]()
+    for name, envoy in _FAILURE_COUNTS.items():
+        if failures := number(named, name):
+            detection[envoy] = failures
     for name, envoy in _PERCENTAGES.items():
-        if (percent := optional_number(named, name, 100)) is not None:
-            fields.append((envoy, percent))
+        if (percent := as_number(named.get(name), PERCENT)) is not None:
+            detection[envoy] = percent
     for name, envoy in _DURATIONS.items():
-        duration = named.get(name)
-        if isinstance(duration, str):
-            try:
-                duration = parse_duration(duration)
-            except ValueError:
-                duration = 0
-        if isinstance(duration, int) and duration > 0:
-            fields.append((envoy, seconds(duration)))
-    return tuple(fields)
-
-
-def _plain_keys(given: Any) -> Plain:
-    """Return the settings with their keys in lowercase and without underscores.
-
-    ``MaxFailures`` and ``max_failures`` thus become the same key.
-    """
-    if not table(given):
-        return {}
-    return {name.replace("_", "").lower(): value for name, value in given.items()}
+        if duration := as_duration(named.get(name)):
+            detection[envoy] = seconds(duration)
+    return tuple(detection.items())
 
 
 def seconds(duration: int) -> str:

@@ -8,8 +8,13 @@ from collections.abc import Iterable
 
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxies import UINT32_MAX
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
+from pyconsul.entry_kinds.service_resolver import ServiceResolver
 from pyconsul.mesh import guards
+from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import (
+    client_identity,
     clusters,
     destinations,
     endpoints,
@@ -29,8 +34,9 @@ from pyconsul.mesh.envoy.chains import (
 )
 from pyconsul.mesh.envoy.clusters import HTTP2
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import Exposed, Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import ROUTED_TO, Exposed, Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
+    EXPOSED_PREFIX,
     HTTP_MANAGER,
     ORIGINAL_DST,
     balancing,
@@ -44,19 +50,18 @@ from pyconsul.mesh.envoy.listeners import (
     tcp_listener,
 )
 from pyconsul.mesh.envoy.settings import (
-    PORT_MAX,
+    CONNECT_TIMEOUT,
     Upstream,
     milliseconds,
-    number,
-    optional_number,
     parse_custom_json,
     protocol,
     seconds,
-    text,
     upstream,
 )
+from pyconsul.mesh.proxy_keys import PORT_MAX, as_number, number, text
 from pyconsul.types.catalog_keys import ScopedName
 from pyconsul.types.durations import MILLISECOND
+from pyconsul.types.intentions import WILDCARD
 from pyconsul.types.proxy_config import PERMISSIVE, ProxyConfig, TransparentProxyConfig
 from pyconsul.types.records import CheckServiceNode
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL, VIRTUAL
@@ -85,34 +90,52 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     for to in explicit:
         fragments += explicit_upstream_fragments(name, to)
     if settings.is_transparent:
-        central = {to.destination: to for to in given if to not in explicit}
-        port = settings.transparent_proxy.outbound_listener_port
-        port = port if 0 < port <= UINT32_MAX else _OUTBOUND_PORT
-        named = frozenset(to.destination for to in explicit if not to.datacenter)
-        implied = tuple(
-            central.get(service) or Upstream(service, gateway=gateway)
-            for service in map(ScopedName, sorted(inputs.reachable(name)))
-            if service not in named
-        )
-        for to in implied:
-            fragments += [
-                *upstream_fragments(name, to),
-                Fragment(direct_cluster, (name, to)),
-            ]
-        imported = tuple(
-            central.get(service) or Upstream(service, gateway=gateway)
-            for service in inputs.imported()
-            if service not in named
-        )
-        for to in imported:
-            fragments += upstream_fragments(name, to)
-        outside = tuple(inputs.destinations(name))
-        fragments += [
-            Fragment(destinations.gateway_clusters, (name, service))
-            for service in outside
-        ]
-        fragments.append(Fragment(_outbound, (port, implied, imported, outside)))
+        fragments += _transparent_fragments(inputs, settings, given, explicit)
     return fragments
+
+
+def _transparent_fragments(
+    inputs: Inputs,
+    settings: ProxyConfig,
+    given: list[Upstream],
+    explicit: list[Upstream],
+) -> list[Fragment]:
+    """Return the fragments for the services that have no listener of their own."""
+    name, anything = settings.destination_service_name, ScopedName(WILDCARD)
+    central = {to.destination: to for to in given if to not in explicit}
+    named = {
+        to.destination: to for to in explicit if not (to.datacenter or to.is_query)
+    }
+    defaults = central.get(anything) or Upstream(
+        anything, gateway=settings.mesh_gateway.mode
+    )
+    if (
+        defaults.protocol
+    ):  # The protocol of proxy-defaults must not override a service's.
+        config = inputs.entry(ServiceDefaults, name).upstream_config
+        if not (config and config.defaults and config.defaults.protocol):
+            defaults = defaults._replace(protocol="")
+
+    def settings_of(service: ScopedName) -> Upstream:
+        return central.get(service) or defaults._replace(destination=service)
+
+    reachable = tuple(map(ScopedName, sorted(inputs.reachable(name))))
+    implied = tuple(settings_of(to) for to in reachable if to not in named)
+    imported = tuple(settings_of(to) for to in inputs.imported() if to not in named)
+    outside = tuple(inputs.destinations(name))
+    fragments: list[Fragment] = []
+    for to in (*implied, *imported):
+        fragments += [*upstream_fragments(name, to), _route_fragment(to)]
+    for service in reachable:
+        to = _reach(named.get(service) or settings_of(service))
+        fragments.append(Fragment(direct_cluster, (name, to)))
+    fragments += [Fragment(destinations.gateway_clusters, (name, to)) for to in outside]
+    port = settings.transparent_proxy.outbound_listener_port
+    port = port if 0 < port <= UINT32_MAX else _OUTBOUND_PORT
+    return [
+        *fragments,
+        Fragment(_outbound, (port, implied, reachable, imported, outside)),
+    ]
 
 
 # -- inbound
@@ -129,18 +152,22 @@ def _local(inputs: Inputs, proxy: Proxy) -> list[Plain]:
     path = settings.local_service_socket_path
     own = text(config, "envoy_local_cluster_json")
     place = pipe(path) if path else address(host, settings.local_service_port)
+    limits: Plain = {}
+    if most := number(config, "max_inbound_connections"):  # Envoy's default is 1024.
+        limits["circuit_breakers"] = {"thresholds": [{"max_connections": most}]}
+    more = limits | clusters.protocol_options(protocol(config), follows_caller=True)
     resources = [
         clusters.custom_cluster(own, "envoy_local_cluster_json")
         if own
-        else clusters.static_cluster(_LOCAL, timeout, place, protocol(config))
+        else clusters.static_cluster(_LOCAL, timeout, place, **more)
     ]
     for exposed in _exposed(proxy):
         if not _uses_local_cluster(exposed, proxy):
             name = f"exposed_cluster_{exposed.local}"
-            place = address(host, exposed.local)
-            resources.append(
-                clusters.static_cluster(name, timeout, place, exposed.protocol)
-            )
+            is_socket = path and not exposed.for_checks
+            place = pipe(path) if is_socket else address(host, exposed.local)
+            more = limits | clusters.protocol_options(exposed.protocol)
+            resources.append(clusters.static_cluster(name, timeout, place, **more))
     return resources
 
 
@@ -153,7 +180,7 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
     config, service = proxy.config, proxy.settings.destination_service_name
     host = text(config, "bind_address") or proxy.service.address or "0.0.0.0"
     port = number(config, "bind_port", PORT_MAX) or proxy.service.port
-    socket = tls.downstream_socket(inputs, service)
+    socket = tls.downstream_socket(inputs, service, protocol(config))
     own = text(config, "envoy_public_listener_json")
     if own:
         given = parse_custom_json(own, "envoy_public_listener_json")
@@ -162,7 +189,8 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
         )
     else:
         limit = connection_limit(number(config, "max_inbound_connections"))
-        filters = [*limit, *_inbound_filters(inputs, config, service)]
+        *checks, forward = _inbound_filters(inputs, config, service)
+        filters = [*checks, *limit, forward]  # Denied connections do not count.
         chains: list[Plain] = [{"filters": filters, "transport_socket": socket}]
         more = balancing(text(config, "balance_inbound_connections"))
         if plain_port := _permissive_port(proxy.settings):
@@ -209,15 +237,15 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
         ("timeout", "local_request_timeout_ms"),
         ("idle_timeout", "local_idle_timeout_ms"),
     ):
-        timeout_ms = optional_number(config, key)
+        timeout_ms = as_number(config.get(key))
         if timeout_ms is not None:  # 0 disables Envoy's default timeout
             to[name] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
-    return [
-        rbac.secure_requests(
-            inputs, service, http(inputs, _PUBLIC, app_protocol, table)
-        )
-    ]
+    manager = http(inputs, _PUBLIC, app_protocol, table)
+    manager = rbac.secure_requests(inputs, service, manager)
+    if app_protocol == "grpc":  # As in Consul (observed).
+        return [manager]
+    return [client_identity.forwarded(inputs, manager, as_metadata=True)]
 
 
 def _secure_listener(
@@ -267,7 +295,7 @@ def _uses_local_cluster(exposed: Exposed, proxy: Proxy) -> bool:
 
 def _expose(inputs: Inputs, exposed: Exposed, host: str, proxy: Proxy) -> Plain:
     short = _NAME.sub("", exposed.path)
-    name = f"exposed_path_filter_{short}_{exposed.port}"
+    name = f"{EXPOSED_PREFIX}{short}_{exposed.port}"
     cluster = (
         _LOCAL
         if _uses_local_cluster(exposed, proxy)
@@ -302,33 +330,56 @@ def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
             Fragment(endpoints.of_query, (to,)),
             Fragment(_query_listener, (to,)),
         ]
-    return [*upstream_fragments(caller, to), Fragment(_listener, (to,))]
+    return [
+        *upstream_fragments(caller, to),
+        _route_fragment(to),
+        Fragment(_listener, (to,)),
+    ]
 
 
 def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     """Return the functions that build the xDS resources for the upstream ``to``.
 
-    The functions build the upstream's clusters, endpoints and routes, but no listener.
-    ``caller`` is the service that connects to the upstream.
+    The functions build the upstream's clusters and endpoints. ``caller`` is the service
+    that connects to the upstream.
     """
-    reach = to._replace(address="", port=0, socket="", listener_json="", balance="")
+    reach = _reach(to)
     return [
         Fragment(clusters.of_chain, (caller, reach)),
         Fragment(endpoints.of_chain, (reach,)),
-        Fragment(route_table, (reach,)),
     ]
 
 
-def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
-    """Return the Envoy route configuration (RDS) for the upstream ``to``, in a list.
+def _reach(to: Upstream) -> Upstream:
+    """Return an upstream without its listener settings, which proxies can share."""
+    return to._replace(
+        address="", port=0, socket="", socket_mode=0, listener_json="", balance=""
+    )
 
-    The list is empty if the upstream's protocol is not HTTP-based, or if an inline
-    route in the listener is sufficient.
+
+def _route_fragment(to: Upstream) -> Fragment:
+    return Fragment(route_table, (_reach(to),))
+
+
+def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
+    """Return the route configuration of an upstream with an HTTP-based protocol.
+
+    Even a single route is not put in the listener, because Envoy would then close the
+    listener's connections when the service gets its first router or splitter.
     """
     chain = upstream_chain(inputs, to)
-    if not (is_http(chain.protocol) and routes.needs_routes(chain)):
+    if not is_http(chain.protocol):
         return []
+    if to.cluster_json and is_direct(chain):
+        action = {"cluster": _only_cluster(to, chain)}
+        return [routes.table(to.id, routes.inline("", to.id, action)["virtual_hosts"])]
     return [routes.table(to.id, [routes.of_chain(chain, to.id, ["*"])])]
+
+
+def _only_cluster(to: Upstream, chain: CompiledDiscoveryChain) -> str:
+    if to.cluster_json and is_direct(chain):
+        return parse_custom_json(to.cluster_json, "envoy_cluster_json")["name"]
+    return cluster_name(chain, targets(chain, next(resolvers(chain)))[0])
 
 
 def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
@@ -337,16 +388,9 @@ def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
     where = to.peer or to.datacenter or inputs.settings.datacenter
     host = f"{to.name}.default.{where}"
     statistics = f"upstream_peered.{host}" if to.peer else f"upstream.{host}"
-    if to.cluster_json and is_direct(chain):
-        only = parse_custom_json(to.cluster_json, "envoy_cluster_json")["name"]
-    else:
-        only = cluster_name(chain, targets(chain, next(resolvers(chain)))[0])
-    if not is_http(chain.protocol):
-        return tcp(statistics, only)
-    if routes.needs_routes(chain):
+    if is_http(chain.protocol):
         return http(inputs, statistics, chain.protocol, to.id, outbound=True)
-    table = routes.inline(to.id, host, {"cluster": only})
-    return http(inputs, statistics, chain.protocol, table, outbound=True)
+    return tcp(statistics, _only_cluster(to, chain))
 
 
 def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
@@ -354,7 +398,21 @@ def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
         given = parse_custom_json(to.listener_json, "envoy_listener_json")
         return [custom_listener(inputs, given, outbound=True)]
     chain = {"filters": [upstream_filter(inputs, to)]}
-    return [_outgoing(to, chain)]
+    return [_outgoing(to, chain) | {ROUTED_TO: _cluster_names(inputs, to)}]
+
+
+def _cluster_names(inputs: Inputs, *upstreams: Upstream) -> list[str]:
+    names: list[str] = []
+    for to in upstreams:
+        chain = upstream_chain(inputs, to)
+        if to.cluster_json and is_direct(chain):
+            names.append(_only_cluster(to, chain))
+        else:
+            names += [
+                cluster_name(chain, targets(chain, node)[0])
+                for node in resolvers(chain)
+            ]
+    return names
 
 
 def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
@@ -369,7 +427,9 @@ def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
 
 
 def _outgoing(to: Upstream, chain: Plain) -> Plain:
-    place = pipe(to.socket) if to.socket else address(to.address, to.port)
+    place = (
+        pipe(to.socket, to.socket_mode) if to.socket else address(to.address, to.port)
+    )
     name = f"{to.id}:{to.place}"
     more = balancing(to.balance)
     return listener(name, place, [chain], traffic_direction="OUTBOUND", **more)
@@ -382,6 +442,7 @@ def _outbound(
     inputs: Inputs,
     port: int,
     implied: tuple[Upstream, ...],
+    reachable: tuple[ScopedName, ...],
     imported: tuple[Upstream, ...],
     outside: tuple[str, ...],
 ) -> list[Plain]:
@@ -389,9 +450,11 @@ def _outbound(
 
     The listener uses ``port``, and has filter chains that match the IP addresses of the
     upstreams in ``implied`` and ``imported``, and of the destinations in ``outside``.
+    The instances of all ``reachable`` services can be dialed directly.
     """
     chains: list[Plain] = []
     resources: list[Plain] = []
+    routed: list[Upstream] = []
     owners: dict[str, ScopedName] = {}
     # Manual addresses come first, because they need mesh:write. An address that a user
     # chose overrides one that the servers assigned, because the leader authorizes that
@@ -406,21 +469,23 @@ def _outbound(
         assigned = upstream_chain(inputs, to).auto_virtual_ips
         virtual += _claim(inputs, owners, to, assigned or ())
     for to, virtual in zip(implied, chosen, strict=True):
-        instances = inputs.instances(to.destination)
         # Some Consul versions report the assigned address only on the instances.
         if not upstream_chain(inputs, to).auto_virtual_ips:
             virtual += _claim(inputs, owners, to, _tagged(inputs, to, ASSIGNED_VIRTUAL))
         if virtual:
+            routed.append(to)
             chains.append(_matching(virtual, upstream_filter(inputs, to)))
-        direct = _claim(inputs, owners, to, map(_host, filter(_is_direct, instances)))
-        if direct:
-            target = f"{to.name}.default.{inputs.settings.datacenter}"
-            cluster = f"passthrough~{inputs.server_name(to.destination)}"
+    for service in reachable:
+        hosts = map(_host, _direct_instances(inputs, service))
+        if direct := _claim(inputs, owners, Upstream(service), hosts):
+            target = f"{service.name}.default.{inputs.settings.datacenter}"
+            cluster = f"passthrough~{inputs.server_name(service)}"
             chains.append(_matching(direct, tcp(f"upstream.{target}", cluster)))
     for to in imported:
         # A peer chooses the other addresses of its instances, so they are ignored.
         virtual = _claim(inputs, owners, to, _tagged(inputs, to, ASSIGNED_VIRTUAL))
         if virtual:
+            routed.append(to)
             chains.append(_matching(virtual, upstream_filter(inputs, to)))
     passthrough = ""
     if not inputs.entry(Mesh).transparent_proxy.mesh_destinations_only:
@@ -439,6 +504,7 @@ def _outbound(
                 + external.listener_filters(),
                 traffic_direction="OUTBOUND",
             )
+            | {ROUTED_TO: _cluster_names(inputs, *routed)}
         )
     return resources
 
@@ -472,12 +538,15 @@ def direct_cluster(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:
     These are the instances that have ``DialedDirectly`` set. The result is a list with
     that one cluster, or an empty list if there is no such instance.
     """
-    if not any(map(_is_direct, inputs.instances(to.destination))):
+    if not _direct_instances(inputs, to.destination):
         return []
     sni = inputs.server_name(to.destination)
     socket = tls.upstream_socket(inputs, caller, [inputs.uri(to.destination)], sni)
+    timeout = to.timeout or inputs.entry(ServiceResolver, to.name).connect_timeout
     return [
-        clusters.original_dst_cluster(f"passthrough~{sni}", transport_socket=socket)
+        clusters.original_dst_cluster(
+            f"passthrough~{sni}", timeout or CONNECT_TIMEOUT, transport_socket=socket
+        )
     ]
 
 
@@ -500,6 +569,17 @@ def _tagged(inputs: Inputs, to: Upstream, tag: str) -> list[str]:
         item.service.tagged_addresses or {} for item in inputs.instances(to.destination)
     )
     return [tags[tag].address for tags in tagged if tag in tags and tags[tag].address]
+
+
+def _direct_instances(inputs: Inputs, service: ScopedName) -> list[CheckServiceNode]:
+    """Return the instances that have ``DialedDirectly`` in any of their settings."""
+    instances = inputs.instances(service)
+    if (
+        inputs.entry(ProxyDefaults).transparent_proxy.dialed_directly
+        or service.name.lower() in inputs.dialed_directly()
+    ):
+        return [item for item in instances if item.service.kind == "connect-proxy"]
+    return [*filter(_is_direct, instances)]
 
 
 def _is_direct(instance: CheckServiceNode) -> bool:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from pyconsul.entry_kinds.http import HTTP_FAMILY
 from pyconsul.entry_kinds.ingress_gateway import SecretDiscovery
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.tls import (
@@ -24,33 +25,57 @@ _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3."
 SECRET = _TLS + "Secret"
 
 
-def downstream_socket(inputs: Inputs, service: str) -> Plain:
+def downstream_socket(inputs: Inputs, service: str, protocol: str = "") -> Plain:
     """Return a listener's mTLS transport socket with a service's leaf certificate."""
     settings = inputs.entry(Mesh).incoming_tls
     inputs.leaf(service)  # This read tells a denied token apart from an outage.
-    peers = inputs.peers(service).values()
-    return _server_socket(inputs, service, (), settings, peers, asks_client=True)
+    peers, own = inputs.peers(service).values(), inputs.trust()
+    roots = _roots_by_domain([*peers, own]) if peers else _own_roots(own)
+    return _server_socket(inputs, service, (), settings, roots, protocol=protocol)
 
 
 def peering_socket(inputs: Inputs, peer: Trust) -> Plain:
     """Return the transport socket with which a mesh gateway accepts a peer's calls."""
     settings = inputs.entry(Mesh).incoming_tls
-    common = _common_context(inputs, MESH_GATEWAY, (), _by_domain([peer]), settings)
-    return _socket(
-        "DownstreamTlsContext",
-        common_tls_context=common,
-        require_client_certificate=True,
-    )
+    return _server_socket(inputs, MESH_GATEWAY, (), settings, _roots_by_domain([peer]))
 
 
 def ingress_socket(
-    inputs: Inputs, gateway: str, dns_names: tuple[str, ...], settings: TLSVersions
+    inputs: Inputs,
+    gateway: str,
+    dns_names: tuple[str, ...],
+    settings: TLSVersions,
+    protocol: str = "",
+    label: str = "",
 ) -> Plain:
-    """Return the TLS transport socket of an ingress listener with TLS ``settings``."""
-    return _server_socket(inputs, gateway, dns_names, settings, asks_client=False)
+    """Return the TLS transport socket of an ingress listener with TLS ``settings``.
+
+    Listeners with the same ``label`` share a secret, and need equal ``dns_names``.
+    """
+    roots = _own_roots(inputs.trust())
+    return _server_socket(
+        inputs,
+        gateway,
+        dns_names,
+        settings,
+        roots,
+        protocol=protocol,
+        label=label,
+        asks_client=False,
+    )
 
 
-def sds_socket(certificate: SecretDiscovery, settings: TLSVersions) -> Plain:
+def _alpn(protocol: str) -> Plain:
+    if protocol not in HTTP_FAMILY:
+        return {}
+    return {
+        "alpn_protocols": ["http/1.1"] if protocol == "http" else ["h2", "http/1.1"]
+    }
+
+
+def sds_socket(
+    certificate: SecretDiscovery, settings: TLSVersions, protocol: str = ""
+) -> Plain:
     """Return an ingress transport socket whose certificate comes from an SDS server."""
     server = {"envoy_grpc": {"cluster_name": certificate.cluster_name}, "timeout": "5s"}
     source = {
@@ -65,6 +90,7 @@ def sds_socket(certificate: SecretDiscovery, settings: TLSVersions) -> Plain:
     common = {
         "tls_params": tls_parameters(settings),
         "tls_certificate_sds_secret_configs": [secret],
+        **_alpn(protocol),
     }
     return _socket(
         "DownstreamTlsContext",
@@ -102,13 +128,35 @@ def _server_socket(
     service: str,
     dns_names: tuple[str, ...],
     settings: TLSVersions,
-    peers: Collection[Trust] = (),
+    roots: Plain,
     *,
-    asks_client: bool,
+    protocol: str = "",
+    label: str = "",
+    asks_client: bool = True,
 ) -> Plain:
-    own = inputs.trust()
-    context = _by_domain([*peers, own]) if peers else _trusted(own)
-    common = _common_context(inputs, service, dns_names, context, settings)
+    """Return a transport socket whose certificates are secrets of the xDS stream.
+
+    Envoy closes the connections of a changed listener, but not for a changed secret.
+    """
+    leaf = inputs.leaf(service, dns_names)
+    pair = secret(
+        f"leaf/{service}/{label}".removesuffix("/"),
+        "inline_string",
+        leaf.cert_pem,
+        leaf.private_key_pem,
+    )
+    inputs.attach(pair, roots)
+    common = {
+        "tls_params": tls_parameters(settings),
+        "tls_certificate_sds_secret_configs": [
+            {"name": pair["name"], "sds_config": ADS}
+        ],
+        "validation_context_sds_secret_config": {
+            "name": roots["name"],
+            "sds_config": ADS,
+        },
+        **_alpn(protocol),
+    }
     return _socket(
         "DownstreamTlsContext",
         common_tls_context=common,
@@ -160,7 +208,12 @@ def upstream_socket(
     context = _trusted(peer or inputs.trust()) | _accepted_names(
         "URI", dict.fromkeys(uris)
     )
-    common = _common_context(inputs, service, (), context, _outgoing_settings(inputs))
+    leaf = inputs.leaf(service)
+    common = {
+        "tls_params": tls_parameters(_outgoing_settings(inputs)),
+        **_certificate("inline_string", leaf.cert_pem, leaf.private_key_pem),
+        "validation_context": context,
+    }
     return _socket("UpstreamTlsContext", common_tls_context=common, sni=sni)
 
 
@@ -193,34 +246,31 @@ def server_verifying_socket(host: str, trusted_ca: Plain) -> Plain:
     return _socket("UpstreamTlsContext", common_tls_context=common, sni=sni)
 
 
-def _common_context(
-    inputs: Inputs,
-    service: str,
-    dns_names: tuple[str, ...],
-    context: Plain,
-    settings: TLSVersions,
-) -> Plain:
-    leaf = inputs.leaf(service, dns_names)
-    return {
-        "tls_params": tls_parameters(settings),
-        **_certificate("inline_string", leaf.cert_pem, leaf.private_key_pem),
-        "validation_context": context,
-    }
-
-
 def _trusted(trust: Trust) -> Plain:
     return {"trusted_ca": {"inline_string": trust.roots}}
 
 
-def _by_domain(trusted: Iterable[Trust]) -> Plain:
-    """Return a validation context that trusts each CA only for its own trust domain."""
+def _own_roots(trust: Trust) -> Plain:
+    return {"@type": SECRET, "name": "roots", "validation_context": _trusted(trust)}
+
+
+def _roots_by_domain(trusted: Iterable[Trust]) -> Plain:
+    """Return a secret that trusts each CA only for its own trust domain.
+
+    The name lists the domains, so that the end of a peering closes its connections.
+    """
+    by_domain = dict(trusted)
     domains = [
         {"name": domain, "trust_bundle": {"inline_string": roots}}
-        for domain, roots in dict(trusted).items()
+        for domain, roots in by_domain.items()
     ]
     config = {"@type": _TLS + "SPIFFECertValidatorConfig", "trust_domains": domains}
-    name = "envoy.tls.cert_validator.spiffe"
-    return {"custom_validator_config": {"name": name, "typed_config": config}}
+    validator = {"name": "envoy.tls.cert_validator.spiffe", "typed_config": config}
+    return {
+        "@type": SECRET,
+        "name": "roots/" + ",".join(sorted(by_domain)),
+        "validation_context": {"custom_validator_config": validator},
+    }
 
 
 def _accepted_names(san_type: str, names: Iterable[str]) -> Plain:

@@ -11,6 +11,7 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
+from pyconsul.mesh.proxy_keys import normalized
 from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul_client.commandline import BOOL, FILE, INT, SERVICE, Flag, Flags
 
@@ -190,7 +191,7 @@ def _envoy(flags: Flags) -> int:
     _log_step(flags, f"selected the proxy {proxy_id}")
     registration = proxy(client, proxy_id, _FAILING)
     settings = object_field(registration, "Proxy")
-    config = (
+    config = normalized(
         {} if flags.switch("no-central-config") else object_field(settings, "Config")
     )
     if config.get("envoy_bootstrap_json_tpl"):

@@ -229,10 +229,13 @@ def _static_listeners(start: BootstrapInputs) -> Iterator[Record]:
             host_port(endpoint_address, "envoy_stats_bind_addr"),
             {"match": {"prefix": "/stats"}, "route": to},
         )
-    if start.ready is not None:
+    ready = start.ready
+    if ready is None and (given := text(config, "envoy_ready_bind_addr")):
+        ready = host_port(given, "envoy_ready_bind_addr")
+    if ready is not None:
         to = {"cluster": _ADMIN, "prefix_rewrite": "/ready"}
         route: Record = {"match": {"path": "/ready"}, "route": to}
-        yield _listener("envoy_ready_listener", "envoy_ready", start.ready, route)
+        yield _listener("envoy_ready_listener", "envoy_ready", ready, route)
 
 
 def _listener(

@@ -12,6 +12,7 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, require_arguments
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
+from pyconsul.mesh.proxy_keys import normalized
 from pyconsul_client.commandline import TEXT, UINT, Flag, Flags
 
 from .proxy_lookup import object_field, proxy, text
@@ -161,14 +162,18 @@ def _from_registration(user: str, service: Record) -> Redirection:
             f"{_FAILING}: service {text(service, 'Service')} is not a proxy service"
         )
     settings = object_field(service, "Proxy")
-    config = object_field(settings, "Config")
+    config = normalized(object_field(settings, "Config"))
     outbound = object_field(settings, "TransparentProxy").get("OutboundListenerPort")
     result = Redirection(
         user,
         _number(config.get("bind_port")) or _number(service.get("Port")),
         _number(outbound) or _OUTBOUND_PORT,
     )
-    for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
+    for key in (
+        "envoy_prometheus_bind_addr",
+        "envoy_stats_bind_addr",
+        "envoy_ready_bind_addr",
+    ):
         if port := text(config, key).rpartition(":")[2]:
             result.inbound_ports.append(port)
     paths = cast("list[Record]", object_field(settings, "Expose").get("Paths") or [])
