@@ -1,0 +1,81 @@
+"""Compare the xDS resources of generated mesh set-ups with those of Consul 1.20.
+
+    CONSUL_NEW=/path/to/consul python -m differential.xds [--first N] [--count N]
+
+Envoy must also accept each configuration of pyconsul. ``--record`` stores the set-ups
+and Consul's resources, which ``tests/e2e/mesh/test_mesh_recorded_xds.py`` replays.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import lzma
+import sys
+import tempfile
+from pathlib import Path
+
+from envoy_validation import validation_error
+from real_consul import NewConsul
+
+from differential.xds_comparison import compare, without_certificates
+from differential.xds_runs import Datacenters
+from differential.xds_setups import generate
+
+RECORDING = Path(__file__).parents[1] / "data" / "consul-1.20" / "xds-generated.json.xz"
+
+
+def record(consul, setup, quiet_s=1.5):
+    """Return a case: a set-up with the resources that Consul generates for it."""
+    with consul.applied(setup) as rejected:
+        resources = without_certificates(consul.resources(setup, quiet_s=quiet_s))
+    return {"setup": setup, "rejected": rejected, "resources": resources}
+
+
+def problems(ours, case, folder, quiet_s=1.5):
+    """Return how pyconsul differs from a case, and what Envoy rejects."""
+    setup = case["setup"]
+
+    def differences(resources):
+        return compare(setup, case["resources"], resources)
+
+    with ours.applied(setup) as rejected:
+        if rejected != case["rejected"]:
+            return [f"Consul rejects the requests {case['rejected']}, not {rejected}"]
+        resources = ours.resources(setup, lambda got: not differences(got), quiet_s)
+    errors = (validation_error(own, folder) for own in resources.values())
+    return [*differences(resources), *filter(None, errors)]
+
+
+def main():
+    """Compare the set-ups, and return the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--count", type=int, default=200, help="the number of set-ups")
+    parser.add_argument("--record", action="store_true", help="replace the recording")
+    options = parser.parse_args()
+    if not NewConsul.PROGRAM[0]:
+        parser.error("set CONSUL_NEW to the path of Consul 1.20")
+    cases, failed = [], 0
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        consul = Datacenters(stack, folder / "consul", NewConsul)
+        ours = Datacenters(stack, folder / "pyconsul")
+        for seed in range(options.first, options.first + options.count):
+            case = record(consul, generate(seed), quiet_s=0.7)
+            if found := problems(ours, case, folder):  # One side might have been slow.
+                case = record(consul, case["setup"], quiet_s=3)
+                found = problems(ours, case, folder, quiet_s=3)
+            cases.append(case)
+            failed += bool(found)
+            for problem in found:
+                print(f"seed {seed}: {problem}", flush=True)
+    print(f"{failed} of {len(cases)} mesh set-ups differ")
+    if options.record:
+        RECORDING.write_bytes(lzma.compress(json.dumps(cases).encode()))
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,301 @@
+"""Compare Consul's xDS resources with pyconsul's.
+
+``comparable`` removes names, certificates and order. ``INTENDED`` lists the other
+differences, each of which is on the compatibility page.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from typing import NamedTuple
+
+from envoy_validation import inlined
+from recorded_xds import differences, maps
+
+from differential.xds_runs import virtual_ip
+
+_NAMES = ("stat_prefix", "alt_stat_name", "cluster_name")
+_PEM = re.compile(r"-----BEGIN [^\"]*-----(?:\\n)*")
+_SANS = "match_typed_subject_alt_names"
+_HTTP_OPTIONS = "typed_extension_protocol_options"
+_TIMEOUT = "connect_timeout"
+_HASH = re.compile(r"^[0-9a-f]{8}~")
+
+
+def without_certificates(resources):
+    """Return resources with a placeholder for each certificate and key."""
+    return json.loads(_PEM.sub("PEM", json.dumps(resources)))
+
+
+def _key(value):
+    return json.dumps(value, sort_keys=True)
+
+
+def comparable(resources):
+    """Return the resources without names, certificates and order.
+
+    A reference to a cluster becomes the cluster's content. The remaining clusters keep
+    their names, because gateways select them by SNI.
+    """
+    resources = inlined(without_certificates(resources))
+    clusters, unused = resources["clusters"], set(resources["clusters"])
+
+    def cluster(name):
+        unused.discard(name)
+        return copy.deepcopy(clusters.get(name, {"missing": name}))
+
+    for content in clusters.values():
+        del content["name"]
+        if aggregate := content.pop("cluster_type", None):
+            content["failover"] = aggregate["typed_config"]["clusters"]
+    for content in clusters.values():
+        if "failover" in content:
+            content["failover"] = [cluster(name) for name in content["failover"]]
+    listeners = {}
+    for listener in resources["listeners"].values():
+        del listener["name"]
+        chains = listener.pop("filter_chains", [])
+        if default := listener.pop("default_filter_chain", None):
+            chains.append(default)
+        for chain in chains:
+            chain.get("filter_chain_match", {}).get("prefix_ranges", []).sort(key=_key)
+        listener["filter_chains"] = _by(chains, "filter_chain_match")
+        for item in list(maps(listener)):
+            if isinstance(item.get("cluster"), str):
+                item["cluster"] = cluster(item["cluster"])
+            for share in item.get("weighted_clusters", {}).get("clusters", ()):
+                share["cluster"] = cluster(share.pop("name"))
+            if table := item.get("route_config"):
+                table.pop("name", None)
+                for host in table.get("virtual_hosts", ()):
+                    del host["name"]
+                    host["domains"].sort()
+                table["virtual_hosts"] = _by(table.get("virtual_hosts", ()), "domains")
+            for log in item.get("access_log", ()):
+                del log["name"]
+        listeners[len(listeners)] = listener
+    result = {
+        "listeners": _by(listeners.values(), "address"),
+        "clusters": {_HASH.sub("", name): clusters[name] for name in sorted(unused)},
+    }
+    for item in maps(result):
+        for name in _NAMES:
+            item.pop(name, None)
+        for endpoint in item.get("lb_endpoints", ()):
+            if endpoint.get("health_status") == "UNHEALTHY":
+                del endpoint["load_balancing_weight"]  # It has no effect.
+        item.get("lb_endpoints", []).sort(key=_key)
+        if item.get("thresholds") == [{}]:
+            del item["thresholds"]
+        for message in ("request", "response"):
+            item.get(f"{message}_headers_to_add", []).sort(key=_key)
+    return result
+
+
+def _by(items, field):
+    """Return a map from the value of a field to its item, which keeps duplicates."""
+    result = {}
+    for item in items:
+        key = _key(item.pop(field, None))
+        while key in result:
+            key += "'"
+        result[key] = item
+    return result
+
+
+INTENDED = []
+"""The functions that remove an intended difference from two corresponding maps."""
+
+
+def intended(function):
+    INTENDED.append(function)
+    return function
+
+
+def _only_ours(consul, ours, field, *values):
+    if field not in consul and ours.get(field) in values:
+        del ours[field]
+
+
+@intended
+def paths_are_normalized(consul, ours, _):
+    """Consul relies on its own bootstrap configuration for this."""
+    _only_ours(consul, ours, "normalize_path", True)
+
+
+@intended
+def clusters_of_routes_are_validated(consul, ours, _):
+    consul.pop("validate_clusters", None)
+    ours.pop("validate_clusters", None)
+
+
+@intended
+def principals_omit_the_only_trust_domain(consul, ours, _):
+    if str(consul.get("regex")).startswith("^spiffe://TRUSTDOMAIN/"):
+        consul["regex"] = consul["regex"].replace("TRUSTDOMAIN", "[^/]+")
+        # A wildcard that denies also covers the certificates of agents and gateways.
+        if (
+            ours.get("regex") == "^spiffe://[^/]+/.*$"
+            and "svc/[^/]+" in consul["regex"]
+        ):
+            consul["regex"] = ours["regex"]
+
+
+@intended
+def failover_uses_one_cluster(consul, ours, _):
+    """Its targets are priorities. Through a mesh gateway, the agent picks one."""
+    if not (targets := consul.get("failover")):
+        return
+    sockets = [target["transport_socket"]["typed_config"] for target in targets]
+    accepted = [
+        socket["common_tls_context"]["validation_context"][_SANS] for socket in sockets
+    ]
+    groups = [target["load_assignment"].get("endpoints", [{}])[0] for target in targets]
+    names = [socket["sni"] for socket in sockets]
+    active = names.index(ours["transport_socket"]["typed_config"]["sni"])
+    consul.clear()
+    consul |= targets[active]
+    accepted[active][:] = {_key(san): san for sans in accepted for san in sans}.values()
+    if len(ours["load_assignment"]["endpoints"]) > 1:
+        consul["load_assignment"] = {
+            "endpoints": [
+                group | ({"priority": at} if at else {})
+                for at, group in enumerate(groups)
+            ],
+            "policy": {"overprovisioning_factor": 100_000},
+        }
+
+
+@intended
+def gateways_have_their_own_health(consul, ours, _):
+    """Consul marks a mesh gateway as unhealthy if the service behind it is."""
+    address = consul.get("endpoint", {}).get("address", {}).get("socket_address", {})
+    if address.get("port_value") in (8443, 8444) and "health_status" in consul:
+        consul["health_status"] = "HEALTHY"
+
+
+@intended
+def routes_of_upstreams_always_use_rds(consul, ours, _):
+    if "route_config" in consul:
+        _only_ours(consul, ours, "initial_fetch_timeout", "9.100s")
+
+
+@intended
+def empty_clusters_get_an_assignment(consul, ours, _):
+    """Without one, Envoy waits 15 s before it starts."""
+    if "missing" in consul and ours == {"endpoints": [{}]}:
+        consul.clear()
+        consul |= ours
+
+
+@intended
+def settings_that_consul_ignores_are_applied(consul, ours, place):
+    # A resolver's timeout also applies behind a router, a splitter or an API gateway.
+    routes = consul.get("routes", ())
+    if routes[1:] or place.kind == "api-gateway" or "weighted_clusters" in _key(routes):
+        for theirs, own in zip(routes, ours.get("routes", ()), strict=False):
+            _only_ours(theirs["route"], own.get("route", {}), "timeout", "33s")
+    if place.kind in ("ingress-gateway", "api-gateway") and "tracing" in consul:
+        consul["tracing"] = ours.get("tracing")
+    if "(?i)" + str(consul.get("regex")) == ours.get("regex"):  # CaseInsensitive
+        consul["regex"] = ours["regex"]
+    # An exposed path can use HTTP/2 on the port of an application that does not.
+    is_exposed = '"port_value": 220' in place.path and place.key == "cluster"
+    if is_exposed and _HTTP_OPTIONS not in consul:
+        ours.pop(_HTTP_OPTIONS, None)
+    # DialedDirectly and its timeout also work with a default subset or a failover.
+    if place.key == "filter_chains" and place.has_resolver:
+        for key in [key for key in ours if "127.0.5." in key and key not in consul]:
+            del ours[key]
+    is_direct = place.has_resolver and '"127.0.5.' in place.path
+    if is_direct and (consul.get(_TIMEOUT), ours.get(_TIMEOUT)) == ("5s", "7s"):
+        del consul[_TIMEOUT], ours[_TIMEOUT]
+    # The connection limit also applies to connections without mTLS.
+    if place.key == _key({"destination_port": 8080}) and "filters" in ours:
+        del ours["filters"][:-1]
+    # The minimum version of TLS for incoming connections must be offered.
+    if "cipher_suites" in ours or place.key == "tls_params":
+        _only_ours(consul, ours, "tls_maximum_protocol_version", "TLSv1_3")
+
+
+@intended
+def external_services_need_a_dns_name(consul, ours, place):
+    if place.kind == "terminating-gateway" and _SANS in consul:
+        consul[_SANS] = [san for san in consul[_SANS] if san["san_type"] == "DNS"]
+
+
+@intended
+def virtual_ips_are_not_bound(consul, ours, place):
+    """Consul gives a terminating gateway a listener with port 0 for each of them."""
+    if place.key == "listeners" and place.kind == "terminating-gateway":
+        for address in [key for key in consul if '"port_value": 0' in key]:
+            del consul[address]
+
+
+@intended
+def destinations_keep_other_traffic_and_use_http2(consul, ours, place):
+    """Other traffic to a destination's port still passes, and gRPC gets HTTP/2."""
+    if "destination." in _key(ours.get("transport_socket", "")) or (
+        "destination." in place.path and "connect_timeout" in ours
+    ):
+        ours.pop(_HTTP_OPTIONS, None)
+    if place.key == "filter_chains":
+        consul.pop(_key({"prefix_ranges": [_range(virtual_ip("bank"))]}), None)
+        for key in [key for key in ours if '"destination_port": 443' in key]:
+            if key not in consul:
+                del ours[key]
+    if place.key == _key({"destination_port": 443}):
+        consul["filters"], ours["filters"] = map(_clusters_by_host, (consul, ours))
+    if "listener_filters" in consul:
+        consul["listener_filters"] = [
+            {"name": item["name"]}
+            for item in consul["listener_filters"]
+            if not item["name"].endswith("http_inspector")
+        ]
+        ours["listener_filters"] = [
+            {"name": item["name"]} for item in ours.get("listener_filters", ())
+        ]
+
+
+def _range(address):
+    return {"address_prefix": address, "prefix_len": 32}
+
+
+def _clusters_by_host(chain):
+    table = chain["filters"][0]["typed_config"].get("route_config", {})
+    return {
+        json.loads(domains)[0]: host["routes"]
+        for domains, host in table.get("virtual_hosts", {}).items()
+        if domains != _key(["*"])
+    } or chain["filters"]
+
+
+class _Place(NamedTuple):
+    kind: str
+    has_resolver: bool
+    path: str = ""
+    key: str = ""
+
+
+def _remove_intended(consul, ours, place):
+    if isinstance(consul, list) and isinstance(ours, list):
+        for theirs, own in zip(consul, ours, strict=False):
+            _remove_intended(theirs, own, place)
+    elif isinstance(consul, dict) and isinstance(ours, dict):
+        for remove in INTENDED:
+            remove(consul, ours, place)
+        for key in consul.keys() & ours.keys():
+            below = place._replace(path=f"{place.path}.{key}", key=key)
+            _remove_intended(consul[key], ours[key], below)
+
+
+def compare(setup, consul, ours):
+    """Return the differences between two results of ``Datacenters.resources``."""
+    result = []
+    for proxy, kind in setup["proxies"].items():
+        sides = comparable(consul[proxy]), comparable(ours[proxy])
+        _remove_intended(*sides, _Place(kind, "service-resolver" in _key(setup)))
+        result += differences(*sides, f".{proxy}")
+    return result
