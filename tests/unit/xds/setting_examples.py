@@ -186,7 +186,10 @@ def _routing():
         group | {"Members": [{"Peer": "north"}]},
     ]
     empty = proxy(Upstreams=[{"DestinationName": "none", "LocalBindPort": 1}])
-    for to in (shared, {"Targets": [{"Service": "a", "Peer": "east"}]}):
+    for to in (
+        shared | {"Service": "a"},
+        {"Targets": [{"Service": "a", "Peer": "east"}]},
+    ):
         yield [empty, group, entry("service-resolver", "none", Failover={"*": to})]
     yield [empty, group | {"DefaultForFailover": True, "IncludeLocal": True}]
     cookies = [
