@@ -25,7 +25,7 @@ from hostile_bytes import readers
 from memory_archives import read_archive
 from parser_inputs import KIB, MIB, any_of, array_of, numbered
 
-from pyconsul.acl import rules
+from pyconsul.acl import aws_iam, rules
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.legacy_rules import translate_steps
 from pyconsul.config import decode as config_decode
@@ -769,6 +769,16 @@ def _connection_parsers() -> dict[str, Parser]:
             largest=[lambda: readers()["jwt"].samples[0]],
             limited_by="bearer_token_bytes",
         ),
+        "aws-iam token": Parser(
+            modules="acl/aws_iam",
+            parse=lambda data: aws_iam.read_token(
+                data.decode(errors="surrogateescape"), aws_iam.IamConfig()
+            ),
+            errors=(ConsulError,),
+            samples=[_aws_token(0)],
+            largest=[partial(_aws_token, 2500)],
+            limited_by="bearer_token_bytes",
+        ),
         "key set": _network(
             "key set",
             modules="acl/jwts",
@@ -780,6 +790,15 @@ def _connection_parsers() -> dict[str, Parser]:
             limited_by="the auth method's JWKS URL, which is trusted",
         ),
     }
+
+
+def _aws_token(headers: int) -> bytes:
+    signature = f"Credential=a, SignedHeaders=host, Signature={'0' * 64}"
+    fields = {f"h{number}": "" for number in range(headers)}
+    fields["Authorization"] = f"AWS4-HMAC-SHA256 {signature}"
+    body = b"Action=GetCallerIdentity"
+    request = aws_iam.SignedRequest("https://sts.amazonaws.com/", fields, body)
+    return aws_iam.encode_token(request).encode()
 
 
 def _file_parsers() -> dict[str, Parser]:

@@ -28,7 +28,7 @@ from pyconsul_support.filter.parser import ExpressionError, parse
 from pyconsul_support.formats.goregex import compile_regex
 from pyconsul_support.limits import Limit
 
-IdentityAttributes = Mapping[str, Mapping[str, "str | list[str]"]]
+IdentityAttributes = Mapping[str, "str | Mapping[str, str | list[str]]"]
 
 SERVICE, NODE, ROLE = "service", "node", "role"
 POLICY, TEMPLATED_POLICY = "policy", "templated-policy"
@@ -70,7 +70,17 @@ SERVICE_ACCOUNT_SCHEMA: Schema = {
     )
 }
 """The fields that a binding rule selector can use with a ``kubernetes`` auth method."""
+IAM_SCHEMA: Schema = {
+    **{
+        name: _field(name, Kind.STRING)
+        for name in ("entity_name", "entity_id", "account_id")
+    },
+    "entity_path": Field(methodcaller("get", "entity_path", ""), Kind.STRING),
+    "entity_tags": _field("entity_tags", Kind.MAP, inner=Field(_identity, Kind.STRING)),
+}
+"""The fields that a binding rule selector can use with an ``aws-iam`` auth method."""
 _SCHEMAS = {
+    "aws-iam": IAM_SCHEMA,
     "jwt": CLAIM_SCHEMA,
     "oidc": CLAIM_SCHEMA,
     "kubernetes": SERVICE_ACCOUNT_SCHEMA,
@@ -144,13 +154,27 @@ def interpolate(text: str, facts: IdentityAttributes) -> str:
                 f"1:{match.start() + 1}: expected a variable, such as ${{value.name}}"
             )
         group, _, member = name.partition(".")
-        known = facts.get(group, {}).get(member)
+        known = facts.get(group)
+        if member:
+            known = known.get(member) if isinstance(known, Mapping) else None
         if not isinstance(known, str):
             place = f"1:{match.start(1) + 1}"
             raise ConsulError(f"{place}: unknown variable accessed: {name}")
         return known
 
     return _VARIABLE.sub(value, text)
+
+
+def with_absent(
+    facts: IdentityAttributes, sample: IdentityAttributes
+) -> IdentityAttributes:
+    """Add an empty string for each attribute of a group that only ``sample`` has."""
+    filled = dict(facts)
+    for group, names in sample.items():
+        known = facts.get(group, {})
+        if not isinstance(names, str) and not isinstance(known, str):
+            filled[group] = {**dict.fromkeys(names, ""), **known}
+    return filled
 
 
 def bound_name(kind: str, text: str, facts: IdentityAttributes) -> tuple[str, bool]:

@@ -188,6 +188,17 @@ FEATURES: list[Feature] = [
         is_stored_in=_has_oidc_methods,
         loss="the OIDC auth methods",
     ),
+    Feature(
+        name="An aws-iam auth method",
+        level=4,
+        is_used_by={"ACL.AuthMethodSet": lambda a: a.auth_method.type == "aws-iam"},
+        is_stored_in=lambda state: any(
+            method.type == "aws-iam" for method in state.table(AUTH_METHODS).all()
+        ),
+        loss="the aws-iam auth methods",
+        consul_since=(1, 12),
+        predates_support=True,
+    ),
     _config_entries("A JWT provider", "jwt-provider"),
     Feature(
         name="A TTL on a key",

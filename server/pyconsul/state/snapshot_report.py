@@ -31,7 +31,7 @@ from pyconsul.state.tables.config_entries import (
     decode_record,
     unpack_record,
 )
-from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, POLICIES
+from pyconsul.state.tables.declared import CA_CONFIG, POLICIES
 from pyconsul.state.unused_records import (
     ENTERPRISE_TYPES,
     NAMESPACE,
@@ -241,9 +241,7 @@ def _ignored_settings(number: int, fields: Plain) -> Iterator[str]:
 
     ``number`` is the record's type byte, and ``fields`` is its decoded body.
     """
-    if number == AUTH_METHODS.number and fields.get("Type") == "aws-iam":
-        yield "aws-iam auth methods"
-    elif number == CA_CONFIG.number and fields.get("Provider") == "aws-pca":
+    if number == CA_CONFIG.number and fields.get("Provider") == "aws-pca":
         yield "aws-pca CA providers"
 
 

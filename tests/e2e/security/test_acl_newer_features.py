@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from fake_aws import ACCOUNT, SECRET, fake_aws
 
 from pyconsul.testing import run_cluster
 from pyconsul_client import ApiError
@@ -359,9 +361,52 @@ def test_a_login_gets_the_bound_policies_and_templated_policies(agent):
         assert text in failure(agent, "PUT", path, rule | change)[1]
 
 
-def test_the_aws_iam_auth_method_is_rejected_by_name(agent):
-    _, text = failure(agent, "PUT", "acl/auth-method", {"Name": "a", "Type": "aws-iam"})
-    assert '"aws-iam" is not supported' in text
+@pytest.mark.parametrize("program", ["pyconsul", "consul"])
+def test_an_iam_role_logs_in(agent, tmp_path, program):
+    pytest.importorskip("botocore")
+    consul = os.environ.get("CONSUL_NEW")
+    if program == "consul" and not consul:
+        pytest.skip("needs Consul 1.20 in CONSUL_NEW")
+    with fake_aws() as aws:
+        config = {
+            "BoundIAMPrincipalARNs": [f"arn:aws:iam::{ACCOUNT}:role/apps/*"],
+            "EnableIAMEntityDetails": True,
+            "IAMEntityTags": ["service", "absent"],
+            "ServerIDHeaderValue": "prod",
+            "STSEndpoint": aws.url,
+            "IAMEndpoint": aws.url,
+        }
+        method = {"Name": program, "Type": "aws-iam", "Config": config}
+        create(agent, "auth-method", **method)
+        rule = {
+            "AuthMethod": program,
+            "Selector": 'entity_path == "/apps/" and entity_tags.service == shop',
+            "BindType": "service",
+            "BindName": "${entity_tags.service}-${entity_name}${entity_tags.absent}",
+        }
+        create(agent, "binding-rule", **rule)
+
+        def log_in(role):
+            arguments = (
+                f"login -method={program} -token-sink-file={tmp_path / role} "
+                "-aws-auto-bearer-token -aws-include-entity -aws-region=us-east-1 "
+                f"-aws-access-key-id={role} -aws-secret-access-key={SECRET} "
+                f"-aws-server-id-header-value=prod -aws-sts-endpoint={aws.url} "
+                f"-http-addr={agent.address}"
+            ).split()
+            return subprocess.run(
+                [consul if program == "consul" else "pyconsul", *arguments],
+                env=os.environ | {"AWS_EC2_METADATA_DISABLED": "true"},
+                capture_output=True,
+                text=True,
+            )
+
+        assert log_in("web").stderr == ""
+        assert "role/admin is not in BoundIAMPrincipalARNs" in log_in("admin").stderr
+    secret = (tmp_path / "web").read_text()
+    tokens = agent.request("GET", "/v1/acl/tokens")
+    [token] = [token for token in tokens if token["SecretID"] == secret]
+    assert token["ServiceIdentities"] == [{"ServiceName": "shop-web"}]
 
 
 def test_token_update_appends_and_keeps_what_it_does_not_mention(agent, tmp_path):

@@ -92,7 +92,6 @@ def test_settings_without_effect_are_counted_once_per_record():
     assert found.without_effect == {
         "Sources.Future in service-intentions config entries": 1,
         "EnvoyExtensions in proxy registrations": 1,
-        "aws-iam auth methods": 1,
         "namespace and partition blocks in ACL policies": 1,
     }
 

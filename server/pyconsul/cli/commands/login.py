@@ -9,7 +9,7 @@ from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import command
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.input_files import read_text
-from pyconsul_client.commandline import FILE, PAIR, Flag, Flags
+from pyconsul_client.commandline import BOOL, FILE, PAIR, Flag, Flags
 
 
 def _no_operands(flags: Flags) -> None:
@@ -46,6 +46,28 @@ def _no_operands(flags: Flags) -> None:
         "Address at which the command waits for the browser during an OIDC login.",
         default="localhost:8550",
     ),
+    Flag(
+        "aws-auto-bearer-token",
+        "Create the bearer token for an aws-iam auth method from AWS credentials.",
+        BOOL,
+    ),
+    Flag(
+        "aws-include-entity",
+        "Also sign a request for the IAM role or user, which EnableIAMEntityDetails "
+        "needs.",
+        BOOL,
+    ),
+    Flag("aws-server-id-header-value", "The auth method's ServerIDHeaderValue."),
+    Flag("aws-region", "Region of STS. Default: AWS_REGION, or else us-east-1."),
+    Flag("aws-sts-endpoint", "URL of STS. Default: that of the region."),
+    Flag("aws-access-key-id", "AWS access key ID. Default: the usual AWS sources."),
+    Flag("aws-secret-access-key", "AWS secret access key."),
+    Flag("aws-session-token", "AWS session token."),
+    Flag(
+        "aws-use-metadata",
+        "Also ask the metadata service for the role of the instance or container.",
+        BOOL,
+    ),
     server=True,
     namespaced=True,
 )
@@ -66,16 +88,30 @@ def _login(flags: Flags) -> int:
     return 0
 
 
-def _log_in_with_bearer_token(flags: Flags) -> dict[str, Any]:
+def _bearer_token(flags: Flags) -> str:
     source = flags.text("bearer-token-file")
+    if flags.switch("aws-auto-bearer-token"):
+        if source:
+            raise CommandError(
+                "Cannot use '-bearer-token-file' with '-aws-auto-bearer-token'"
+            )
+        from pyconsul.cli.commands.login_aws import bearer_token
+
+        return bearer_token(flags)
+    if any(name.startswith("aws-") for name in flags.given):
+        raise CommandError("Missing '-aws-auto-bearer-token' flag")
     if not source:
         raise CommandError("Missing required '-bearer-token-file' flag")
     bearer = read_text(source, "").strip()
     if not bearer:
         raise CommandError(f"No bearer token found in {source}")
+    return bearer
+
+
+def _log_in_with_bearer_token(flags: Flags) -> dict[str, Any]:
     body = {
         "AuthMethod": flags.text("method"),
-        "BearerToken": bearer,
+        "BearerToken": _bearer_token(flags),
         "Meta": flags.mapping("meta"),
     }
     response = AgentClient(flags).send(

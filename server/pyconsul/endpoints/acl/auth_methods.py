@@ -49,7 +49,6 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 
 _NAME_MAX = 128
-_UNSUPPORTED_TYPES = ("aws-iam",)
 
 
 def find_method(server: Context, name: str) -> ACLAuthMethod | None:
@@ -72,11 +71,6 @@ def write_method(
         given = replace(given, type=given.type or existing.type)
         if given.type != existing.type:
             raise ConsulError("the Type field of an Auth Method is immutable")
-    if given.type in _UNSUPPORTED_TYPES:
-        raise ConsulError(
-            f'Invalid Auth Method: the type "{given.type}" is not supported by '
-            "pyconsul; use jwt or kubernetes"
-        )
     if given.type not in TYPES:
         known = " ".join(sorted(TYPES))
         raise ConsulError(f"Invalid Auth Method: Type should be one of: [{known}]")

@@ -22,6 +22,7 @@ from pyconsul.acl.bindings import (
     bound_name,
     bound_template,
     compile_selector,
+    with_absent,
 )
 from pyconsul.acl.templates import templated_policies_of
 from pyconsul.endpoints.acl.auth_methods import find_method
@@ -134,10 +135,7 @@ def _apply_binding_rules(
     services: list[ACLServiceIdentity] = []
     nodes: list[ACLNodeIdentity] = []
     # An absent claim is an empty string in bind names, but is undefined in selectors.
-    variables: IdentityAttributes = {
-        group: {**dict.fromkeys(names, ""), **facts.get(group, {})}
-        for group, names in sample_identity(method).items()
-    }
+    variables = with_absent(facts, sample_identity(method))
     for rule in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
         if not compile_selector(rule.selector, method.type)(facts):
             continue

@@ -1,4 +1,4 @@
-"""The HTTP client that auth methods use to call JWT issuers and Kubernetes."""
+"""The HTTP client that auth methods use to call JWT issuers, Kubernetes and AWS."""
 
 from __future__ import annotations
 
@@ -75,16 +75,36 @@ async def fetch_json(
     header or a ``form`` has secrets, so it follows no redirects. On failure, this
     function raises ``ConsulError`` with the URL and the reason.
     """
-    # Importing httpx and loading the system's certificates is slow.
-    client = await asyncio.to_thread(_client, ca_pem)
-    import httpx
-
-    headers = {"Accept-Encoding": "identity"}
+    headers: dict[str, str] = {}
     if authorization:
         if not (authorization.isascii() and authorization.isprintable()):
             raise ConsulError(f"the credential for {url} has invalid characters")
         headers["Authorization"] = authorization
-    method = "GET" if body is None and form is None else "POST"
+    status, data = await fetch(url, ca_pem, headers, body=body, form=form)
+    if status not in (200, 201):
+        raise ConsulError(f"{url} returned status {status}{_reason(data)}")
+    try:
+        return msgspec.json.decode(data, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise ConsulError(f"{url} did not return a JSON object: {error}") from None
+
+
+async def fetch(
+    url: str,
+    ca_pem: str,
+    headers: dict[str, str],
+    *,
+    body: object = None,
+    form: dict[str, str] | None = None,
+    content: bytes | None = None,
+) -> tuple[int, bytes]:
+    """Send a request as ``fetch_json`` does, and return the status and the body."""
+    # Importing httpx and loading the system's certificates is slow.
+    client = await asyncio.to_thread(_client, ca_pem)
+    import httpx
+
+    client.headers["Accept-Encoding"] = "identity"
+    method = "GET" if body is None and form is None and content is None else "POST"
     data = bytearray()
     try:
         async with (
@@ -96,7 +116,8 @@ async def fetch_json(
                 headers=headers,
                 json=body,
                 data=form,
-                follow_redirects=not (authorization or form),
+                content=content,
+                follow_redirects=not (headers or form),
             ) as response,
         ):
             schemes = {hop.url.scheme for hop in (*response.history, response)}
@@ -108,20 +129,14 @@ async def fetch_json(
                 data += piece
                 if len(data) > SIZE_MAX:
                     raise ConsulError(f"{url} returned more than {SIZE_MAX} bytes")
-            if response.status_code not in (200, 201):
-                raise ConsulError(
-                    f"{url} returned status {response.status_code}{_reason(data)}"
-                )
-        return msgspec.json.decode(data, type=dict[str, Any])
+        return response.status_code, bytes(data)
     except (TimeoutError, httpx.TimeoutException):
         raise ConsulError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
     except (httpx.HTTPError, httpx.InvalidURL) as error:
         raise ConsulError(f"request to {url} failed: {error}") from None
-    except msgspec.DecodeError as error:
-        raise ConsulError(f"{url} did not return a JSON object: {error}") from None
 
 
-def _reason(data: bytearray) -> str:
+def _reason(data: bytes) -> str:
     """Return ``": MESSAGE"`` for a known kind of error response, or else ``""``."""
     try:
         status = msgspec.json.decode(data, type=_ErrorStatus)

@@ -6,9 +6,9 @@ import asyncio
 import time
 from asyncio import Future
 
-from pyconsul.acl import jwts, oidc
+from pyconsul.acl import aws_iam, jwts, oidc
 from pyconsul.acl.bindings import IdentityAttributes
-from pyconsul.endpoints.authmethod import kubernetes
+from pyconsul.endpoints.authmethod import aws, kubernetes
 from pyconsul.endpoints.authmethod.http_client import check_url
 from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.types.acl import ACLAuthMethod
@@ -16,9 +16,11 @@ from pyconsul.types.errors import BadRequestError, ConsulError, TooLargeError
 from pyconsul_support.limits import Limit
 
 BEARER_BYTES_MAX = Limit(48 << 10, "bearer_token_bytes")
-"""Size of the JWT in a login or auto-config request; larger ones get status 413."""
+"""Size of the bearer token in a login or auto-config request; larger ones get status
+413.
+"""
 
-TYPES = frozenset(("jwt", "kubernetes", oidc.TYPE))
+TYPES = frozenset(("jwt", "kubernetes", oidc.TYPE, aws_iam.TYPE))
 
 
 def sample_identity(method: ACLAuthMethod) -> IdentityAttributes:
@@ -30,6 +32,13 @@ def sample_identity(method: ACLAuthMethod) -> IdentityAttributes:
     if method.type == "kubernetes":
         kubernetes.read_config(method.config)
         return kubernetes.account_attributes("x", "x", "x")
+    if method.type == aws_iam.TYPE:
+        iam = aws_iam.read_config(method.config)
+        urls = {"STSEndpoint": iam.sts_endpoint, "IAMEndpoint": iam.iam_endpoint}
+        for field, url in urls.items():
+            if url:
+                check_url(field, url, "")
+        return aws_iam.sample_attributes(iam)
     config = _jwt_config(method)
     if isinstance(config, oidc.OidcConfig):
         for uri in config.redirect_uris:
@@ -53,7 +62,7 @@ def check_issuer(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | N
     Returns a future that fails with ``ConsulError`` if the fetch fails, or ``None`` if
     the method has no remote keys.
     """
-    if method.type == "kubernetes":
+    if method.type in ("kubernetes", aws_iam.TYPE):
         return None
     config = _jwt_config(method)
     if config.public_keys:
@@ -92,6 +101,9 @@ def identify(
     if method.type == "kubernetes":
         config = kubernetes.read_config(method.config)
         return asyncio.ensure_future(kubernetes.identify(config, token))
+    if method.type == aws_iam.TYPE:
+        iam = aws_iam.read_config(method.config)
+        return asyncio.ensure_future(aws.identify(iam, token))
     config = jwts.read_config(method.config)
     if config.public_keys:
         return jwts.identify(

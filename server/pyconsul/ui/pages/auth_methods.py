@@ -38,7 +38,7 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul.ui.pages.config import format_json
 from pyconsul.ui.tables import table
 
-TYPES = ("jwt", "kubernetes", "oidc")
+TYPES = ("jwt", "kubernetes", "oidc", "aws-iam")
 _HIDDEN = "<hidden>"
 _SECRETS = ("ServiceAccountJWT", "OIDCClientSecret")
 """Secret auth method settings, which the edit form shows as ``<hidden>``. Saving keeps
