@@ -394,7 +394,7 @@ class Machine:
     def __init__(self, fleet, name, tool, has_cache):
         self.fleet, self.name = fleet, name
         self._tool_class, self.has_cache, self.cache = tool, has_cache, None
-        self.running = self.core = None
+        self.running = self.core = self.files = None
         self.is_broken = self.is_exempt = self.ignores_changes = False
         self.cut_until = -1.0
         self.restarts = -1
@@ -470,6 +470,12 @@ class Machine:
         """Whether the host has claimed its next change, and awaits the response."""
         return isinstance(self._request, Write) and self.core.turn is not None
 
+    @property
+    def uses_files(self):
+        """Whether the template tool would start its child with the old files."""
+        is_waiting = self.files and not (self.running or self.core.is_deciding)
+        return bool(is_waiting and not self.core.was_on_trial)
+
     def _send(self, function, *arguments):
         fleet = self.fleet
         delay = max(self.cut_until - fleet.now, 0) + fleet.random.uniform(0.001, 0.004)
@@ -534,6 +540,8 @@ class Machine:
             self._perform(core.actions.pop(0))
         if self.core is None:
             return
+        if self.uses_files and is_bad(self.files) and not self.is_exempt:
+            raise Violation(1, self.name, "starts with its files", self.files)
         if core.turn is None or core.turn.has_passed or core.turn.kind != "change":
             fleet.applying.discard(self)
         if (record := core.record()) != self._record:
@@ -570,7 +578,7 @@ class Machine:
 
     def _show(self, candidate):
         fleet, before = self.fleet, self.running
-        self.running = self.tool.show(candidate)
+        self.running = self.files = self.tool.show(candidate)
         if self.running == before:
             return False
         kept = self.since if before else {}

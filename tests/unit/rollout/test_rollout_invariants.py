@@ -32,6 +32,7 @@ class History:
             limit=random.randint(1, 3),
             steps=steps,
             needs_promotion=bool(steps) and random.random() < 0.2,
+            has_probe=bool(steps) and seed % 2 == 0,
             timeout_s=20,
             stable_s=random.choice([1, 4]),
         )
@@ -56,6 +57,7 @@ class History:
         events = [self.edit] * 5 + [self.restart] * 4 + [self.operate] * 2
         events += [self.edit_several, self.undo, self.edit_secret, self.rotate]
         events += [self.add_host, self.partition, self.reload, self.save, self.restore]
+        events += [self.fail_late]
         for _ in range(30):
             random.choice(events)()
             fleet.run(random.choice([0.01, 1, 5, 15, 60]) * random.random())
@@ -138,6 +140,16 @@ class History:
         if random.random() < 0.2:
             host.cache = None
         host.stop(is_graceful=random.random() < 0.6, back_in=random.choice([1, 5, 90]))
+
+    def fail_late(self):
+        """Let the fleet-wide probe or a host fail for a while, whatever they run."""
+        fleet, host = self.fleet, self.host()
+        if fleet.rules.has_probe:
+            target, name, values = fleet, "fleet_probe", (lambda: "errors", lambda: "")
+        else:
+            target, name, values = host, "is_broken", (True, False)
+        for delay, value in zip((0, 30), values, strict=True):
+            fleet.after(delay, setattr, target, name, value)
 
     def add_host(self):
         for _ in range(self.random.randint(1, 3)):

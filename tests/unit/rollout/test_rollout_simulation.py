@@ -334,6 +334,19 @@ def test_a_fleet_that_starts_with_a_change_proves_it_on_one_host(value):
     assert fleet.running() == [(value,)] * (4 if value == "good 1" else 0)
 
 
+@pytest.mark.parametrize("has_rolled_back", [True, False])
+def test_a_waiting_host_uses_its_files_unless_a_trial_has_left_them(has_rolled_back):
+    fleet = Fleet(3, CANARY)
+    host = canary(fleet, "bad 1")
+    fleet.run(60 * has_rolled_back)
+    host.stop(is_graceful=False)
+    fleet.run(200)
+    fleet.operate("paused")
+    host.start()
+    fleet.run(5)
+    assert (host.running, host.uses_files) == (None, has_rolled_back)
+
+
 # Steps
 
 
@@ -351,12 +364,15 @@ def test_steps_grow_after_each_bake_time():
     assert fleet.peak == 3
 
 
-def test_a_late_failure_rolls_back_all_members_within_the_limit():
-    fleet = Fleet(20, STEPS)
+@pytest.mark.parametrize("by_probe", [True, False], ids=["probe", "host"])
+def test_a_late_failure_rolls_back_all_members_within_the_limit(by_probe):
+    fleet = Fleet(20, replace(STEPS, limit=1, has_probe=by_probe))
     fleet.put("good 1")
-    assert fleet.run(200, lambda: fleet.running().count(("good 1",)) == 10)
+    assert fleet.run(300, lambda: fleet.running().count(("good 1",)) == 10)
     fleet.run(10)
-    next(h for h in fleet.hosts if h.running[APP] == ("good 1",)).is_broken = True
+    fleet.fleet_probe = lambda: "too many errors"
+    member = next(h for h in fleet.hosts if h.running[APP] == ("good 1",))
+    member.is_broken = not by_probe
     turns = []
 
     def count():
@@ -366,7 +382,7 @@ def test_a_late_failure_rolls_back_all_members_within_the_limit():
 
     fleet.run(100, count)
     assert (fleet.all_run("good 0"), len(fleet.tried)) == (True, 10)
-    assert max(turns) <= STEPS.limit + 1  # The unhealthy host takes no slot.
+    assert max(turns) == 1
 
 
 def test_a_step_waits_for_hosts_that_have_not_read_the_change():

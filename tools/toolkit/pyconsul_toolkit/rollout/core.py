@@ -106,8 +106,8 @@ class Host(Generic[T]):
     @property
     def was_on_trial(self) -> bool:
         """Whether an earlier process of this host might have left unproven output."""
-        has_failed = any(f.host == self._own.name for f in self.shared.ledger.failures)
-        return has_failed or bool(self._view.predecessors)
+        is_unrestored = self._own.name in self.shared.ledger.unrestored
+        return is_unrestored or bool(self._view.predecessors)
 
     def record(self) -> HostRecord:
         """Return what the host publishes about itself."""
@@ -191,7 +191,8 @@ class Host(Generic[T]):
     def fleet_probed(self, now: float, started_at: float, problem: str | None) -> None:
         """Report the fleet-wide probe: ``""``, its failure, or ``None`` if unknown."""
         if problem and self.is_leading:
-            self.failed(now, problem)
+            self._own.fail_trial(now, problem)
+            self._pacing.wake()
         self._steps.probed(started_at, None if problem is None else not problem)
 
     def failed(self, now: float, reason: str) -> None:

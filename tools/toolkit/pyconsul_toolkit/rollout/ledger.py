@@ -32,6 +32,8 @@ sources of all hosts together.
 """
 VARIANTS = 4
 """Released stamps of a source at one index. Hosts can differ in ACLs and templates."""
+UNRESTORED = 256
+"""How many hosts with unproven files are remembered. Many of them never return."""
 
 
 class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
@@ -117,6 +119,8 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     """The number of the newest value of each secret without a version."""
     stops: int = 0
     """How many hosts were stopped while the released change made them unhealthy."""
+    unrestored: tuple[str, ...] = ()
+    """The hosts outside the trial that have not been seen to finish their rollback."""
     is_truncated: bool = False
     """Whether sources were dropped, so that an unknown source might not be new."""
     seen: tuple[int, str, tuple[int, ...]] = (0, "", ())
@@ -223,6 +227,20 @@ class Shared(Struct, frozen=True):
         else:
             members[key] = member
         return self.with_trial(members=members)
+
+    def with_unrestored(self, host: str, *, is_unrestored: bool = True) -> Shared:
+        """Return the record that says whether a host's files might be unproven."""
+        hosts = self.ledger.unrestored
+        if is_unrestored == (host in hosts):
+            return self
+        hosts = (*hosts, host) if is_unrestored else (*(h for h in hosts if h != host),)
+        return self.with_ledger(unrestored=hosts[-UNRESTORED:])
+
+    def abandoned(self, key: str) -> Shared:
+        """Return the record in which a host has left the trial without a rollback."""
+        assert self.ledger.trial is not None
+        host = self.ledger.trial.members[key].host
+        return self.with_unrestored(host).with_member(key, None)
 
     def begun(self, trial: Trial) -> Shared:
         """Return the record at the start of a trial, which ends any halt."""

@@ -35,7 +35,7 @@ def with_progress(
             return shared.passed() if is_harmless else shared
         if member.is_retry:  # Its claim was confirmed too late.
             shared = shared.trial_failed(member.host, _STOPPED_TWICE)
-        return shared.with_member(key, None)
+        return shared.abandoned(key)  # ``with_results`` notes a finished rollback.
     if turn.kind == "rollback" or trial.is_over:
         return shared
     if turn.has_passed and not trial.steps:
@@ -52,9 +52,9 @@ def with_stopped(shared: Shared, key: str) -> Shared:
     assert trial is not None
     if (member := trial.members[key]).is_retry:
         shared = shared.trial_failed(member.host, _STOPPED_TWICE)
-    is_over = trial.is_over or member.is_retry
-    stopped = None if is_over else replace(member, is_interrupted=True)
-    return shared.with_member(key, stopped)
+    if trial.is_over or member.is_retry:
+        return shared.abandoned(key)
+    return shared.with_member(key, replace(member, is_interrupted=True))
 
 
 def without_dead(
@@ -72,9 +72,7 @@ def without_dead(
             if live is not None and member.session not in live:
                 shared = shared.with_member(key, replace(member, is_interrupted=True))
         elif key in restarted and (member.is_retry or trial.is_over):
-            shared = shared.trial_failed(member.host, _STOPPED_TWICE)
-            shared = shared.with_member(key, None)
+            shared = shared.trial_failed(member.host, _STOPPED_TWICE).abandoned(key)
         elif key in overdue:
-            shared = shared.trial_failed(member.host, _NOT_RETURNED)
-            shared = shared.with_member(key, None)
+            shared = shared.trial_failed(member.host, _NOT_RETURNED).abandoned(key)
     return shared

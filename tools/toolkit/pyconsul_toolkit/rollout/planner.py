@@ -103,7 +103,7 @@ class Planner(Generic[T]):
         if turn is not None:
             shared = shared.with_state(shared.state.without([turn.session]))
             if trial is not None and own.key in trial.members:
-                shared = shared.with_member(own.key, None)
+                shared = shared.abandoned(own.key)
         if plan := self._retried():
             return plan
         decision = own.decide(shared)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Set
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from .ledger import Shared
 from .members import with_progress, with_stopped
+from .records import Slot
 from .workload import Workload
 
 T = TypeVar("T")
@@ -19,7 +19,7 @@ STOPS = 2
 
 
 def with_results(
-    shared: Shared, own: Workload[T], session: str, holding: Set[str]
+    shared: Shared, own: Workload[T], session: str, holding: set[str]
 ) -> Shared:
     """Return the record with the host's results, and without its unused slots.
 
@@ -32,6 +32,14 @@ def with_results(
         is_ended = trial is None or trial.id != number or trial.is_over
         if not (is_ended and shared.failure_of(changed, changed, failure.version)):
             shared = shared.failed(failure)
+        shared = shared.with_unrestored(own.name)
+        if turn and turn.kind == "rollback" and session:
+            # An unhealthy host does not wait for a slot, but the others wait for it.
+            turn.session = turn.session or session
+            if turn.session == session and session not in shared.state.holders:
+                slot = Slot(shared.index, 0, own.rules.reserved_s)
+                shared = shared.with_state(shared.state.with_slot(session, slot))
+                holding.add(session)
     trial = shared.ledger.trial
     if trial is not None and own.key in trial.members:
         has_finished = finished is not None
@@ -40,6 +48,8 @@ def with_results(
         )
     elif finished is not None and finished.session in shared.state.slots:
         shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
+    if own.accepted is not None and turn is None:
+        shared = shared.with_unrestored(own.name, is_unrestored=False)
     is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
     if turn and is_healthy and turn.trial and trial and trial.limit > 1:
@@ -49,7 +59,7 @@ def with_results(
 
 
 def after_stop(
-    shared: Shared, own: Workload[T], session: str, holding: Set[str]
+    shared: Shared, own: Workload[T], session: str, holding: set[str]
 ) -> Shared:
     """Return the record as the host leaves it when the tool stops."""
     shared, turn = with_results(shared, own, session, holding), own.turn

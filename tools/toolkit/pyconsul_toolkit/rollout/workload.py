@@ -190,6 +190,13 @@ class Workload(Generic[T]):
             self.failure = turn.trial, self.failure_of(turn, reason)
         self.roll_back(now, turn, reason)
 
+    def fail_trial(self, now: float, reason: str) -> None:
+        """Fail the trial of a healthy host, whose rollback needs a slot."""
+        if self.turn is not None and self.is_baking:
+            self.failure = self.turn.trial, self.failure_of(self.turn, reason)
+        else:
+            self.fail(now, reason)
+
     def follow(self, now: float, shared: Shared) -> None:
         """Act on what other hosts and operators have decided about the turn."""
         turn = self.turn
@@ -211,6 +218,8 @@ class Workload(Generic[T]):
             reason = "its trial has ended"
         elif failure.is_aborted:
             reason = "the rollout was aborted"
+        elif failure.host == self.name:
+            reason = failure.reason
         else:
             reason = f"it failed on {failure.host}"
         if turn.has_passed and not (failure and (turn.session or not self.accepted)):
