@@ -36,6 +36,7 @@ from pyconsul_toolkit.rollout.messages import (
     Apply,
     Fetch,
     Recall,
+    Recalled,
     Start,
     Stop,
     Verify,
@@ -93,6 +94,7 @@ class Fleet:
             "app/MODE": KVPair(key="app/MODE", value=b"good 0", modify_index=1)
         }
         self.secrets = {name: make_secret(name, "0", 1) for name in secrets}
+        self.versions = {(name, 1): each for name, each in self.secrets.items()}
         self.history = [(1, self.keys)]
         self.pairs, self.shared = {}, Shared()
         self.records = {}
@@ -167,6 +169,7 @@ class Fleet:
     def put_secret(self, source, value, lag=0.3):
         self.raft_index += 1
         self.secrets[source] = make_secret(source, value, self.raft_index)
+        self.versions[source, self.raft_index] = self.secrets[source]
         self._notify(lag)
 
     def _notify(self, lag):
@@ -671,12 +674,17 @@ class Machine:
         return is_same
 
     def _recall(self, request):
-        fleet, found = self.fleet, {}
+        fleet, found = self.fleet, Recalled({}, {})
         for name, mark in request.marks.items():
+            if name.startswith(SECRET):
+                found.secrets[name] = fleet.versions[name, mark.index]
+                continue
+            if not fleet.has_history:
+                return None
             keys = [keys for index, keys in fleet.history if index <= mark.index]
             for each in request.members.get(name, [name]):
-                found[each] = fleet.results(keys[-1]).get(each, [])
-        return found if fleet.has_history else None
+                found.keys[each] = fleet.results(keys[-1]).get(each, [])
+        return found
 
     def _respond(self, serial, function, *arguments):
         if serial == self._serial:
@@ -692,7 +700,8 @@ class Machine:
         self.core.verified(self.fleet.now, request, is_same=is_same)
 
     def _recalled(self, request, found):
-        self.core.recalled(found and self.tool.held.recalled(found))
+        held, uses_cache = self.tool.held, request.uses_cache
+        self.core.recalled(found and held.recalled(found, uses_cache=uses_cache))
 
     def _written(self, serial, is_stored):
         def report(request):

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import msgspec
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, until_statuses
+from rollout_hosts import PREFIX, records, until_statuses
 from running_agent import free_port
 from template_process import Process, until
 
@@ -204,6 +204,9 @@ def test_an_edit_of_a_template_is_rolled_out(agent, start, tmp_path, is_watched)
     hosts = {name: start(TEMPLATE, name, top=top, templates=True) for name in "ab"}
     until_statuses(agent, "current", "current")
 
+    def number():
+        return records(agent.get(f"/v1/kv/{PREFIX}/?recurse"))[0]["Number"]
+
     def edit(text):
         (tmp_path / "next").write_text(text)
         (tmp_path / "next").replace(tmp_path / "part")
@@ -228,6 +231,11 @@ def test_an_edit_of_a_template_is_rolled_out(agent, start, tmp_path, is_watched)
         (tmp_path / "next").replace(tmp_path / "t.j2")
         state, _ = until_statuses(agent, "failed", "held")
         assert state["Reason"] == "a template cannot be compiled"
+        runs = [(host.folder / "runs").read_text() for host in hosts.values()]
+        put(agent, app__MODE="two")
+        until("another trial", lambda: number() > state["Number"])
+        until_statuses(agent, "failed", "held")
+        assert [(host.folder / "runs").read_text() for host in hosts.values()] == runs
 
 
 def test_the_drain_of_a_stopped_canary_is_no_failure(agent, start):

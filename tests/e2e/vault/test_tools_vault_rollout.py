@@ -99,3 +99,37 @@ def test_a_restart_during_a_halt_takes_the_secret_from_the_encrypted_cache(
         assert "start bad" not in process.text()
     finally:
         process.end()
+
+
+@pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template"])
+def test_a_start_during_a_halt_reads_the_released_version_of_the_secret(
+    tmp_path, consul, vault, configure, tool
+):
+    path = f"kv2/data/app/{tool}"
+    vault.ask("PUT", path, data={"password": "first"})
+    top = {
+        "rollout": {"lock": f"rollouts/{tool}", "healthy": {"stable": "1s"}},
+        "exec": {"command": CHILD},
+        "cache": "cache",
+    }
+    if tool == "envconsul":
+        top["secret"] = {"path": f"{path}?refresh=1s", "no_prefix": True}
+    else:
+        text = '{{ with secret "%s?refresh=1s" }}{{ .Data.data.password }}{{ end }}'
+        top["env_template"] = {"password": {"contents": text % path}}
+    environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
+    argv = (BIN / tool, configure(top=top))
+    process = Process(tmp_path, argv, environ)
+    try:
+        process.said("start first")
+        vault.ask("PUT", path, data={"password": "bad"})
+        process.said("rolled back")
+        process.end()
+        process = Process(tmp_path, argv, environ)
+        process.said("the released versions of the secrets")
+        process.said("start first")
+        vault.ask("PUT", path, data={"password": "second"})
+        process.said("start second")
+        assert "start bad" not in process.text()
+    finally:
+        process.end()

@@ -129,9 +129,17 @@ def test_a_good_change_survives_one_restart_of_its_canary():
     assert fleet.run(200, lambda: fleet.all_run("good 1") and fleet.is_complete)
 
 
+def test_a_fix_does_not_wait_for_a_killed_canary_that_has_returned():
+    fleet = Fleet(3, replace(CANARY, timeout_s=120))
+    canary(fleet, "bad 1").stop(is_graceful=False, back_in=1)
+    fleet.put("good 2")
+    assert fleet.run(2 * SESSION_TTL + 10, lambda: tries(fleet, "good 2"))
+
+
 def test_a_canary_that_does_not_return_fails_the_change():
     fleet = Fleet(3, CANARY)
     canary(fleet, "good 1").stop(is_graceful=False)
+    assert fleet.run(60, lambda: "which has stopped" in fleet.overview.stage)
     fleet.run(300)
     assert fleet.running() == [("good 0",)] * 2
     assert "did not return" in fleet.overview.explanation
@@ -451,6 +459,21 @@ def test_a_refresh_passes_a_halt_and_keeps_the_previous_data():
     assert [host.restarts - 1 for host in fleet.hosts] == before
     assert [host.running[ROTATED] for host in fleet.hosts] == [("1",)] * 4
     assert fleet.all_run("good 0")
+
+
+@pytest.mark.parametrize("origin", ["has_caches", "has_history"])
+def test_a_host_that_restarts_during_the_halt_of_a_secret_gets_credentials(origin):
+    fleet = Fleet(2, QUICK, secrets=(VERSIONED, ROTATED), **{origin: True})
+    fleet.put("bad 1")
+    fleet.put_secret(VERSIONED, "new")
+    fleet.run(100)
+    for host in fleet.hosts:
+        host.stop(is_graceful=True, back_in=1)
+    fleet.run(5)
+    fleet.put_secret(ROTATED, "1")
+    fleet.run(MAX_DELAY + 1)
+    released = {APP: ("good 0",), EXTRA: (), VERSIONED: ("0",), ROTATED: ("1",)}
+    assert [host.running for host in fleet.hosts] == [released] * 2
 
 
 def test_a_refresh_needs_no_cluster_after_its_deadline():

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from pyconsul_toolkit import exits
@@ -16,13 +16,14 @@ from pyconsul_toolkit.workload_settings import RolloutBlock
 from .background import BackgroundTask
 
 if TYPE_CHECKING:
-    from pyconsul_client.records import KVPair
     from pyconsul_toolkit.agent_link import AgentLink
     from pyconsul_toolkit.registration import Registration
     from pyconsul_toolkit.rollout.driver import Rollout
+    from pyconsul_toolkit.rollout.messages import Recalled
     from pyconsul_toolkit.rollout.stamps import Candidate
     from pyconsul_toolkit.rollout.status import RolloutStatus
     from pyconsul_toolkit.supervisor import Supervisor
+    from pyconsul_toolkit.vault.records import Secret
 
     from .config import Config
     from .held_variables import Held, HeldVariables
@@ -362,22 +363,22 @@ class Coordinator(BackgroundTask):
 
         self._call(stop)
 
-    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Candidate[Held]:
-        """Return the newest variables, but with keys from KV history."""
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[Held]:
+        """Return the cached or the newest variables, but with ``found``."""
         assert self._held is not None
-        return self._held.recalled(keys)
+        return self._held.recalled(found, uses_cache=uses_cache)
 
-    async def secret_digest(self, source: str) -> str | None:
-        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
-        from pyconsul_toolkit.vault.errors import VaultError
-
+    async def read_secret(self, source: str, version: int = 0) -> Secret | None:
+        """Read a static secret from Vault again; raises VaultError or LookupError."""
         held, store = self._held, self._tool.secrets
-        if held is None or store is None or source not in held.requests:
-            return None
-        try:
-            return held.digest(await store.reread(held.requests[source]))
-        except VaultError:
-            return None
+        if held is None or store is None:
+            raise LookupError(source)
+        return await store.reread(held.requests[source].at_version(version))
+
+    def digest(self, secret: Secret | None) -> str:
+        """Return the digest of a static secret."""
+        assert self._held is not None
+        return self._held.digest(secret)
 
 
 def _restart_lock(config: Config) -> RolloutBlock:

@@ -30,7 +30,7 @@ from .environment import collect
 from .sources import KeyValues, Service
 
 if TYPE_CHECKING:
-    from pyconsul_client.records import KVPair
+    from pyconsul_toolkit.rollout.messages import Recalled
 
     from .config import Config
     from .environment import Variables
@@ -72,6 +72,7 @@ class HeldVariables:
         self._results: Results = {}
         self._inputs: Inputs = {}
         self._versions = Versions()
+        self._cached: tuple[Variables, Mapping[str, str]] = {}, {}
 
     @property
     def variables(self) -> Variables:
@@ -130,26 +131,42 @@ class HeldVariables:
         self, cached: Variables, secrets: Mapping[str, str]
     ) -> Candidate[Held]:
         """Return the cached keys, with the cached secrets or else the newest ones."""
+        self._cached = cached, secrets
+        return self._candidate(cached, self._with_cached(), self.memory.version)
+
+    def _with_cached(self) -> dict[SourceQuery, Any]:
+        """Return the results without the keys, and with the cached secrets."""
         known, accepted = self._results.items(), self.memory.accepted
         results = {q: each for q, each in known if not isinstance(each, KeyValues)}
-        names = {request: name for name, request in self.requests.items()}
-        for source in self._config.secrets:
-            if (name := names.get(source.request)) and source.query[0] in secrets:
-                secret = Secret(data=msgspec.Raw(secrets[source.query[0]].encode()))
+        secrets = self._cached[1]
+        for query, name in self._secret_sources().items():
+            if query[0] in secrets:
+                secret = Secret(data=msgspec.Raw(secrets[query[0]].encode()))
                 if name in accepted and accepted[name].digest == self.digest(secret):
-                    results[source.query] = secret
-        return self._candidate(cached, results, self.memory.version)
+                    results[query] = secret
+        return results
 
-    def recalled(self, pairs: Mapping[str, list[KVPair]]) -> Candidate[Held]:
-        """Return the newest data, but with ``pairs`` for the sources that they name."""
-        results = dict(self._results)
+    def _secret_sources(self) -> dict[SourceQuery, str]:
+        names = {request: name for name, request in self.requests.items()}
+        secrets = self._config.secrets
+        return {s.query: names[s.request] for s in secrets if s.request in names}
+
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[Held]:
+        """Return the cached or the newest data, but with the sources in ``found``."""
+        results = self._with_cached() if uses_cache else dict(self._results)
+        for query, name in self._secret_sources().items():
+            if name in found.secrets:
+                results[query] = found.secrets[name]
+        if uses_cache:
+            return self._candidate(self._cached[0], results, self.memory.version)
         for query in results:
-            if (source := _key_source(query)) and source.name in pairs:
-                keys = KeyValues((pair.key, pair.raw) for pair in pairs[source.name])
-                keys.indexes = [pair.modify_index for pair in pairs[source.name]]
+            if (source := _key_source(query)) and source.name in found.keys:
+                pairs = found.keys[source.name]
+                keys = KeyValues((pair.key, pair.raw) for pair in pairs)
+                keys.indexes = [pair.modify_index for pair in pairs]
                 results[query] = keys
-        found = (keys for keys in results.values() if isinstance(keys, KeyValues))
-        version = max((max(keys.indexes, default=0) for keys in found), default=0)
+        read = (keys for keys in results.values() if isinstance(keys, KeyValues))
+        version = max((max(keys.indexes, default=0) for keys in read), default=0)
         from_consul = self._collect(self._config.sources, results)
         return self._candidate(from_consul, results, version)
 

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from pyconsul_client.errors import reason_of
 from pyconsul_client.queries import Query
-from pyconsul_client.records import KVPair
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import read_trusted
@@ -32,8 +31,9 @@ from pyconsul_template.settings.plans import Settings
 from pyconsul_toolkit.agent_link import AgentLink, wait_for
 from pyconsul_toolkit.registration import Registration
 from pyconsul_toolkit.rollout.driver import ApplyError, Rollout, exit_error, make_host
+from pyconsul_toolkit.rollout.messages import Recalled
 from pyconsul_toolkit.rollout.status import RolloutStatus
-from pyconsul_toolkit.vault.errors import VaultError
+from pyconsul_toolkit.vault.records import Secret
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 if TYPE_CHECKING:
@@ -198,6 +198,10 @@ class Coordination:
     def _start_with_old_files(self) -> None:
         plans = self._runner.settings.templates
         if all(plan.target and plan.target.path.is_file() for plan in plans):
+            log.warning(
+                "using the existing files; the credentials in them are not renewed "
+                "until the rollout continues"
+            )
             self._start_children()
 
     async def _complete(self, held: HeldViews, rollout: Rollout[Results]) -> None:
@@ -271,7 +275,10 @@ class Coordination:
         """Render a snapshot and run the commands; return whether any output changed."""
         assert self.held is not None
         is_rollback = self._trial is not None and not on_trial
-        queries = self.held.show(candidate)
+        before, queries = self.held.shown, self.held.show(candidate)
+        if on_trial and self._is_invalid and before is not None:
+            self.held.show(before)  # The previous texts must not get the new keys.
+            raise ApplyError("a template cannot be compiled")
         is_partial = self._is_admitted and TEXTS not in queries
         trial = Trial(self._runner, queries if is_partial else None)
         if not self._is_admitted:
@@ -328,20 +335,22 @@ class Coordination:
         """End the tool with an error."""
         self._error.set_result(reason)
 
-    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Snapshot:
-        """Return the newest results, but with keys from KV history."""
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Snapshot:
+        """Return the cached or the newest results, but with ``found``."""
         assert self.held is not None
-        return self.held.recalled(keys)
+        return self.held.recalled(found, uses_cache=uses_cache)
 
-    async def secret_digest(self, source: str) -> str | None:
-        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
+    async def read_secret(self, source: str, version: int = 0) -> Secret | None:
+        """Read a static secret from Vault again; raises VaultError or LookupError."""
         if self.held is None or (request := self.held.request_of(source)) is None:
-            return None
+            raise LookupError(source)
         manager = cast("VaultProvider", self._providers.started["vault"]).manager
-        try:
-            return self.held.digest(await manager.reread(request))
-        except VaultError:
-            return None
+        return await manager.reread(request.at_version(version))
+
+    def digest(self, secret: Secret | None) -> str:
+        """Return the digest of a static secret."""
+        assert self.held is not None
+        return self.held.digest(secret)
 
     def _end_trial(self) -> None:
         self._trial = self._runner.on_error = None

@@ -17,6 +17,7 @@ from pyconsul_client.records import KVPair
 from pyconsul_template.data.source import QueryResult, ViewsLike
 from pyconsul_template.data.template_texts import Texts
 from pyconsul_template.data.vault_lookups import VaultQuery
+from pyconsul_toolkit.rollout.messages import Recalled
 from pyconsul_toolkit.rollout.stamps import (
     TEMPLATES,
     Candidate,
@@ -229,17 +230,18 @@ class HeldViews:
             self._restore(query, known)
         return self.memory.accepted | known.reads
 
-    def recalled(self, pairs: Mapping[str, list[KVPair]]) -> Snapshot:
-        """Return the newest results, but with ``pairs`` for the sources they name."""
-        known: Snapshot = Candidate({}, {}, 0)
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Snapshot:
+        """Return the cached or the newest results, but with those in ``found``."""
+        known: Snapshot = Candidate({}, {}, self.memory.version if uses_cache else 0)
+        if uses_cache:
+            self._fallback = known
         for query, data in self._newest.items():
-            if (found := pairs.get(self._name(query))) is not None:
-                data = (
-                    (found[0] if query.kind is Kind.KV_PAIR else found)
-                    if found
-                    else None
-                )
-            self._add(known, query, data)
+            if uses_cache and self._restore(query, known):
+                continue
+            if (pairs := found.keys.get(name := self._name(query))) is not None:
+                is_key = query.kind is Kind.KV_PAIR
+                data = (pairs[0] if is_key else pairs) if pairs else None
+            self._add(known, query, found.secrets.get(name, data))
             if query.kind in _TYPES:
                 indexes = (pair.modify_index for pair in _pairs(data))
                 known.version = max(known.version or 0, *indexes, 0)

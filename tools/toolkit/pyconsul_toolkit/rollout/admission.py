@@ -12,7 +12,7 @@ from .ledger import Shared
 from .messages import Fetch, Recall, Start, Stop, Write
 from .numbering import Numbering
 from .rules import Rules
-from .stamps import Candidate, Inputs, Mark, Marks, key_source
+from .stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 
 T = TypeVar("T")
 
@@ -36,13 +36,13 @@ class Admission(Generic[T]):
         """The inputs that the host last accepted, if it knows them."""
         self.fallback = fallback
         self.recalled: Candidate[T] | None = None
-        """What KV history has returned for the last ``Recall``."""
+        """What the tool has built for the last ``Recall``."""
         self.has_read = False
         self.is_waiting = False
         """Whether the host has found nothing to run, except for a trial."""
         self._rules = rules
         self._numbering = numbering
-        self._recall: Marks = {}
+        self._recall = Recall({})
         self._with_fallback = (
             "keeping the previous keys"
             if is_reload
@@ -71,12 +71,12 @@ class Admission(Generic[T]):
             warning = f"{problem}, and no host is running; starting with it"
             return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
         if fallback is None:
-            if (marks := _released_keys(shared, decision)) and marks != self._recall:
-                self._recall, self.recalled = marks, None
-                return Recall(marks, wanted.members(marks))
+            recall = self._needed(shared, wanted, decision)
+            if recall is not None and recall != self._recall:
+                self._recall, self.recalled = recall, None
+                return recall
             if recalled := self._usable(shared, self.recalled):
-                how = "starting with the released keys from KV history"
-                return Start(recalled, f"{problem}; {how}")
+                return Start(recalled, f"{problem}; starting with {self._origins}")
         self.is_waiting = True
         return self.otherwise(shared, wanted, problem)
 
@@ -93,6 +93,28 @@ class Admission(Generic[T]):
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide_about(shared, candidate, self.accepted, is_start=True)
 
+    def _needed(
+        self, shared: Shared, wanted: Candidate[T], decision: Decision
+    ) -> Recall | None:
+        """Return the request for what the cache, or else the newest data, lacks."""
+        if (cached := self.fallback) is not None:
+            marks = _released(shared, self._decide(shared, cached))
+            if marks and not any(map(key_source, marks)):
+                return Recall(marks, uses_cache=True)
+        marks = _released(shared, decision)
+        return Recall(marks, wanted.members(marks)) if marks else None
+
+    @property
+    def _origins(self) -> str:
+        recall = self._recall
+        are_keys = [key_source(name) is not None for name in recall.marks]
+        origins = (
+            "the cached keys" * recall.uses_cache,
+            "the released keys from KV history" * any(are_keys),
+            "the released versions of the secrets" * (not all(are_keys)),
+        )
+        return " and ".join(filter(None, origins))
+
     def _usable(
         self, shared: Shared, earlier: Candidate[T] | None
     ) -> Candidate[T] | None:
@@ -104,12 +126,12 @@ class Admission(Generic[T]):
         return earlier if decision.may_run else None
 
 
-def _released_keys(shared: Shared, decision: Decision) -> Marks:
-    """Return the released states of the unproven sources, if all of them are keys."""
+def _released(shared: Shared, decision: Decision) -> Marks:
+    """Return the released states of the unproven sources, if all can be read."""
     ledger = shared.ledger
     marks: dict[str, Mark] = {}
     for name in filter(ledger.knows, decision.unproven):
-        if not (key_source(name) and (mark := ledger.newest(name))):
+        if not ((mark := ledger.newest(name)) and is_recallable(name, mark)):
             return {}
         marks[name] = mark
     return marks

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Mapping
 from contextlib import suppress
 from random import Random
 from typing import Generic, Protocol, TypeVar
@@ -16,10 +15,11 @@ from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
-from pyconsul_client.records import KVPair
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration, instance_id
+from ..vault.errors import VaultError
+from ..vault.records import Secret
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .core import Host
 from .fleet_probe import NoResultError, fleet_problem
@@ -30,6 +30,7 @@ from .messages import (
     Apply,
     Fetch,
     Recall,
+    Recalled,
     Remember,
     Request,
     Start,
@@ -88,12 +89,16 @@ class Target(Protocol[T]):
         """Stop the child, and end the tool with an error."""
         ...
 
-    def recalled(self, keys: Mapping[str, list[KVPair]]) -> Candidate[T]:
-        """Return the newest data, but with ``keys`` for the sources that they name."""
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[T]:
+        """Return the cached or the newest data, but with the sources in ``found``."""
         ...
 
-    async def secret_digest(self, source: str) -> str | None:
-        """Read a secret from Vault again; return its digest, or ``None`` on errors."""
+    async def read_secret(self, source: str, version: int = 0) -> Secret | None:
+        """Read a static secret from Vault again; raises VaultError or LookupError."""
+        ...
+
+    def digest(self, secret: Secret | None) -> str:
+        """Return the digest of a static secret."""
         ...
 
 
@@ -427,19 +432,30 @@ class Rollout(Generic[T]):
     async def _verify(self, request: Verify) -> None:
         is_same = False
         try:
-            digests = [
-                await self._target.secret_digest(name) == each.digest
-                for inputs in (request.inputs, *request.members.values())
-                for name, each in inputs.items()
-                if name.startswith(SECRET)
-            ]
-            is_same = all(digests) and await self._store.has_stamps(request)
+            with suppress(VaultError, LookupError):
+                digests = [
+                    self._target.digest(await self._target.read_secret(name))
+                    == each.digest
+                    for inputs in (request.inputs, *request.members.values())
+                    for name, each in inputs.items()
+                    if name.startswith(SECRET)
+                ]
+                is_same = all(digests) and await self._store.has_stamps(request)
         finally:
             self.host.verified(self._now(), request, is_same=is_same)
 
     async def _recall(self, request: Recall) -> None:
-        keys = await self._store.recall(request)
-        self.host.recalled(None if keys is None else self._target.recalled(keys))
+        target, candidate = self._target, None
+        if (keys := await self._store.recall(request)) is not None:
+            with suppress(VaultError, LookupError):
+                secrets = {
+                    name: await target.read_secret(name, mark.index)
+                    for name, mark in request.marks.items()
+                    if name.startswith(SECRET)
+                }
+                found = Recalled(keys, secrets)
+                candidate = target.recalled(found, uses_cache=request.uses_cache)
+        self.host.recalled(candidate)
 
     # The session
 

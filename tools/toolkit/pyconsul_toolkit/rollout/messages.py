@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from pyconsul_client.records import KVPair
+
+from ..vault.records import Secret
 from .ledger import Shared
 from .stamps import Candidate, Inputs, Marks
 
@@ -75,11 +79,20 @@ class Verify(Struct, frozen=True):
 
 
 class Recall(Struct, frozen=True):
-    """Request: read these states of KV sources from KV history."""
+    """Request: read these states of sources from KV history and from Vault."""
 
     marks: Marks
     members: dict[str, Inputs] = {}
     """The members of each group among ``marks``."""
+    uses_cache: bool = False
+    """Whether the other sources are the cached ones, and not the newest."""
+
+
+class Recalled(Struct, frozen=True):
+    """What a ``Recall`` has found, by source."""
+
+    keys: Mapping[str, list[KVPair]]
+    secrets: Mapping[str, Secret | None]
 
 
 Request = Fetch | Watch | Write | Verify | Recall

@@ -137,6 +137,9 @@ class Overview(Struct, frozen=True):
         """A clause that says what keeps the rollout from advancing, or ``""``."""
         if self.state.paused:
             return "the rollout is paused"
+        for member in self.trial.members.values() if self.trial else ():
+            if member.is_interrupted:
+                return f"the trial waits for {member.host}, which has stopped"
         return {
             "promotion": "the canary waits for promotion",
             "probe": "the fleet-wide probe has no passing result",

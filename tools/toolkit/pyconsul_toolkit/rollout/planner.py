@@ -12,13 +12,15 @@ from msgspec.structs import replace
 from .decision import UNNUMBERED, is_same_change, vouched
 from .ledger import Failure, Member, Shared, Trial, differ
 from .records import Slot
-from .stamps import SECRETS, TEMPLATES, Inputs, Mark
+from .stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 from .steps import Steps
 from .turn import Turn
 from .view import View
 from .workload import Workload
 
 T = TypeVar("T")
+
+_REPLACED = "the host stopped during its trial, and returned with other data"
 
 
 class Plan(Struct, Generic[T], frozen=True):
@@ -166,29 +168,26 @@ class Planner(Generic[T]):
             shared = shared.with_state(replace(shared.state, hosts=hosts))
             needs_records = True
         if not trial.members:
-            verify = {
-                name: each
-                for name, each in wanted.inputs.items()
-                if name in unproven or not name.startswith(SECRETS)
-            }
+            verify = _checked(wanted.inputs, unproven)
         plan = self._joined(shared, trial, Member(own.name, self._session))
         return plan and replace(plan, verify=verify, needs_records=needs_records)
 
     def _retried(self) -> Plan[T] | None:
-        """Plan to continue the trial that an earlier process of this host has left."""
+        """Plan to continue or end the trial that an earlier process has left."""
         own, view = self._own, self._view
         shared, trial = view.shared, view.shared.ledger.trial
         if trial is None or trial.is_over or shared.state.paused:
             return None
         for key in sorted(trial.members.keys() & view.predecessors):
-            member = trial.members[key]
-            if member.is_interrupted and is_same_change(
-                trial, own.decide(view.shared).unproven
-            ):
-                shared = shared.with_member(key, None)
-                shared = shared.with_state(shared.state.without([member.session]))
+            if not (member := trial.members[key]).is_interrupted:
+                continue
+            shared = shared.with_state(shared.state.without([member.session]))
+            if is_same_change(trial, own.decide(view.shared).unproven):
                 retry = Member(own.name, self._session, is_retry=True)
-                return self._joined(shared, trial, retry)
+                return self._joined(shared.with_member(key, None), trial, retry)
+            # The host cannot retry, so a fix need not wait for its return.
+            shared = shared.trial_failed(own.name, _REPLACED).abandoned(key)
+            return Plan(shared, verify=_checked(own.wanted.inputs, trial.changed))
         return None
 
     def _joined(self, shared: Shared, trial: Trial, member: Member) -> Plan[T] | None:
@@ -218,3 +217,12 @@ class Planner(Generic[T]):
         slot = Slot(view.shared.index, number, own.rules.reserved_s)
         state = replace(state.with_slot(self._session, slot), limit=limit, hosts=hosts)
         return Plan(shared.with_state(state), claim)
+
+
+def _checked(inputs: Inputs, changed: Marks) -> Inputs:
+    """Return the inputs to verify. Unchanged secrets would only add load on Vault."""
+    return {
+        name: each
+        for name, each in inputs.items()
+        if name in changed or not name.startswith(SECRETS)
+    }

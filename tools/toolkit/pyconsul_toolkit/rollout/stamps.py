@@ -234,6 +234,12 @@ def stamp_of_templates(texts: object, prefix: str) -> str:
     return _short(scrypt(encoded, salt=prefix.encode(), n=2**13, r=8, p=1))
 
 
+def is_recallable(name: str, mark: Mark) -> bool:
+    """Return whether KV history or Vault can keep a source's state at ``mark``."""
+    is_versioned = name.startswith(SECRET) and mark.index > 0 and mark.stamp[0] != "#"
+    return is_versioned or key_source(name) is not None
+
+
 def secret_source(target: str, taken: Iterable[str] = ()) -> str:
     """Return a name that is not ``taken`` for the Vault secret at ``target``."""
     name = first = SECRET + target.partition("?")[0]  # A query can hold a secret.

@@ -107,8 +107,8 @@ class Store:
         """
         found: dict[str, list[KVPair]] = {}
         for name, mark in request.marks.items():
-            source = key_source(name)
-            assert source is not None
+            if (source := key_source(name)) is None:
+                continue
             keys = ClientKeys(self._link.client)
             try:
                 pairs = await earlier_keys(keys, self._prefix, source, mark.index)

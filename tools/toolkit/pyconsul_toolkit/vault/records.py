@@ -11,6 +11,7 @@ from typing import Any, Literal
 from urllib.parse import unquote
 
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from ..vault_settings import interval
 
@@ -44,6 +45,11 @@ class Request(Struct, frozen=True, kw_only=True):
     def target(self) -> str:
         """The path with its query string."""
         return f"{self.path}?{self.query}" if self.query else self.path
+
+    def at_version(self, version: int) -> Request:
+        """Return the request for one version of a secret, or this one for 0."""
+        query = f"{self.query}&version={version}".removeprefix("&")
+        return replace(self, query=query) if version else self
 
 
 class Auth(Struct, frozen=True):
