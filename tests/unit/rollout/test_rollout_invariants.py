@@ -13,8 +13,8 @@ from pyconsul_envconsul import held_variables
 from pyconsul_template.data import held
 from pyconsul_toolkit.rollout import core, decision
 from pyconsul_toolkit.rollout.health import AgentChecks
+from pyconsul_toolkit.rollout.host.view import View
 from pyconsul_toolkit.rollout.rules import Rules, Step
-from pyconsul_toolkit.rollout.view import View
 
 pytestmark = pytest.mark.own_logic
 

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_toolkit.rollout.admission import Admission
 from pyconsul_toolkit.rollout.decision import decide_about, vouched
 from pyconsul_toolkit.rollout.groups import SOURCES_BYTES_MAX, overlaps
+from pyconsul_toolkit.rollout.host.admission import Admission
+from pyconsul_toolkit.rollout.host.numbering import Numbering
 from pyconsul_toolkit.rollout.ledger import LEDGER_BYTES_MAX, Failure, Shared
 from pyconsul_toolkit.rollout.messages import Start
-from pyconsul_toolkit.rollout.numbering import Numbering
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import PROTOCOL, HostRecord
 from pyconsul_toolkit.rollout.rules import Rules

@@ -180,7 +180,9 @@ class Coordination:
                 rollout.propose(newest, None if self._is_admitted else held.fallback())
             if may_use_files and not (self._is_admitted or host.is_deciding):
                 may_use_files = False
-                if not host.was_on_trial:
+                if host.was_on_trial:
+                    log.warning("not using the files that a trial has left")
+                else:
                     self._start_with_old_files()
         await self._complete(held, rollout)
         if not settings.once:

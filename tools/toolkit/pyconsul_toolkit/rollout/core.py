@@ -22,20 +22,20 @@ from collections.abc import Mapping, Set
 from random import Random
 from typing import Generic, TypeVar
 
-from .admission import Admission
+from .host.admission import Admission
+from .host.numbering import Numbering
+from .host.pacing import Pacing
+from .host.planner import Plan, Planner
+from .host.reports import after_stop, with_results
+from .host.steps import Steps
+from .host.turn import Turn
+from .host.view import View
+from .host.workload import Workload
 from .ledger import Shared
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
-from .numbering import Numbering
-from .pacing import Pacing
-from .planner import Plan, Planner
 from .records import HostRecord
-from .reports import after_stop, with_results
 from .rules import GRANT_S, Rules
 from .stamps import Candidate, Inputs, Memory, grouped
-from .steps import Steps
-from .turn import Turn
-from .view import View
-from .workload import Workload
 
 T = TypeVar("T")
 

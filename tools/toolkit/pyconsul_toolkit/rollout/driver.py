@@ -6,7 +6,7 @@ import asyncio
 import socket
 from contextlib import suppress
 from random import Random
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -18,8 +18,6 @@ from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration, instance_id
-from ..vault.errors import VaultError
-from ..vault.records import Secret
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .core import Host
 from .fleet_probe import NoResultError, fleet_problem
@@ -93,11 +91,11 @@ class Target(Protocol[T]):
         """Return the cached or the newest data, but with the sources in ``found``."""
         ...
 
-    async def read_secret(self, source: str, version: int = 0) -> Secret | None:
-        """Read a static secret from Vault again; raises VaultError or LookupError."""
+    async def read_secret(self, source: str, version: int = 0) -> Any:
+        """Read a static secret from Vault again; raises ClientError or LookupError."""
         ...
 
-    def digest(self, secret: Secret | None) -> str:
+    def digest(self, secret: Any) -> str:
         """Return the digest of a static secret."""
         ...
 
@@ -432,22 +430,28 @@ class Rollout(Generic[T]):
     async def _verify(self, request: Verify) -> None:
         is_same = False
         try:
-            with suppress(VaultError, LookupError):
-                digests = [
-                    self._target.digest(await self._target.read_secret(name))
-                    == each.digest
-                    for inputs in (request.inputs, *request.members.values())
-                    for name, each in inputs.items()
-                    if name.startswith(SECRET)
-                ]
-                is_same = all(digests) and await self._store.has_stamps(request)
+            has_secrets = await self._has_secrets(request)
+            is_same = has_secrets and await self._store.has_stamps(request)
         finally:
             self.host.verified(self._now(), request, is_same=is_same)
+
+    async def _has_secrets(self, request: Verify) -> bool:
+        target = self._target
+        try:
+            are_same = [
+                target.digest(await target.read_secret(name)) == each.digest
+                for inputs in (request.inputs, *request.members.values())
+                for name, each in inputs.items()
+                if name.startswith(SECRET)
+            ]
+        except (ClientError, LookupError):
+            return False
+        return all(are_same)
 
     async def _recall(self, request: Recall) -> None:
         target, candidate = self._target, None
         if (keys := await self._store.recall(request)) is not None:
-            with suppress(VaultError, LookupError):
+            with suppress(ClientError, LookupError):
                 secrets = {
                     name: await target.read_secret(name, mark.index)
                     for name, mark in request.marks.items()

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
 
-from ..vault.records import Secret
 from .ledger import Shared
 from .stamps import Candidate, Inputs, Marks
 
@@ -92,7 +91,8 @@ class Recalled(Struct, frozen=True):
     """What a ``Recall`` has found, by source."""
 
     keys: Mapping[str, list[KVPair]]
-    secrets: Mapping[str, Secret | None]
+    secrets: Mapping[str, Any]
+    """What the tool's ``read_secret`` has returned."""
 
 
 Request = Fetch | Watch | Write | Verify | Recall

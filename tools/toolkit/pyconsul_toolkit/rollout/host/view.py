@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
-from .ledger import Shared
+from ..ledger import Shared
+from ..records import HostRecord
+from ..stamps import Inputs
 from .members import without_dead
-from .records import HostRecord
-from .stamps import Inputs
 
 
 class View:

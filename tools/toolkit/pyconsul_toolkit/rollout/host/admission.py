@@ -7,12 +7,12 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
-from .decision import Decision, decide_about, first_readings
-from .ledger import Shared
-from .messages import Fetch, Recall, Start, Stop, Write
+from ..decision import Decision, decide_about, first_readings
+from ..ledger import Shared
+from ..messages import Fetch, Recall, Start, Stop, Write
+from ..rules import Rules
+from ..stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 from .numbering import Numbering
-from .rules import Rules
-from .stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from .ledger import Shared
+from ..ledger import Shared
+from ..records import Slot
 from .members import with_progress, with_stopped
-from .records import Slot
 from .workload import Workload
 
 T = TypeVar("T")

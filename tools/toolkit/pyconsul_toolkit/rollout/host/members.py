@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from .ledger import Shared
+from ..ledger import Shared
 from .turn import Turn
 
 T = TypeVar("T")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from .ledger import Shared, Trial
-from .records import HostRecord
-from .rules import Rules
+from ..ledger import Shared, Trial
+from ..records import HostRecord
+from ..rules import Rules
 
 CENSUS_S = 1.0
 """Seconds between two reads of the hosts' records while a step cannot end."""

@@ -6,14 +6,14 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from ..decision import Decision, changes, decide_about
+from ..ledger import Failure, Shared
+from ..messages import Accept, Action, Apply, Start, Stop
+from ..records import PROTOCOL, HostRecord, HostStatus, WaitsFor
+from ..rules import Rules
+from ..stamps import Candidate
 from .admission import Admission
-from .decision import Decision, changes, decide_about
-from .ledger import Failure, Shared
-from .messages import Accept, Action, Apply, Start, Stop
 from .pacing import Pacing
-from .records import PROTOCOL, HostRecord, HostStatus, WaitsFor
-from .rules import Rules
-from .stamps import Candidate
 from .turn import Turn
 
 T = TypeVar("T")

@@ -7,8 +7,8 @@ from typing import Generic, Literal, TypeVar
 
 from msgspec import Struct
 
-from .rules import Rules
-from .stamps import Candidate, Mark
+from ..rules import Rules
+from ..stamps import Candidate, Mark
 
 T = TypeVar("T")
 

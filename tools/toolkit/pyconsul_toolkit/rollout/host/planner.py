@@ -9,10 +9,10 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from .decision import UNNUMBERED, is_same_change, vouched
-from .ledger import Failure, Member, Shared, Trial, differ
-from .records import Slot
-from .stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
+from ..decision import UNNUMBERED, is_same_change, vouched
+from ..ledger import Failure, Member, Shared, Trial, differ
+from ..records import Slot
+from ..stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 from .steps import Steps
 from .turn import Turn
 from .view import View
