@@ -29,16 +29,19 @@ BUSY_MS = 500
 STEP_MS = 50
 LINKS_MAX = 40
 """The maximum number of symlinks to follow in one path, as on Linux."""
-Stamp = tuple[int, int, int] | None
+Stamp = tuple[int, int, int, int] | None
 
 
 def stamp(path: Path) -> Stamp:
-    """Return a file's mtime, size and inode, or ``None`` if it does not exist."""
+    """Return a file's mtime, size, inode and ctime, or ``None`` if it does not exist.
+
+    The ctime also changes if a copy restores the mtime, as ``cp -p`` does.
+    """
     try:
         stat = path.stat()
     except OSError:
         return None
-    return stat.st_mtime_ns, stat.st_size, stat.st_ino
+    return stat.st_mtime_ns, stat.st_size, stat.st_ino, stat.st_ctime_ns
 
 
 def files_in(path: Path) -> Iterable[Path]:

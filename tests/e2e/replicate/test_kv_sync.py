@@ -415,6 +415,7 @@ def test_ignored_and_excluded_keys_survive_a_run_and_its_undo(cluster, source, s
         cluster.put(key, value)
     for pattern in ("d/run", "apps/run", f"{source}/run"):
         assert 'write "run"' in sync("-prune", f"-exclude={pattern}", status=1)
+    assert 'write "re:.*(?:y$)"' in sync("-prune", "-exclude=re:y$", status=1)
     assert cluster.values() == before
     assert "? apps/secret" in sync("-prune", "-exclude=/run")
     assert cluster.values() == before | {"a": b"1", "b": b"1"}

@@ -107,3 +107,14 @@ async def test_without_the_system_there_are_looks(
     monkeypatch.setattr(file_watcher, "POLL_INTERVAL_S", 0.01)
     file = tmp_path / "file"
     await told(file, [lambda: file.write_text("1")])
+
+
+def test_an_edit_that_keeps_the_size_and_mtime_is_a_change(tmp_path) -> None:
+    path, files = tmp_path / "a", WatchedFiles()
+    path.write_text("1")
+    before = path.stat()
+    files.add([path])
+    while path.stat().st_ctime_ns == before.st_ctime_ns:  # The clock is coarse.
+        path.write_text("2")
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert files.poll() == {path}

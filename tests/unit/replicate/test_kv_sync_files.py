@@ -37,7 +37,12 @@ def test_editors_do_not_change_the_values(tmp_path, encoding, newline):
         "port": "80\n",
     }
     files = {k: v.replace("\n", newline).encode(encoding) for k, v in texts.items()}
-    assert read(tmp_path, files | {"bin": b"\0\r\n"}, expand=True, trim=True) == {
+    assert read(
+        tmp_path,
+        files | {"bin": b"\0\r\n", "proto": b"\x08\x01\x10\n"},
+        expand=True,
+        trim=True,
+    ) == {
         "a/v": b"1.10",
         "a/zip": b"0123",
         "a/country": b"NO",
@@ -47,6 +52,7 @@ def test_editors_do_not_change_the_values(tmp_path, encoding, newline):
         "b/db/l": b"[1, true]",
         "port": b"80",
         "bin": b"\0\r\n",
+        "proto": b"\x08\x01\x10\n",
     }
 
 

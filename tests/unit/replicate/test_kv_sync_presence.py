@@ -14,6 +14,7 @@ from foreign import needs
 from git_repositories import commit, git, git_home, write  # noqa: F401
 
 from pyconsul_replicate.sync import directory as directory_module
+from pyconsul_replicate.sync import writers
 from pyconsul_replicate.sync.directory import Directory
 from pyconsul_replicate.sync.selection import Selection
 from pyconsul_replicate.sync.snapshot import BusyError, SourceError
@@ -255,13 +256,26 @@ def test_a_double_star_matches_any_depth_and_braces_each_word():
         Selection(excludes=["{a,b,c}" * 20])
 
 
-def test_a_file_that_becomes_empty_is_synced_only_after_a_delay(tmp_path, monkeypatch):
-    write(tmp_path / "d", {"a": "1", "b": ""})
-    source = Directory(str(tmp_path / "d"), Selection())
-    assert source.snapshot().values == {"a": b"1", "b": b""}
-    write(tmp_path / "d", {"a": ""})
-    for _ in range(2):
-        with pytest.raises(BusyError, match="a has become empty"):
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows a file's mode")
+def test_a_file_that_is_being_written_is_read_after_a_delay(tmp_path, monkeypatch):
+    write(tmp_path / "d", {"a": "old", "b": ""})
+    path, source = tmp_path / "d/a", Directory(str(tmp_path / "d"), Selection())
+    assert source.snapshot().values == {"a": b"old", "b": b""}
+    with path.open("wb", buffering=0) as file:
+        file.write(b"2")
+        with pytest.raises(BusyError, match="a might be incomplete"):
             source.snapshot()
-    monkeypatch.setattr(directory_module, "EMPTY_S", 0)
+        file.write(b"3")
+    assert source.snapshot().values["a"] == b"23"
+    path.write_text("")
+    for _ in range(2):
+        with pytest.raises(BusyError, match="a might be incomplete"):
+            source.snapshot()
+    monkeypatch.setattr(writers, "WAIT_S", 0)
     assert source.snapshot().values == {"a": b"", "b": b""}
+
+
+def test_an_archive_keeps_the_keys_of_files_that_it_does_not_export(tmp_path):
+    rules = "* text=auto\nprod/exp export-ignore\nprod/b -export-ignore\n"
+    write(tmp_path / "d", {".gitattributes": rules, "prod/a": "1"})
+    assert snapshot(tmp_path / "d/prod").unknown_among(["exp", "b"]).keys() == {"exp"}

@@ -143,3 +143,24 @@ async def test_a_missing_mount_keeps_a_secret_but_a_deletion_does_not():
         assert await after_error([], "no secret exists") is None
         await manager.aclose()
     assert len([text for text in warnings if "no secrets engine" in text]) == 1
+
+
+async def test_a_secret_that_existed_is_missing_only_under_the_current_mount():
+    class Downgraded(dict):
+        def get(self, name, default):
+            if "/data/" in stub.requests[-1]:
+                return "404 Not Found", '{"errors": []}'
+            return "200 OK", '{"data": {"path": "kv/", "type": "kv"}}'
+
+    stub, updates = Stub(), asyncio.Queue()
+    async with await asyncio.start_server(stub.serve, "127.0.0.1", 0) as server:
+        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        block = {"address": address, "refresh_interval": 0.05}
+        settings = vault_settings({"vault": block}, {})
+        manager = SecretManager(settings, lambda s: updates.put_nowait(s.error), print)
+        manager.subscribe(parse_request("kv/a")[0])
+        assert await updates.get() is None
+        stub.replies = Downgraded()
+        while "kv/a" not in stub.requests:
+            assert await updates.get() is None
+        await manager.aclose()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
+import re
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from functools import cache
 from pathlib import Path
@@ -22,12 +22,12 @@ from .selection import Selection, is_valid_key
 from .snapshot import (
     IGNORED,
     LEFT_ALONE,
-    BusyError,
     Severity,
     Snapshot,
     SourceError,
     Unknown,
 )
+from .writers import Writers
 
 DIRECTORY_BYTES = Limit(128 << 20, "kv_sync_directory_bytes")
 """Size of the files, keys and values that `kv sync` reads; the run changes nothing.
@@ -36,8 +36,8 @@ The command holds all values in memory, and reads the prefix in one response.
 """
 QUIET_S = 0.3
 """How long the files must stay unchanged, so that several edits are synced together."""
-EMPTY_S = 10.0
-"""How long a file that had content must stay empty; ``command > file`` empties it."""
+_CONTROL = re.compile(rb"[\x00-\x08\x0e-\x19\x1c-\x1f]")
+"""The control characters that no text file has."""
 _ENTRY_BYTES = 128
 """What a file or key counts toward the limit in addition to its name and content."""
 _REPOSITORY = "this is a Git repository without a checkout; sync it with -ref=BRANCH"
@@ -77,9 +77,7 @@ class Directory:
         self._selection = selection
         self._name = name or path
         self._needs_commit = needs_commit
-        self._filled: set[str] = set()
-        """The files that had content in the last snapshot."""
-        self._emptied_at: dict[str, float] = {}
+        self._writers = Writers()
 
     def contains(self, path: Path) -> bool:
         """Return whether a file at ``path`` would be synced."""
@@ -116,8 +114,7 @@ class Directory:
             path = os.path.join(self._name, scan.at) if scan.at else self._name
             raise SourceError(f"{path}: {reason}") from error
         scan.require_idle()
-        self._require_written(scan.empty)
-        self._filled = scan.files.keys() - scan.empty
+        self._writers.require_finished(root, scan.stats)
         key_of = self._selection.key_of
         return Snapshot(
             name=self._name,
@@ -131,17 +128,6 @@ class Directory:
             ignored_files=scan.ignored_files,
             commit=commit,
         )
-
-    def _require_written(self, empty: set[str]) -> None:
-        """Raise BusyError if a file has only just become empty."""
-        now, earlier = time.monotonic(), self._emptied_at
-        self._emptied_at = {n: earlier.get(n, now) for n in empty & self._filled}
-        for name, since in sorted(self._emptied_at.items()):
-            if now - since < EMPTY_S:
-                raise BusyError(
-                    f"{os.path.join(self._name, name)} has become empty; waiting up "
-                    f"to {EMPTY_S:g} s for its content"
-                )
 
     def _watched_files(self, _: Path) -> list[Path]:
         scan = _Scan(os.path.realpath(self._path), self._selection, asks_git=False)
@@ -161,7 +147,7 @@ class _Scan:
         """The path that is being read, for error messages."""
         self.files: dict[str, str] = {}
         """Each file, with ``""`` or why it is unusable."""
-        self.empty: set[str] = set()
+        self.stats: dict[str, os.stat_result] = {}
         self.unknown: dict[str, Unknown] = {}
         self.checkouts: list[Checkout] = []
         self._outer: Checkout | None = None
@@ -192,10 +178,9 @@ class _Scan:
             if problem:
                 raise ValueError(problem)
             with open(f"{self._root}/{name}", "rb", buffering=0) as file:
-                size = _grown(size, os.fstat(file.fileno()).st_size)
+                stat = self.stats[name] = os.fstat(file.fileno())
+                size = _grown(size, stat.st_size)
                 data = file.readall()
-            if not data:
-                self.empty.add(name)
             for key, value in self._keys(name, data):
                 size = _grown(size, len(key) + (len(value) if key != name else 0))
                 if key in origins:
@@ -346,6 +331,6 @@ def _grown(size: int, more: int) -> int:
 def _trimmed(data: bytes) -> bytes:
     """Return text as UTF-8 with LF and no final line ending; keep binary data."""
     is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
-    if b"\0" in data and not is_utf16:
+    if _CONTROL.search(data) and not is_utf16:
         return data
     return decoded(data).rstrip("\n").encode()

@@ -28,12 +28,14 @@ def would_ignore(paths: Collection[str], suffixes: Collection[str]) -> set[str]:
 def _read_rules(
     directory: str, suffixes: Collection[str]
 ) -> Callable[[str], bool] | None:
-    if not os.path.isfile(path := f"{directory}/.gitignore"):
+    lines = _lines(f"{directory}/.gitignore")
+    # `git archive` leaves these files out.
+    attributes = map(str.split, _lines(f"{directory}/.gitattributes"))
+    lines += [words[0] for words in attributes if "export-ignore" in words[1:]]
+    if not lines:
         return None
     from pathspec import GitIgnoreSpec
 
-    with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
-        lines = file.read().splitlines()
     probes = [PROBE + suffix for suffix in ("", *suffixes)]
     specific: list[str] = []
     for line in lines:
@@ -43,3 +45,10 @@ def _read_rules(
         except ValueError:
             continue  # Git also skips an invalid pattern.
     return GitIgnoreSpec.from_lines(specific).match_file
+
+
+def _lines(path: str) -> list[str]:
+    if not os.path.isfile(path):
+        return []
+    with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
+        return file.read().splitlines()

@@ -75,12 +75,17 @@ class Selection:
             for variant in _variants(pattern)
         ]
         starts = {_ANCHOR.sub("", f"{root.rstrip('/')}/") for root in roots} - {""}
-        self._rooted = [
-            (pattern, pattern.removeprefix(start))
+        self._suspects = [
+            (pattern, pattern.removeprefix(start), "are relative to DIR and PREFIX")
             for pattern in patterns
             for start in sorted(starts)
             if pattern.startswith(start)
+        ] + [
+            (pattern, f"re:.*(?:{pattern[3:]})", "match from the start of a path")
+            for pattern in patterns
+            if pattern.startswith("re:")
         ]
+        """Patterns that might be mistakes, with their likely meaning and the rule."""
         self._matches = compile_patterns(patterns)
         # A pattern such as secrets.yaml protects that file's keys even if the file is
         # missing. A pattern such as *.yaml would protect every key, so it is left out.
@@ -112,19 +117,18 @@ class Selection:
         )
 
     def check_excludes(self, known: Collection[str], changed: Collection[str]) -> None:
-        """Raise ValueError if a pattern misses a ``changed`` key by naming the root.
+        """Raise ValueError if a pattern misses a ``changed`` key by a likely mistake.
 
         A pattern that matches one of the ``known`` paths or keys is meant as written.
         """
-        for pattern, relative in self._rooted:
+        for pattern, likely, rule in self._suspects:
             written = Selection(excludes=[pattern])
-            meant = Selection(expand=True, expand_properties=True, excludes=[relative])
+            meant = Selection(expand=True, expand_properties=True, excludes=[likely])
             if any(map(meant.leaves_alone, changed)) and not any(
                 map(written.excludes, known)
             ):
                 raise ValueError(
-                    f'"{pattern}" matches nothing; patterns are relative to DIR '
-                    f'and PREFIX; write "{relative}"'
+                    f'"{pattern}" matches nothing; patterns {rule}; write "{likely}"'
                 )
 
     def files_of(self, key: str) -> Iterator[str]:

@@ -57,8 +57,23 @@ class Api:
         """
         self._mounts.clear()
 
-    async def fetch(self, request: Request) -> tuple[Secret, Token]:
-        """Read, write or list a secret; return the response and the token used."""
+    async def fetch(
+        self, request: Request, *, has_existed: bool = False
+    ) -> tuple[Secret, Token]:
+        """Read, write or list a secret; return the response and the token used.
+
+        A secret that ``has_existed`` counts as missing only after a new lookup of its
+        mount, because its path changes with the mount's KV version.
+        """
+        try:
+            return await self._fetch(request)
+        except MissingSecretError:
+            if not has_existed or request.operation == "write":
+                raise
+        self._mounts.pop(self._known_mount(request.path), None)
+        return await self._fetch(request)
+
+    async def _fetch(self, request: Request) -> tuple[Secret, Token]:
         mount = await self._mount_of(request.path)
         is_kv2 = self._mounts.get(mount, False)
         path = kv2_path(request, mount) if is_kv2 else request.path

@@ -242,7 +242,9 @@ class Subscription:
     async def _fetch(self) -> SavedSecret | None:
         context = self._context
         try:
-            secret, token = await self._api.fetch(self.request)
+            secret, token = await self._api.fetch(
+                self.request, has_existed=self.secret is not None
+            )
             if self.secret and self.secret.request_id and not secret.request_id:
                 raise not_from_vault(self.request.path, 200)
         except VaultError as error:
