@@ -11,7 +11,7 @@ import pytest
 
 from pyconsul_toolkit.vault.errors import UnavailableError
 from pyconsul_toolkit.vault.manager import SecretManager
-from pyconsul_toolkit.vault.records import parse_request
+from pyconsul_toolkit.vault.records import Request, parse_request
 from pyconsul_toolkit.vault_settings import vault_settings
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +37,7 @@ class Stub:
                 self.requests.append(path)
                 self.heads.append(head)
                 data = {"path": "kv/", "type": "kv", "options": {"version": "2"}}
-                default = "200 OK", json.dumps({"data": data})
+                default = "200 OK", json.dumps({"request_id": "r", "data": data})
                 status, body = self.replies.get(path.rpartition("/")[2], default)
                 reply = (
                     f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}"
@@ -150,7 +150,7 @@ async def test_a_secret_that_existed_is_missing_only_under_the_current_mount():
         def get(self, name, default):
             if "/data/" in stub.requests[-1]:
                 return "404 Not Found", '{"errors": []}'
-            return "200 OK", '{"data": {"path": "kv/", "type": "kv"}}'
+            return "200 OK", '{"request_id": "r", "data": {"path": "kv/"}}'
 
     stub, updates = Stub(), asyncio.Queue()
     async with await asyncio.start_server(stub.serve, "127.0.0.1", 0) as server:
@@ -163,4 +163,27 @@ async def test_a_secret_that_existed_is_missing_only_under_the_current_mount():
         stub.replies = Downgraded()
         while "kv/a" not in stub.requests:
             assert await updates.get() is None
+        await manager.aclose()
+
+
+async def test_a_list_becomes_empty_unless_its_mount_is_missing():
+    stub, updates = Stub(), asyncio.Queue()
+
+    async def after(errors, is_done):
+        stub.replies["a?list=true"] = "404 Not Found", json.dumps({"errors": errors})
+        while not is_done():
+            listing.retry_now()
+            await updates.get()
+        return listing.secret.fields()
+
+    async with await asyncio.start_server(stub.serve, "127.0.0.1", 0) as server:
+        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        block = {"address": address, "refresh_interval": 0.05}
+        settings = vault_settings({"vault": block}, {})
+        manager = SecretManager(settings, updates.put_nowait, print)
+        listing = manager.subscribe(Request(operation="list", path="kv/a"))
+        await updates.get()
+        assert "path" in await after(["no handler for route"], lambda: listing.error)
+        assert "is mounted" in str(listing.error)
+        assert await after([], lambda: not listing.error) == {"keys": []}
         await manager.aclose()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -24,7 +25,7 @@ from .records import NO_CONTENT, Request, Secret
 from .responses import not_from_vault
 from .tokens import Token, TokenKeeper, invalid_token
 
-_EMPTY_LIST = Secret(data=msgspec.Raw(b'{"keys": []}'))
+NO_KEYS = msgspec.Raw(b'{"keys": []}')
 WRAP_TTL = "5m"
 """The default of Vault's own client for a write to ``sys/wrapping/wrap``."""
 _CAPABILITIES = {"read": "read", "list": "list", "write": "create or update"}
@@ -66,12 +67,17 @@ class Api:
         mount, because its path changes with the mount's KV version.
         """
         try:
+            if has_existed and request.operation != "write":
+                with suppress(MissingSecretError):
+                    return await self._fetch(request)
+                self._mounts.pop(self._known_mount(request.path), None)
             return await self._fetch(request)
-        except MissingSecretError:
-            if not has_existed or request.operation == "write":
+        except MissingSecretError as error:
+            is_unmounted = isinstance(error, MissingMountError)
+            if request.operation != "list" or (is_unmounted and has_existed):
                 raise
-        self._mounts.pop(self._known_mount(request.path), None)
-        return await self._fetch(request)
+            warnings = [str(error)] if is_unmounted else None
+            return Secret(data=NO_KEYS, warnings=warnings), await self._tokens.current()
 
     async def _fetch(self, request: Request) -> tuple[Secret, Token]:
         mount = await self._mount_of(request.path)
@@ -106,9 +112,7 @@ class Api:
         except MissingSecretError as error:
             if "versioned" in str(error) or isinstance(error, MissingMountError):
                 self._mounts.pop(mount, None)  # It was upgraded or removed.
-            if request.operation != "list":
-                raise
-            return _EMPTY_LIST, await self._tokens.current()
+            raise
         except DeniedError as error:
             if isinstance(error, InvalidTokenError) or error.status != 403:
                 raise

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from . import core
-from .api import Api
+from .api import NO_KEYS, Api
 from .context import Context, wait_until
 from .core import Policy, Schedule
 from .errors import (
@@ -241,11 +241,11 @@ class Subscription:
 
     async def _fetch(self) -> SavedSecret | None:
         context = self._context
+        # Only Vault's own responses have an ID, and it answers an empty list with 404.
+        has_existed = bool(self.secret and self.secret.request_id)
         try:
-            secret, token = await self._api.fetch(
-                self.request, has_existed=self.secret is not None
-            )
-            if self.secret and self.secret.request_id and not secret.request_id:
+            secret, token = await self._api.fetch(self.request, has_existed=has_existed)
+            if has_existed and not secret.request_id and secret.data != NO_KEYS:
                 raise not_from_vault(self.request.path, 200)
         except VaultError as error:
             delay = self._failed(error)
