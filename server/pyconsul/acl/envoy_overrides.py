@@ -18,7 +18,7 @@ def envoy_overrides(settings: object) -> Overrides:
 
     Names match in any letter case and with or without underscores, because Consul
     agents read both ``envoy_cluster_json`` and ``EnvoyClusterJSON``. Envoy extensions
-    also count: pyconsul does not run them, but Consul agents in the same cluster do.
+    also count.
     """
     overrides: Overrides = set()
     pending = [settings]

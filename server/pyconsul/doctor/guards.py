@@ -10,7 +10,7 @@ from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul.mesh import guards
 
 _FIX = (
-    "Replace it with intentions or a check in the application, and then remove it. "
+    "Correct it, or replace it with intentions or a check in the application. "
     'See "Restrictions that pyconsul cannot apply" in the manual.'
 )
 
@@ -19,11 +19,14 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     """Report the config entries whose restrictions deny all traffic or are ignored."""
     places = defaultdict[guards.Guard, set[str]](set)
     hidden: list[str] = []
-    for kind in guards.KINDS:
+    protocol = "tcp"
+    for kind in guards.KINDS:  # proxy-defaults comes first.
         entries, is_filtered = cluster.config_entries(kind)
         hidden += [kind] * is_filtered
         for entry in entries:
-            for guard in guards.unapplied(kind, entry):
+            if kind == "proxy-defaults":
+                protocol = guards.default_protocol(entry)
+            for guard in guards.unapplied(kind, entry, protocol):
                 places[guard].add(f"{kind}/{entry.get('Name')}")
     for (name, denies), where in sorted(places.items()):
         effect = "the traffic is denied" if denies else "the traffic passes without it"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.central_config import CentralConfig
@@ -42,6 +44,8 @@ def catalog_proxy(
     def merge() -> SlicedWork[CatalogProxy]:
         yield
         merged = service if central is None else configured(service, central)
+        if node.locality and not merged.locality:
+            merged = replace(merged, locality=node.locality)
         return CatalogProxy(has_node=True, node=node.node, service=merged)
 
     read.value = LazyValue(merge())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from pyconsul.entry_kinds.base import Find, check_range
+from pyconsul.entry_kinds.base import Find, check_choice, check_range
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.field_table import Details, FieldFeature, Trait
@@ -22,7 +22,12 @@ from pyconsul.types.wire_fields import (
 
 EXACT_BALANCE = "exact_balance"
 UINT32_MAX = (1 << 32) - 1
-BY_LOCALITY = Details(unsupported="routing by locality")
+FAILOVER_POLICY = Details(unsupported="ordering failover targets by locality")
+_BY_LOCALITY = Details(feature=FieldFeature("Routing by locality", level=4))
+_EXTENSIONS = Details(
+    feature=FieldFeature("An Envoy extension", level=4, consul_since=(1, 20))
+)
+_Constraint = Annotated[str, Details(unsupported="version constraints of extensions")]
 _PERCENT = 100
 _OUTLIERS = FieldFeature(
     "Outlier detection by kind of failure", level=4, consul_since=(2, 0)
@@ -71,16 +76,22 @@ class EnvoyExtension(Record, frozen=True, kw_only=True):
     """A plugin that modifies the generated Envoy resources."""
 
     name: str = ""
+    """Required. The [extension](how-to/mesh/extensions.md), such as `builtin/lua`."""
     required: bool = False
+    """Denies the traffic if the extension cannot be applied or fails."""
     arguments: dict[str, Any] | None = None
-    consul_version: str = ""
-    envoy_version: str = ""
+    """The settings of the extension."""
+    consul_version: _Constraint = ""
+    envoy_version: _Constraint = ""
 
 
 class Prioritization(Record, frozen=True, kw_only=True):
     """Whether proxies prefer the instances in their own zone."""
 
     mode: str = ""
+    """`none` (the default), or `failover` for the [nearest healthy
+    instances](how-to/mesh/traffic-management.md#routing-by-locality).
+    """
 
 
 class FailoverPolicy(Prioritization, frozen=True, kw_only=True):
@@ -89,9 +100,14 @@ class FailoverPolicy(Prioritization, frozen=True, kw_only=True):
     regions: list[str] | None = None
 
 
-EnvoyExtensions = Annotated[
-    list[EnvoyExtension] | None, Details(unsupported="Envoy extensions")
-]
+EnvoyExtensions = Annotated[list[EnvoyExtension] | None, _EXTENSIONS]
+ByLocality = Annotated[Prioritization | None, _BY_LOCALITY]
+
+
+def check_prioritization(given: Prioritization | None) -> None:
+    """Validate a ``PrioritizeByLocality`` field."""
+    if given:
+        check_choice("PrioritizeByLocality.Mode", given.mode, "none", "failover")
 
 
 def check_passive_health_check(where: str, stored: Plain | None) -> None:

@@ -6,11 +6,12 @@ from typing import Annotated, ClassVar
 
 from pyconsul.entry_kinds.base import Entry, Find, Role, check_choice
 from pyconsul.entry_kinds.proxies import (
-    BY_LOCALITY,
+    FAILOVER_POLICY,
+    ByLocality,
     EnvoyExtensions,
     FailoverPolicy,
-    Prioritization,
     check_mtls_change,
+    check_prioritization,
 )
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.proxy_config import (
@@ -59,13 +60,16 @@ class ProxyDefaults(Entry, frozen=True, kw_only=True):
     `access_logs` block, the proxy uses that block instead.
     """
     envoy_extensions: EnvoyExtensions = None
-    failover_policy: Annotated[FailoverPolicy | None, BY_LOCALITY] = None
-    prioritize_by_locality: Annotated[Prioritization | None, BY_LOCALITY] = None
+    """Envoy extensions for all proxies. They run before those of `service-defaults`."""
+    failover_policy: Annotated[FailoverPolicy | None, FAILOVER_POLICY] = None
+    prioritize_by_locality: ByLocality = None
+    """The default for services whose `service-resolver` does not set it."""
 
     def validate(self) -> None:
         """Validate the settings that are passed to Envoy."""
         super().validate()
         check_choice("MutualTLSMode", self.mutual_tls_mode, *MTLS_MODES)
+        check_prioritization(self.prioritize_by_locality)
         if self.access_logs and (problem := self.access_logs.problem()):
             raise ConsulError(f"AccessLogs: {problem}")
 

@@ -16,8 +16,9 @@ from pyconsul.entry_kinds.proxies import (
     check_passive_health_check,
 )
 from pyconsul.lib.ip_addresses import is_ip
+from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Details
+from pyconsul.types.field_table import Details, FieldFeature
 from pyconsul.types.proxy_config import (
     MTLS_MODES,
     ExposeConfig,
@@ -28,7 +29,7 @@ from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Newer, Plain, Shown, is_zero, wire_name
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
-_RATE_LIMITS = Details(unsupported="request rate limits in proxies")
+_RATE_LIMITS = Details(feature=FieldFeature("A rate limit for a service", level=4))
 
 
 class UpstreamLimits(Record, frozen=True, kw_only=True):
@@ -116,21 +117,59 @@ class RouteRateLimit(PathMatch, frozen=True, kw_only=True):
     """The request rate limit for some paths."""
 
     requests_per_second: int = 0
+    """Required. The average rate."""
     requests_max_burst: int = 0
+    """The most requests at once. The default and the minimum is the rate."""
+
+    def validate(self, where: str) -> None:
+        """Validate the path and the rate."""
+        self.check_single_path(where)
+        self.check_leading_slash(f"{where}.")
+        has_path = self.path_exact or self.path_prefix or self.path_regex
+        if not (has_path and self.requests_per_second):
+            raise ConsulError(f"{where} needs a path and RequestsPerSecond")
+        if problem := pattern_problem(self.path_regex):
+            raise ConsulError(f"{where}.PathRegex: {problem}")
+        _check_rate(f"{where}.", self.requests_per_second, self.requests_max_burst)
 
 
 class InstanceRateLimit(Record, frozen=True, kw_only=True):
     """The request rate limit of each instance."""
 
     requests_per_second: int = 0
+    """The average rate of the requests that match no route. The default is no limit."""
     requests_max_burst: int = 0
+    """The most requests at once. The default and the minimum is the rate."""
     routes: list[RouteRateLimit] | None = None
+    """Limits for some paths. The first match replaces the other limits."""
+
+    def validate(self) -> None:
+        """Validate the rates and the paths."""
+        where = "RateLimits.InstanceLevel."
+        _check_rate(where, self.requests_per_second, self.requests_max_burst)
+        for at, route in enumerate(self.routes or ()):
+            route.validate(f"{where}Routes[{at}]")
+
+
+def _check_rate(where: str, rate: int, burst: int) -> None:
+    check_range(f"{where}RequestsPerSecond", rate, UINT32_MAX)
+    check_range(f"{where}RequestsMaxBurst", burst, UINT32_MAX)
+    if burst and not 0 < rate <= burst:
+        raise ConsulError(
+            f"{where}RequestsPerSecond must be from 1 to RequestsMaxBurst"
+        )
 
 
 class RateLimits(Record, frozen=True, kw_only=True):
     """The request rate limits of a service."""
 
     instance_level: InstanceRateLimit | None = None
+    """The limits that each sidecar enforces separately."""
+
+    def validate(self) -> None:
+        """Raise ``ConsulError`` for a limit that Envoy would reject."""
+        if self.instance_level:
+            self.instance_level.validate()
 
 
 class ServiceDefaults(Entry, frozen=True, kw_only=True):
@@ -189,7 +228,9 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
     transparent proxies reach through a terminating gateway.
     """
     rate_limits: Annotated[RateLimits | None, _RATE_LIMITS] = None
+    """[Rate limits](how-to/mesh/traffic-management.md#rate-limits) for requests."""
     envoy_extensions: EnvoyExtensions = None
+    """Envoy extensions for the service's sidecars."""
 
     def problems(self) -> list[str]:
         """Return the errors in ``Meta`` and in the names of the upstreams."""
@@ -215,6 +256,10 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
         check_range("MaxInboundConnections", self.max_inbound_connections, UINT32_MAX)
         check_range("LocalConnectTimeoutMs", self.local_connect_timeout_ms, UINT32_MAX)
         check_range("LocalRequestTimeoutMs", self.local_request_timeout_ms, UINT32_MAX)
+        if self.rate_limits and not is_zero(self.rate_limits):
+            self.rate_limits.validate()
+            if self.protocol.lower() == "tcp":
+                raise ConsulError("RateLimits needs an HTTP-based Protocol")
         upstreams = self.upstream_config or UpstreamConfig()
         for at, override in enumerate(upstreams.overrides or ()):
             override.validate(f"UpstreamConfig.Overrides[{at}].")

@@ -10,7 +10,12 @@ from collections.abc import Iterable
 from typing import Annotated, Any, ClassVar
 
 from pyconsul.entry_kinds.base import ROUTING_ROLES, Entry
-from pyconsul.entry_kinds.proxies import BY_LOCALITY, FailoverPolicy, Prioritization
+from pyconsul.entry_kinds.proxies import (
+    FAILOVER_POLICY,
+    ByLocality,
+    FailoverPolicy,
+    check_prioritization,
+)
 from pyconsul.types.catalog_keys import Scope, ScopedName
 from pyconsul.types.durations import format_duration
 from pyconsul.types.errors import ConsulError
@@ -106,7 +111,7 @@ class Failover(Destination, frozen=True, kw_only=True):
     """The targets to try, in order, instead of `Service`, `ServiceSubset` and
     `Datacenters`.
     """
-    policy: Annotated[FailoverPolicy | None, BY_LOCALITY] = None
+    policy: Annotated[FailoverPolicy | None, FAILOVER_POLICY] = None
     sameness_group: Newer[str] = ""
     """The sameness group whose members are tried in order, instead of `Targets`,
     `Datacenters` and `ServiceSubset`.
@@ -251,7 +256,8 @@ class ServiceResolver(Entry, frozen=True, kw_only=True):
     """How proxies [choose an
     instance](how-to/mesh/traffic-management.md#load-balancing).
     """
-    prioritize_by_locality: Annotated[Prioritization | None, BY_LOCALITY] = None
+    prioritize_by_locality: ByLocality = None
+    """Whether callers prefer the instances in their own zone and region."""
 
     @property
     def has_settings(self) -> bool:
@@ -277,6 +283,7 @@ class ServiceResolver(Entry, frozen=True, kw_only=True):
     def validate(self) -> None:
         """Validate the subsets, destinations, timeouts and load balancer."""
         super().validate()
+        check_prioritization(self.prioritize_by_locality)
         for subset in self.subsets or ():
             _check_subset_name(subset)
         if not self.has_subset(default := self.default_subset):

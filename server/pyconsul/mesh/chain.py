@@ -527,6 +527,9 @@ class _Compiler:
             external=bool(external),
             sni=external or name,
             name=name,
+            prioritize_by_locality=None
+            if peer
+            else self._entries.prioritization(resolver.prioritize_by_locality),
         )
         return wanted
 

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from msgspec.structs import force_setattr
 
+from pyconsul.entry_kinds.proxies import Prioritization
 from pyconsul.entry_kinds.service_resolver import LoadBalancer, ServiceResolverSubset
 from pyconsul.entry_kinds.service_router import ServiceRoute
 from pyconsul.entry_kinds.service_splitter import ServiceSplit
@@ -111,6 +112,7 @@ class DiscoveryTarget(Record, frozen=True, kw_only=True):
     external: bool = False
     sni: str = wire_name("SNI", "")
     name: str = ""
+    prioritize_by_locality: Newer[Prioritization | None] = None
 
     @property
     def destination(self) -> ScopedName:

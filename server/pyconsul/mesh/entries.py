@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from pyconsul.entry_kinds.base import E, Entry, Find
+from pyconsul.entry_kinds.proxies import Prioritization
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.types.catalog_keys import ScopedName
@@ -50,6 +51,13 @@ class Entries:
         shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
         protocol = shared and shared.config and shared.config.get("protocol")
         return protocol if isinstance(protocol, str) and protocol else TCP
+
+    def prioritization(self, own: Prioritization | None) -> Prioritization | None:
+        """Return a resolver's ``PrioritizeByLocality`` or the default, if it is on."""
+        if not (own and own.mode):
+            shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
+            own = shared and shared.prioritize_by_locality
+        return own if own and own.mode == "failover" else None
 
     def gateway_mode(self, service: ScopedName) -> str:
         """Return the mesh gateway mode for a service, or ``""`` if it is not set."""

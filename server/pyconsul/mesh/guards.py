@@ -1,6 +1,6 @@
-"""Access restrictions from Consul that pyconsul stores but cannot apply.
+"""Access restrictions that are stored, but that a proxy cannot apply.
 
-Such a restriction arrives in a snapshot or from a Consul agent. The traffic that it
+Most arrive in a snapshot or from a Consul agent. The traffic that such a restriction
 protected is denied, because ignoring the restriction would let every request in.
 """
 
@@ -10,23 +10,21 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 from pyconsul.entry_kinds.malformed import as_map
-from pyconsul.types.wire_fields import Plain, is_zero
+from pyconsul.entry_kinds.service_defaults import RateLimits
+from pyconsul.mesh.envoy.extensions.base import INBOUND, SIDECAR
+from pyconsul.mesh.envoy.extensions.registry import Listed, listed
+from pyconsul.mesh.envoy.listeners import is_http
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.wire_fields import Plain, decode_block, is_zero
 
-INBOUND, OUTBOUND = "inbound", "outbound"
-SIDECAR = "connect-proxy"
-_NO_FILTERING = (
-    "builtin/aws/lambda",
-    "builtin/otel-access-logging",
-    "builtin/property-override",
-)
-"""The extensions that never reject a request. An unknown one might."""
-_FIELDS = {
-    "service-defaults": {"RateLimits": False},
-    "proxy-defaults": {},
-    "service-intentions": {"Contains": True, "IgnoreCase": True},
-    "jwt-provider": {"CaCertificateProviderInstance": True},
+NEEDS_SIDECAR = "needs an Envoy sidecar"
+_FIELDS: dict[str, tuple[str, ...]] = {
+    "proxy-defaults": (),
+    "service-defaults": (),
+    "service-intentions": ("Contains", "IgnoreCase"),
+    "jwt-provider": ("CaCertificateProviderInstance",),
 }
-"""The unsupported restrictions of each kind, and whether their traffic is denied."""
+"""The unsupported restrictions of each kind, whose traffic is denied."""
 KINDS = tuple(_FIELDS)
 _FREE_FORM = ("Meta", "Config", "EnvoyExtensions", "Add", "Set", "LegacyMeta")
 
@@ -39,70 +37,71 @@ class Guard(NamedTuple):
     """Whether the traffic is denied. Otherwise, it passes without the restriction."""
 
 
-class _Extension(NamedTuple):
-    name: str
-    is_required: bool
-    proxy_kind: str
-    directions: tuple[str, ...]
+def inbound_denial(extensions: Any, *, runs_extensions: bool) -> str:
+    """Return why a service must deny all callers because of an extension, or ``""``.
 
-
-def _filters(extensions: Any) -> Iterator[_Extension]:
-    """Yield the items of an ``EnvoyExtensions`` list that can reject traffic."""
-    for item in map(as_map, _items(extensions)):
-        if (name := str(item.get("Name"))) in _NO_FILTERING:
-            continue
-        arguments = {
-            str(key).lower().replace("_", ""): value
-            for key, value in as_map(item.get("Arguments")).items()
-        }
-        direction = arguments.get("listenertype") or arguments.get("listener")
-        if not direction and name == "builtin/ext-authz":
-            direction = INBOUND
-        yield _Extension(
-            name,
-            bool(item.get("Required")),
-            "api-gateway" if arguments.get("proxytype") == "api-gateway" else SIDECAR,
-            (direction,) if direction in (INBOUND, OUTBOUND) else (INBOUND, OUTBOUND),
-        )
-
-
-def blocking_extension(
-    extensions: Any, direction: str = "", kind: str = SIDECAR
-) -> str:
-    """Return the name of a required extension that blocks a proxy's traffic, or ``""``.
-
-    An extension that is not ``Required`` is skipped, as it is in Consul when it fails.
+    Only an Envoy sidecar ``runs_extensions``. Any other proxy would skip a filter.
     """
-    for extension in _filters(extensions):
-        is_affected = not direction or direction in extension.directions
-        if extension.is_required and extension.proxy_kind == kind and is_affected:
-            return extension.name
+    required = [
+        item
+        for item in listed(extensions)
+        if item.is_required
+        and item.proxy_kind == SIDECAR
+        and INBOUND in item.directions
+    ]
+    for item in required:
+        if item.extension is None:
+            return f"the required Envoy extension {item.name} cannot be applied"
+    for item in required:
+        if item.extension and item.extension.IS_FILTER and not runs_extensions:
+            return f"the required Envoy extension {item.name} {NEEDS_SIDECAR}"
     return ""
 
 
-def denial(extension: str) -> str:
-    """Return the reason why the traffic that an extension protects is denied."""
-    return f"the required Envoy extension {extension} is not supported"
+def default_protocol(proxy_defaults: Plain) -> str:
+    """Return the protocol that a ``proxy-defaults`` entry gives to services."""
+    return str(as_map(proxy_defaults.get("Config")).get("protocol") or "tcp")
 
 
-def unapplied(kind: str, fields: Plain) -> list[Guard]:
-    """Return the guards of a config entry or a ``Proxy`` block that have no effect."""
-    guards = [
-        Guard(f"the Envoy extension {extension.name}", extension.is_required)
-        for extension in _filters(fields.get("EnvoyExtensions"))
-    ]
-    if known := _FIELDS.get(kind):
-        guards += [Guard(key, known[key]) for key in _set_keys(fields) if key in known]
+def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
+    """Return the guards of a config entry or a ``Proxy`` block that have no effect.
+
+    ``protocol`` is that of ``proxy-defaults``, if it is known.
+    """
+    if kind == "proxy-defaults":
+        protocol = default_protocol(fields)
+    has_http = is_http(str(fields.get("Protocol") or protocol).lower())
+    guards: list[Guard] = []
+    for item in listed(fields.get("EnvoyExtensions")):
+        name = f"the Envoy extension {item.name}"
+        if item.extension is None:
+            guards.append(Guard(name, item.is_required and bool(item.directions)))
+        elif not has_http and _needs_http(item):
+            guards.append(Guard(f"{name} to TCP", item.is_required))
+    limits = as_map(fields.get("RateLimits"))
+    if not is_zero(limits) and not (has_http and _is_valid(limits)):
+        guards.append(Guard("RateLimits", denies=False))
+    known = _FIELDS.get(kind, ())
+    guards += [Guard(key, denies=True) for key in _set_keys(fields) if key in known]
     return list(dict.fromkeys(guards))
 
 
+def _needs_http(item: Listed) -> bool:
+    is_inbound = item.proxy_kind == SIDECAR and INBOUND in item.directions
+    return is_inbound and bool(item.extension and item.extension.needs_http)
+
+
+def _is_valid(rate_limits: Plain) -> bool:
+    try:
+        decode_block(rate_limits, RateLimits).validate()
+    except ConsulError:
+        return False
+    return True
+
+
 def denying_fields(kind: str, fields: Plain) -> set[str]:
-    """Return the names of the fields whose restrictions deny traffic."""
-    known = _FIELDS.get(kind, {})
-    names = {key for key in _set_keys(fields) if known.get(key)}
-    if any(item.is_required for item in _filters(fields.get("EnvoyExtensions"))):
-        names.add("EnvoyExtensions")
-    return names
+    """Return the names of the unsupported fields whose restrictions deny traffic."""
+    return {key for key in _set_keys(fields) if key in _FIELDS.get(kind, ())}
 
 
 def _set_keys(value: Any) -> Iterator[str]:

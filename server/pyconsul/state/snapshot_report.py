@@ -158,14 +158,14 @@ class _Survey:
 
     def _add_proxy(self, proxy: Plain) -> None:
         if proxy.get("EnvoyExtensions"):
-            self._add_unsupported({"EnvoyExtensions"}, "", proxy, "proxy registrations")
+            self._add_unsupported(set(), "", proxy, "proxy registrations")
 
     def _add_unsupported(
         self, paths: set[str], kind: str, fields: Plain, place: str
     ) -> None:
         """Count a record's unsupported fields as denying or as having no effect."""
-        denying = {name for name, denies in guards.unapplied(kind, fields) if denies}
-        self._denying.update(f"{name} in {place}" for name in denying)
+        for name, denies in guards.unapplied(kind, fields):
+            (self._denying if denies else self._counts)[f"{name} in {place}"] += 1
         holders = guards.denying_fields(kind, fields)
         self._counts.update(
             f"{path} in {place}"

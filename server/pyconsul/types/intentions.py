@@ -248,6 +248,15 @@ class IntentionQueryMatch(Record, frozen=True, kw_only=True):
 
     type: str = ""
     entries: list[IntentionMatchEntry] | None = None
+    enforces_extensions: Annotated[bool, Trait.NEWER] = False
+    """Set by pyconsul's xDS server, which denies where it cannot run an extension."""
+    with_sameness_groups: Annotated[bool | None, Trait.NEWER] = None
+    """Current Consul agents always send this field (observed), and pyconsul never."""
+
+    @property
+    def runs_extensions(self) -> bool:
+        """Whether the caller's Envoy sidecars apply Envoy extensions."""
+        return self.enforces_extensions or self.with_sameness_groups is not None
 
 
 class IntentionQueryCheck(Record, frozen=True, kw_only=True):

@@ -130,6 +130,14 @@ def test_the_api_gateway(tmp_path: Path) -> None:
     assert '"Name": "web-canary"' in done.stdout
 
 
+def test_envoy_extensions(tmp_path: Path) -> None:
+    text = "".join(script(blocks("docs/how-to/mesh/extensions.md")))
+    start = "pyconsul agent -dev > agent.log &\npyconsul wait\n"
+    done = typed(tmp_path, start + text)
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert "service-defaults/orders" in done.stdout
+
+
 def test_the_commands(tmp_path: Path) -> None:
     text = "".join(script(blocks("docs/reference/commands.md")))
     start = "export HOME=$PWD SHELL=/bin/bash\npyconsul agent -dev > agent.log &\n"

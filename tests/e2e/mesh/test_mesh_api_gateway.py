@@ -155,6 +155,7 @@ def mesh(tmp_path_factory):
             write=write,
             route=route,
             listen=listen,
+            token=token,
             files=files,
             holding=holding,
             released=released,
@@ -407,6 +408,21 @@ def test_tokens_are_checked_by_listener_and_rule(mesh):
     eventually(lambda: ask(port, "/", role="root") == 401)
     delete(mesh, "http-route", "jwt")
     wait_for_response(mesh.listen(), "/", "jwt", "web /")
+
+
+def test_a_lua_script_runs_on_the_gateway(mesh):
+    script = 'function envoy_on_request(h) h:headers():add("x-added", "lua") end'
+    arguments = {"ProxyType": "api-gateway", "Listener": "outbound", "Script": script}
+    extension = {"Name": "builtin/lua", "Required": True, "Arguments": arguments}
+    body = {"Kind": "service-defaults", "Name": "edge", "EnvoyExtensions": [extension]}
+    path = f"/v1/config?token={mesh.token}"
+    status, text = mesh.agent.request("PUT", path, body)[:2]
+    assert (status, "mesh:write" in text) == (403, True)
+    mesh.agent.put("/v1/config", body)
+    wait_for_response(mesh.plain, "/", "localhost", "web / lua")
+    assert fetch(mesh.sql, "/") == "db /"
+    delete(mesh, "service-defaults", "edge")
+    wait_for_response(mesh.plain, "/", "localhost", "web /")
 
 
 def test_header_size_and_upstream_limits(mesh):

@@ -42,6 +42,7 @@ DOTS = [
 SLASHES = ["//admin", "/%2fadmin", "/public/..%2Fadmin", "/public/..%5cadmin"]
 STRICT = {"MergeSlashes": True, "PathWithEscapedSlashesAction": "UNESCAPE_AND_FORWARD"}
 LOCAL = {"Address": "127.0.0.1", "Checks": [PASSING]}
+TEAPOT = 'function envoy_on_request(h) h:respond({[":status"] = "418"}, "") end'
 MANAGER = "envoy.extensions.filters.network.http_connection_manager.v3"
 
 
@@ -298,10 +299,10 @@ def extension(name, required=True, **arguments):
 def test_a_restored_guard_denies_until_it_is_removed(mesh):
     guarded = {
         "till": extension("ext-authz"),
-        "small": extension("lua", Listener="inbound"),
+        "small": extension("lua", Listener="inbound", Script="-- valid"),
         "caller": extension("wasm", ListenerType="outbound"),
         "free": extension("lua", False, Listener="inbound")
-        + extension("otel-access-logging"),
+        + extension("otel-access-logging", False),
     }
     archive = mesh.directory / "consul.snap"
     archive.write_bytes(
@@ -322,7 +323,7 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
     assert "Restored" in restored
     assert "denies the traffic" in denying
     assert "1  the Envoy extension builtin/ext-authz in service-defaults" in denying
-    assert "1  EnvoyExtensions in service-defaults" in without_effect
+    assert "1  the Envoy extension builtin/lua in service-defaults" in without_effect
     eventually(
         lambda: mesh.agent.request("GET", "/v1/agent/connect/ca/leaf/web")[0] == 200
     )
@@ -354,8 +355,9 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
     for name in ("till", "small"):
         eventually(lambda name=name: is_listening(ports[name]))
         assert (web(ports[name], "/"), authorizes(name)) == ("closed", False)
-    assert not is_listening(outbound)
-    cause = "the required Envoy extension builtin/ext-authz is not supported"
+    eventually(lambda: is_listening(outbound))
+    assert fetch(outbound, "/") in ("RemoteDisconnected", "ConnectionResetError")
+    cause = "the required Envoy extension builtin/ext-authz cannot be applied"
     assert authorize("till")["Reason"] == f"All callers are denied, because {cause}"
     client = SimpleNamespace(
         get=lambda path, query, failing: SimpleNamespace(
@@ -392,7 +394,9 @@ def test_a_restored_guard_denies_until_it_is_removed(mesh):
 
 @pytest.mark.interop
 @needs_new_consul
-def test_a_guard_on_consul_servers_denies_in_the_envoy_of_our_agent(agents, tmp_path):
+def test_an_extension_on_consul_servers_runs_in_the_envoy_of_our_agent(
+    agents, tmp_path
+):
     server = agents("-dev", node="go", kind=NewConsul)
     flags = [
         f"-data-dir={tmp_path / 'data'}",
@@ -405,10 +409,27 @@ def test_a_guard_on_consul_servers_denies_in_the_envoy_of_our_agent(agents, tmp_
         eventually(lambda: mesh.agent.request("GET", path)[0] == 200)
         port, web = mesh.sidecar("till"), mesh.client_of("web")
         eventually(lambda: web(port, "/") == "app /")
-        script = "function envoy_on_request(handle) end"
-        listed = extension("lua", Listener="inbound", Script=script)
+        listed = extension("lua", Listener="inbound", Script=TEAPOT)
         defaults = {"Kind": "service-defaults", "Name": "till", "Protocol": "http"}
         server.put("/v1/config", defaults | {"EnvoyExtensions": listed})
-        eventually(lambda: web(port, "/") == "closed")
+        eventually(lambda: web(port, "/") == "418")
         server.put("/v1/config", defaults)
         eventually(lambda: web(port, "/") == "app /")
+
+
+@pytest.mark.interop
+@needs_new_consul
+def test_our_servers_leave_a_required_extension_to_a_consul_agent(agents, tmp_path):
+    server = agents("-dev", node="py")
+    flags = [
+        f"-data-dir={tmp_path / 'data'}",
+        f"-retry-join=127.0.0.1:{server.ports['serf_lan']}",
+    ]
+    client = agents(*flags, node="go", kind=NewConsul)
+    listed = extension("lua", Listener="inbound", Script=TEAPOT)
+    defaults = {"Kind": "service-defaults", "Name": "till", "Protocol": "http"}
+    server.put("/v1/config", defaults | {"EnvoyExtensions": listed})
+    path = "/v1/connect/intentions/match?by=destination&name=till"
+    eventually(lambda: client.request("GET", path)[0] == 200)
+    assert not client.get(path)["till"]
+    assert [match["Action"] for match in server.get(path)["till"]] == ["deny"]

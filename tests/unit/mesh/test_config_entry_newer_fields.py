@@ -83,7 +83,11 @@ def test_a_struct_of_zero_values_is_accepted_and_returned():
 
 PEER_FAILOVER = {"*": {"Targets": [{"Peer": "b"}, {"Datacenter": "dc2"}]}}
 UNSUPPORTED = [
-    ("service-defaults", {"EnvoyExtensions": [{"Name": "lua"}]}, "EnvoyExtensions"),
+    (
+        "service-defaults",
+        {"EnvoyExtensions": [{"Name": "lua", "EnvoyVersion": ">1"}]},
+        "EnvoyExtensions[0].EnvoyVersion",
+    ),
 ]
 
 
@@ -132,7 +136,7 @@ def test_a_restored_unsupported_field_cannot_be_changed():
     async def main():
         cluster = Cluster()
         restore(cluster, "service-defaults", EnvoyExtensions=[{"Name": "lua"}])
-        with pytest.raises(BadRequestError, match="cannot set EnvoyExtensions"):
+        with pytest.raises(BadRequestError, match="invalid EnvoyExtensions"):
             await write(cluster, "service-defaults", EnvoyExtensions=[{"Name": "wasm"}])
 
     run(main)

@@ -91,7 +91,7 @@ def test_settings_without_effect_are_counted_once_per_record():
     )
     assert found.without_effect == {
         "Sources.Future in service-intentions config entries": 1,
-        "EnvoyExtensions in proxy registrations": 1,
+        "the Envoy extension lua in proxy registrations": 1,
         "namespace and partition blocks in ACL policies": 1,
     }
 

@@ -383,6 +383,7 @@ class Registrations:
             if self.local.service(removed_id) is None:
                 continue
             self.local.remove_service(removed_id)
+            self._check_tags.service_removed(removed_id)
             self._configured_services.discard(removed_id)
             for check in self.local.checks_of(removed_id):
                 self._remove_check(check.check_id)

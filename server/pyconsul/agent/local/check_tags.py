@@ -2,8 +2,9 @@
 
 A check that has ``allowed_tags`` or ``allowed_weights`` can print
 ``set-tags=TAG,...`` and ``set-weights=PASSING[,WARNING]``. Only its latest result
-counts. The agent syncs the changed service like any other, so the servers need no new
-state.
+counts. The same changes apply to the service's sidecars, because they are the instances
+that the mesh selects. The agent syncs a changed service like any other, so the servers
+need no new state.
 """
 
 from __future__ import annotations
@@ -44,12 +45,30 @@ class CheckTags:
         self._services: dict[str, _Service] = {}
         self._service_ids: dict[str, str] = {}
         """The service ID of each check that can set tags or weights."""
+        self._sidecars: dict[str, dict[str, NodeService]] = {}
+        """The sidecars as they were registered, by their service's ID and their own."""
+        self._destinations: dict[str, str] = {}
+        """The service ID of each sidecar."""
 
     def service_added(self, service: NodeService) -> None:
-        """Apply the latest check results to a service that was registered again."""
+        """Apply the latest check results to a service that was registered."""
+        self.service_removed(service.id)
+        if service.kind == "connect-proxy":
+            destination = service.proxy_config.destination_service_id
+            self._destinations[service.id] = destination
+            self._sidecars.setdefault(destination, {})[service.id] = service
         if service.id in self._services:
             self._services[service.id].defined = service
             self._apply(service.id)
+        elif self._destinations.get(service.id) in self._services:
+            self._update(service)
+
+    def service_removed(self, service_id: str) -> None:
+        """Stop tracking a sidecar; any other service is ignored."""
+        if (destination := self._destinations.pop(service_id, None)) is not None:
+            del self._sidecars[destination][service_id]
+            if not self._sidecars[destination]:
+                del self._sidecars[destination]
 
     def check_added(self, check_id: str, definition: CheckDefinition) -> None:
         """Track a local check; a redefined check keeps its latest result."""
@@ -63,7 +82,9 @@ class CheckTags:
         if self._service_ids.get(check_id) != service.id:
             self.check_removed(check_id)
         self._service_ids[check_id] = service.id
-        checks = self._services.setdefault(service.id, _Service(service, {})).checks
+        siblings = self._sidecars.get(self._destinations.get(service.id, ""), {})
+        defined = siblings.get(service.id, service)
+        checks = self._services.setdefault(service.id, _Service(defined, {})).checks
         old = checks.get(check_id)
         settings = old.settings if old else _settings(check.status, check.output)
         checks[check_id] = _Check(definition, settings, _problem(definition, settings))
@@ -98,11 +119,29 @@ class CheckTags:
         return output, self._apply(service_id)
 
     def _apply(self, service_id: str) -> bool:
-        service = self._services[service_id]
+        """Update a service and its sidecars; return whether any of them changed."""
+        sidecars = self._sidecars.get(service_id, {}).values()
+        changes = [*map(self._update, (self._services[service_id].defined, *sidecars))]
+        return any(changes)
+
+    def _checks_for(self, defined: NodeService) -> list[_Check]:
+        """Return the checks that change a service, with those of its destination."""
+        own = self._services.get(defined.id)
+        behind = self._services.get(self._destinations.get(defined.id, ""))
+        # The sidecar's token was authorized for the destination's name, not its ID.
+        if behind and behind.defined.service != defined.proxy_destination:
+            behind = None
+        return [
+            check
+            for service in filter(None, (behind, own))
+            for _, check in sorted(service.checks.items())
+        ]
+
+    def _update(self, service: NodeService) -> bool:
         removed: set[str] = set()
         added: dict[str, None] = {}
         weights: list[Weights] = []
-        for _, check in sorted(service.checks.items()):
+        for check in self._checks_for(service):
             settings = {} if check.problem else check.settings
             if "tags" in settings:
                 allowed = check.definition.allowed_tags or ()
@@ -110,17 +149,17 @@ class CheckTags:
                 removed.update(allowed)
                 added |= dict.fromkeys(tag for tag in allowed if tag in chosen)
             if "weights" in settings:
-                weights.append(_weights(settings["weights"], service.defined))
-        defined = service.defined.tags
+                weights.append(_weights(settings["weights"], service))
+        defined = service.tags
         tags = [tag for tag in defined or () if tag in added or tag not in removed]
         tags += [tag for tag in added if tag not in tags]
         return self._local.update_service(
-            service_id,
+            service.id,
             tags if removed else defined,
             min(
                 weights,
                 key=lambda weight: (weight.passing, weight.warning),
-                default=service.defined.weights,
+                default=service.weights,
             ),
         )
 

@@ -18,6 +18,8 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
+from msgspec.structs import replace
+
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache, is_valid_now
 from pyconsul.agent.mesh.service_config import ProxySettings
@@ -36,7 +38,7 @@ from pyconsul.mesh.proxy_keys import normalized, text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import IssuedCert, ServiceConfig
 from pyconsul.types.messages import Caller
-from pyconsul.types.records import NodeService
+from pyconsul.types.records import Locality, NodeService
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.proxies import CatalogProxies
@@ -119,10 +121,12 @@ class DataSources:
         datacenter: str,
         changed: Callable[[list[InputKey]], None],
         catalog: CatalogProxies | None = None,
+        locality: Locality | None = None,
     ) -> None:
         self.known: dict[InputKey, tuple[Any]] = {}
         self._agent = agent
         self._catalog = catalog
+        self._locality = locality
         self._caller = catalog.groups if catalog else caller
         self._datacenter = datacenter
         self._changed = changed
@@ -307,7 +311,10 @@ class DataSources:
         until = now + self._random.uniform(_REFRESH_S / 2, _REFRESH_S)
         self._proxies[service_id] = (service, central, until)
         data = Proxy(
-            configured, agent.service_read_token(service), self._checked(configured)
+            replace(configured, locality=configured.locality or self._locality),
+            agent.service_read_token(service),
+            self._checked(configured),
+            has_central_config=central is not None,
         )
         self.publish(InputKey("proxy", service_id), data)
 

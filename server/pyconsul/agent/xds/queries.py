@@ -96,7 +96,9 @@ def _query_for(key: InputKey, own_service: str) -> InputQuery:
             entry = IntentionMatchEntry(
                 partition=NAMESPACE, namespace=NAMESPACE, name=key.name
             )
-            match = IntentionQueryMatch(type="destination", entries=[entry])
+            match = IntentionQueryMatch(
+                type="destination", entries=[entry], enforces_extensions=True
+            )
             args = IntentionQueryRequest(match=match)
             return InputQuery("Intention.Match", args, itemgetter(0))
         case "reachable":

@@ -179,6 +179,7 @@ class XdsServer:
             config.datacenter,
             lambda keys: thread.changed(keys),
             backend and backend.proxies,
+            config.locality,
         )
 
         def use(added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:

@@ -15,6 +15,7 @@ from pyconsul.entry_kinds.base import E, Entry
 from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.registry import decoded
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
+from pyconsul.mesh.envoy.extensions.registry import check_write
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.wire_fields import NewerField, Plain, is_zero, newer_fields
@@ -39,6 +40,8 @@ def check_against_stored(server: Context, entry: ConfigEntry) -> None:
                 f"{field.definition.unsupported}; remove the field"
             )
         kept.remove(_comparable(field))
+    stored: Plain = old.stored if old else {}
+    check_write(entry.fields.get("EnvoyExtensions"), stored.get("EnvoyExtensions"))
     content.validate_change(find)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from pyconsul.entry_kinds.base import Entry
 from pyconsul.entry_kinds.http_route import HTTPRoute
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions, Source
 from pyconsul.entry_kinds.service_resolver import ServiceResolver
 from pyconsul.entry_kinds.service_router import ServiceRouter
@@ -22,8 +23,9 @@ from pyconsul_support.limits import Limit
 
 COST_MAX = Limit(32_000, "entry_regex_cost")
 """Cost, as in `regex_cost`, of the regular expressions in one `service-intentions`,
-`service-router` or `http-route` entry, or of the new subset filters in a
-`service-resolver`; a write that adds one is rejected, and stored entries keep working.
+`service-router`, `service-defaults` or `http-route` entry, or of the new subset filters
+in a `service-resolver`; a write that adds one is rejected, and stored entries keep
+working.
 
 They are compiled in one step. About 250 different path patterns fit. A filter costs
 100, plus its length and its patterns.
@@ -81,6 +83,9 @@ def _new_budget() -> PatternBudget:
 def _patterns(entry: Entry | None) -> Iterator[str]:
     if isinstance(entry, ServiceIntentions):
         yield from _source_patterns(entry.sources or ())
+    elif isinstance(entry, ServiceDefaults):
+        limits = entry.rate_limits and entry.rate_limits.instance_level
+        yield from (route.path_regex for route in (limits and limits.routes) or ())
     elif isinstance(entry, HTTPRoute):
         for rule in entry.rules or ():
             for match in rule.matches or ():

@@ -112,24 +112,29 @@ def match(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
             )
         else:
             applying = _with_destination(intentions, {service_key(entry.name)})
-            applying = _denials(server, entry.name, read) or applying
+            denials = _denials(server, entry.name, read, wanted.runs_extensions)
+            applying = denials or applying
             matches.append(applying if entry.partition else _for_old_agent(applying))
     read.value = matches
     return read
 
 
-def _denials(server: Context, service: str, read: Read) -> list[Intention]:
+def _denials(
+    server: Context, service: str, read: Read, runs_extensions: bool
+) -> list[Intention]:
     """Return intentions that deny every caller if a service's guard cannot be applied.
 
     All proxies and native applications, of any version, enforce the result of a match.
     """
     extensions = central_extensions(server, service)
-    if not (name := guards.blocking_extension(extensions, guards.INBOUND)):
+    if not (
+        cause := guards.inbound_denial(extensions, runs_extensions=runs_extensions)
+    ):
         return []
     peerings = read.depend_on(server.state.table(PEERINGS).list())
     return [
         Intention(
-            description=ALL_DENIED + guards.denial(name),
+            description=ALL_DENIED + cause,
             source_ns=NAMESPACE,
             source_name=WILDCARD,
             source_peer=peer,
@@ -208,7 +213,8 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
         raise PermissionDeniedError
     read = server.state.intentions([service_key(wanted.destination_name), _ANY])
     default = server.options.acl.intention_policy()
-    intentions = _denials(server, wanted.destination_name, read) or read.value
+    denials = _denials(server, wanted.destination_name, read, runs_extensions=True)
+    intentions = denials or read.value
     read.value = decide(intentions, wanted.source_name, default).allowed
     return read
 

@@ -99,7 +99,7 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
 
 
 def central_extensions(server: Context, service: str) -> list[Plain]:
-    """Return the Envoy extensions that restored config entries give a service."""
+    """Return the Envoy extensions that config entries give a service."""
     entries = (
         find_entry(server, ProxyDefaults, _PROXIES),
         find_entry(server, ServiceDefaults, service),

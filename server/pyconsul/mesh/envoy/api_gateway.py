@@ -18,7 +18,6 @@ from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.ingress_gateway import IngressLimits, SecretDiscovery
 from pyconsul.entry_kinds.inline_certificate import InlineCertificate
 from pyconsul.entry_kinds.tcp_route import TCPRoute
-from pyconsul.mesh import guards
 from pyconsul.mesh.api_gateways import invalid_chain_prefix
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import clusters, endpoints, jwt_authn, routes, tls
@@ -115,10 +114,6 @@ class _Port:
 def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return the fragments that build an API gateway's xDS resources."""
     gateway, hosts = proxy.service.service, bind_hosts(proxy)
-    extensions = proxy.settings.envoy_extensions
-    if extension := guards.blocking_extension(extensions, kind=proxy.service.kind):
-        inputs.report(f"gateway {gateway} has no listeners: {guards.denial(extension)}")
-        return []
     ports = _ports(inputs, gateway)
     upstreams = _upstreams(inputs.entry(APIGateway, gateway), ports.values())
     fragments: list[Fragment] = []

@@ -11,16 +11,19 @@ import hashlib
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple, cast
 from weakref import WeakSet, WeakValueDictionary
 
 from pyconsul.mesh.envoy import api_gateway, gateways, sidecar
 from pyconsul.mesh.envoy.access_logs import with_access_logs
 from pyconsul.mesh.envoy.clusters import CLUSTER
-from pyconsul.mesh.envoy.endpoints import ENDPOINTS
+from pyconsul.mesh.envoy.endpoints import ENDPOINTS, with_locality
+from pyconsul.mesh.envoy.extensions.pipeline import with_extensions
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import (
     COMPLETENESS,
+    FALLBACK,
     ROUTED_TO,
     Completeness,
     InputKey,
@@ -62,6 +65,12 @@ class Resource(NamedTuple):
     endpoints.
     """
     completeness: Completeness = Completeness.COMPLETE
+    fallback: Resource | None = None
+    """What Envoy gets if it rejects this resource.
+
+    Its ``version`` is this resource's, but its ``data`` has another one. An Envoy that
+    reconnects therefore gets this resource again.
+    """
 
 
 Encode = Callable[[str, str, Plain], bytes]
@@ -201,9 +210,10 @@ class ConfigBuilder:
         parts: list[Fragment] = []
         inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
         try:
-            parts = _KINDS[proxy.service.kind](inputs, proxy)
+            parts = with_locality(proxy, _KINDS[proxy.service.kind](inputs, proxy))
             parts = with_proxy_options(inputs, proxy, parts, self._encode)
             parts = with_access_logs(inputs, proxy, parts)
+            parts = with_extensions(inputs, proxy, parts)
         except (MissingError, InputUnavailableError):
             is_complete = False
         except KeyError:
@@ -223,7 +233,7 @@ class ConfigBuilder:
                 resources = latest.resources
             else:
                 made = [*part.make(inputs, *part.args), *inputs.attached.values()]
-                resources = tuple(map(self._resource, made))
+                resources = tuple(map(partial(self._with_fallbacks, inputs), made))
         except (MissingError, InputUnavailableError):
             is_complete = False
         except ValueError as error:
@@ -240,6 +250,24 @@ class ConfigBuilder:
             self._readers[key].add(built)
         return built
 
+    def _with_fallbacks(self, inputs: Inputs, content: Plain) -> Resource:
+        """Encode a resource, or else the first of its fallbacks that is valid."""
+        if (other := content.pop(FALLBACK, None)) is None:
+            return self._resource(content)
+        fallback = self._with_fallbacks(inputs, dict(other))
+        try:
+            resource = self._resource(content)
+        except ValueError as error:
+            inputs.report(f"an Envoy extension cannot be applied: {error}")
+            return fallback
+        # A change of only the fallback must also reach an Envoy that uses it.
+        both = hashlib.sha256((resource.version + fallback.version).encode())
+        version = both.hexdigest()
+        data = self._encode(resource.name, version, content)
+        return resource._replace(
+            version=version, data=data, fallback=_with_version(fallback, version)
+        )
+
     def _resource(self, content: Plain) -> Resource:
         kind: str = content["@type"]
         name: str = content.get("name") or content.get("cluster_name") or ""
@@ -254,6 +282,11 @@ class ConfigBuilder:
             needs = frozenset((name,))
         data = self._encode(name, version, content)
         return Resource(kind, name, version, data, needs, completeness)
+
+
+def _with_version(resource: Resource, version: str) -> Resource:
+    fallback = resource.fallback and _with_version(resource.fallback, version)
+    return resource._replace(version=version, fallback=fallback)
 
 
 def _cluster_names(content: Plain) -> Iterator[str]:

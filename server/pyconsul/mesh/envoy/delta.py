@@ -207,14 +207,19 @@ class DeltaStream:
         Envoy rejects a whole response if a single value is invalid. If the response had
         several resources, each is therefore resent in its own response, which is
         appended to the list ``responses``. If the response had only one resource, that
-        resource is marked as rejected.
+        resource is marked as rejected, and its fallback is sent.
         """
         kind, subscription = response.kind, self._subscribed[response.kind]
         resources = [
             x for x in response.resources if subscription.sent.get(x.name) == x.version
         ]
         if len(response.resources) == 1 and not response.removed:
-            subscription.rejected.update((x.name, x) for x in resources)
+            for resource in resources:
+                current = self._resources[kind].get(resource.name, resource)
+                is_same = current.version == resource.version
+                subscription.rejected[resource.name] = current if is_same else resource
+                if resource.fallback:
+                    self._add_response(responses, kind, [resource.fallback], [])
         elif response.resources:
             gone = [x for x in response.removed if not subscription.sent.get(x)]
             self._add_response(responses, kind, [], gone)

@@ -25,6 +25,7 @@ from pyconsul.mesh.envoy.chains import (
     upstream_chain,
     uses_gateway,
 )
+from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.imports import imported_service
 from pyconsul.mesh.envoy.inputs import (
     COMPLETENESS,
@@ -32,11 +33,12 @@ from pyconsul.mesh.envoy.inputs import (
     Inputs,
     InputUnavailableError,
     Plain,
+    Proxy,
     unless_unavailable,
 )
 from pyconsul.mesh.envoy.settings import Upstream
 from pyconsul.mesh.proxy_keys import PORT_MAX
-from pyconsul.types.records import CheckServiceNode
+from pyconsul.types.records import CheckServiceNode, Locality
 
 ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 _ALL_HEALTHY = 100_000
@@ -53,7 +55,19 @@ Group = list[Plain] | None
 """The Envoy endpoints of one failover target, or ``None`` if they are unavailable."""
 
 
-def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
+def with_locality(proxy: Proxy, parts: list[Fragment]) -> list[Fragment]:
+    """Return a proxy's ``parts``, with its locality given to those for endpoints."""
+    if not (here := proxy.service.locality):
+        return parts
+    return [
+        Fragment(of_chain, (*part.args, here)) if part.make is of_chain else part
+        for part in parts
+    ]
+
+
+def of_chain(
+    inputs: Inputs, upstream: Upstream, here: Locality | None = None
+) -> list[Plain]:
     """Return the EDS load assignments for an upstream's discovery chain clusters."""
     chain = upstream_chain(inputs, upstream)
     assignments: list[Plain] = []
@@ -62,10 +76,10 @@ def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
         used: Sequence[DiscoveryTarget | None] = all_targets
         if uses_gateway(inputs, all_targets, upstream):
             used = [active_target(inputs, all_targets, upstream)]
-        groups = [
-            target and unless_unavailable(partial(_of_target, inputs, target, upstream))
-            for target in used
-        ]
+        groups: list[Group] = []
+        for target in used:
+            read = target and partial(_of_target, inputs, target, upstream, here)
+            groups += (read and unless_unavailable(read)) or [None]
         assignments.append(assignment(cluster_name(chain, all_targets[0]), groups))
     return assignments
 
@@ -147,24 +161,40 @@ def host_of(endpoint: Plain) -> str:
 
 
 def _of_target(
-    inputs: Inputs, target: DiscoveryTarget, upstream: Upstream
-) -> list[Plain]:
+    inputs: Inputs, target: DiscoveryTarget, upstream: Upstream, here: Locality | None
+) -> list[list[Plain]]:
+    """Return a target's endpoints as at least one group, with the nearest first."""
     is_remote = target.datacenter != inputs.settings.datacenter
     if upstream.is_exported and is_remote:
-        return []  # A peer must not reach a third cluster through this one.
+        return [[]]  # A peer must not reach a third cluster through this one.
     if target.peer and imported_service(inputs, target.destination) is None:
-        return []
+        return [[]]
     match gateway_mode(inputs, target, upstream):
         case "local":
-            return lb_endpoints(inputs, inputs.gateways(inputs.settings.datacenter))
+            return [lb_endpoints(inputs, inputs.gateways(inputs.settings.datacenter))]
         case "remote":
-            return lb_endpoints(inputs, inputs.gateways(target.datacenter), wan=True)
+            return [lb_endpoints(inputs, inputs.gateways(target.datacenter), wan=True)]
         case _:
-            instances = target_instances(inputs, target)
+            groups = [target_instances(inputs, target)]
+            if here and target.prioritize_by_locality and groups[0]:
+                groups = _by_distance(groups[0], here)
             only_passing = target.subset.only_passing
-            return lb_endpoints(
-                inputs, instances, wan=is_remote, only_passing=only_passing
-            )
+            return [
+                lb_endpoints(inputs, group, wan=is_remote, only_passing=only_passing)
+                for group in groups
+            ]
+
+
+def _by_distance(
+    instances: list[CheckServiceNode], here: Locality
+) -> list[list[CheckServiceNode]]:
+    """Return the instances in the same zone, in the same region and elsewhere."""
+    groups: list[list[CheckServiceNode]] = [[], [], []]
+    for instance in instances:
+        there = instance.service.locality or instance.node.locality
+        is_near = there is not None and "" != there.region == here.region
+        groups[0 if there == here else 1 if is_near else 2].append(instance)
+    return [*filter(None, groups)]
 
 
 def _address(instance: CheckServiceNode, *, wan: bool, host_names: bool) -> Plain:

@@ -22,6 +22,7 @@ from pyconsul.entry_kinds.service_resolver import (
     ServiceResolverSubset,
 )
 from pyconsul.entry_kinds.terminating_gateway import LinkedService, TerminatingGateway
+from pyconsul.mesh import guards
 from pyconsul.mesh.envoy import (
     client_identity,
     clusters,
@@ -36,6 +37,7 @@ from pyconsul.mesh.envoy import (
 )
 from pyconsul.mesh.envoy.addresses import is_host_name
 from pyconsul.mesh.envoy.chains import upstream_chain
+from pyconsul.mesh.envoy.extensions.pipeline import central_extensions
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.imports import imported_service
 from pyconsul.mesh.envoy.inputs import (
@@ -455,6 +457,9 @@ def _terminating(
             socket = tls.downstream_socket(inputs, service)
         except InputDeniedError:
             continue  # The gateway still serves its other services.
+        extensions = central_extensions(inputs, service)
+        if denial := guards.inbound_denial(extensions, runs_extensions=False):
+            inputs.report(f"service {service} denies all callers: {denial}")
         if link.service_kind == _DESTINATION:
             names = [target.cluster for target in destinations.targets(inputs, service)]
         else:
@@ -474,7 +479,7 @@ def _terminating(
             exported = [inputs.exported_name(service, peer) for peer in peers]
             chains[name] = {
                 "filter_chain_match": {"server_names": [name, *exported]},
-                "filters": filters,
+                "filters": [rbac.DENY_ALL, *filters] if denial else filters,
                 "transport_socket": socket,
             }
     ordered = [chains[name] for name in sorted(chains)]

@@ -76,6 +76,8 @@ class Completeness(Enum):
 
 COMPLETENESS = "@completeness"
 """The dict key that marks an incomplete xDS resource with its ``Completeness``."""
+FALLBACK = "@fallback"
+"""The dict key of the resource that replaces an invalid or rejected xDS resource."""
 ROUTED_TO = "@routed-to"
 """The dict key with the clusters of a listener's RDS routes, which it must wait for."""
 
@@ -121,6 +123,8 @@ class Proxy(Struct, frozen=True, dict=True):
     """The ACL token that reads the data for this proxy's configuration."""
     checked: tuple[Exposed, ...] = ()
     """The paths that are exposed for health checks."""
+    has_central_config: bool = True
+    """False while ACLs keep the agent from merging config entries into the settings."""
 
     def __hash__(self) -> int:
         return hash(self.service.id)

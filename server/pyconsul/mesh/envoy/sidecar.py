@@ -11,7 +11,6 @@ from pyconsul.entry_kinds.proxies import UINT32_MAX
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_resolver import ServiceResolver
-from pyconsul.mesh import guards
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import (
     client_identity,
@@ -19,6 +18,7 @@ from pyconsul.mesh.envoy import (
     destinations,
     endpoints,
     jwt_authn,
+    rate_limits,
     rbac,
     routes,
     tls,
@@ -82,11 +82,6 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     explicit = [to for to in given if to.port or to.socket]
     fragments = [Fragment(_local, (proxy,)), Fragment(_public, (proxy,))]
     fragments.append(Fragment(jwt_authn.key_server_clusters, (name,)))
-    if extension := guards.blocking_extension(
-        settings.envoy_extensions, guards.OUTBOUND
-    ):
-        inputs.report(f"service {name} has no upstreams: {guards.denial(extension)}")
-        return fragments
     for to in explicit:
         fragments += explicit_upstream_fragments(name, to)
     if settings.is_transparent:
@@ -204,16 +199,6 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
         public = tcp_listener(
             _PUBLIC, host, port, chains, traffic_direction="INBOUND", **more
         )
-    extensions = proxy.settings.envoy_extensions
-    if extension := guards.blocking_extension(extensions, guards.INBOUND):
-        # Intentions do not cover permissive mTLS, or a registration's extensions.
-        inputs.report(
-            f"service {service} denies all callers: {guards.denial(extension)}"
-        )
-        public["filter_chains"] = [
-            chain | {"filters": [rbac.DENY_ALL, *chain["filters"]]}
-            for chain in public["filter_chains"]
-        ]
     return [public, *(_expose(inputs, path, host, proxy) for path in _exposed(proxy))]
 
 
@@ -242,6 +227,7 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
             to[name] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
     manager = http(inputs, _PUBLIC, app_protocol, table)
+    manager = rate_limits.limited(inputs, service, manager)
     manager = rbac.secure_requests(inputs, service, manager)
     if app_protocol == "grpc":  # As in Consul (observed).
         return [manager]
@@ -265,7 +251,9 @@ def _secure_listener(
         else:
             filters.insert(0, rbac.network(inputs, service))
         chains.append({**chain, "filters": filters, "transport_socket": socket})
-    return {**given, "filter_chains": chains}
+    # Extensions find the public listener by its direction.
+    fields = {key: given[key] for key in given if key != "trafficDirection"}
+    return fields | {"filter_chains": chains, "traffic_direction": "INBOUND"}
 
 
 def _exposed(proxy: Proxy) -> list[Exposed]:

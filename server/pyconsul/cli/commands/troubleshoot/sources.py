@@ -11,6 +11,7 @@ import msgspec
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.errors import CommandError
+from pyconsul.mesh.guards import NEEDS_SIDECAR
 from pyconsul_client.errors import ClientError
 from pyconsul_client.mesh.intentions import ALL_DENIED
 from pyconsul_client.oneshot import stream
@@ -156,8 +157,10 @@ class Catalog:
         """Return why the servers deny all callers of a service, or ``""``."""
         with suppress(CommandError):  # The token might not read these intentions.
             for match in self._matches("destination", destination)[:1]:
-                if match.action == "deny" and match.description.startswith(ALL_DENIED):
-                    return match.description.removeprefix(ALL_DENIED)
+                text = match.description
+                is_blanket = match.action == "deny" and text.startswith(ALL_DENIED)
+                if is_blanket and not text.endswith(NEEDS_SIDECAR):
+                    return text.removeprefix(ALL_DENIED)
         return ""
 
     def _matches(self, side: str, name: str) -> list[_Intention]:

@@ -1,0 +1,107 @@
+"""Decode and validate the items of an ``EnvoyExtensions`` list."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any, NamedTuple
+
+from pyconsul.entry_kinds.malformed import as_map, maps_in
+from pyconsul.mesh.envoy.extensions.arguments import (
+    check_choice,
+    decode,
+    merged_blocks,
+    plain_key,
+)
+from pyconsul.mesh.envoy.extensions.base import (
+    API_GATEWAY,
+    DIRECTIONS,
+    INBOUND,
+    SIDECAR,
+    Extension,
+)
+from pyconsul.types.errors import BadRequestError
+
+_CLASSES = {
+    "builtin/ext-authz": "ext_authz.ExtAuthz",
+    "builtin/lua": "lua.Lua",
+    "builtin/otel-access-logging": "otel_access_logging.OtelAccessLogging",
+    "builtin/property-override": "property_override.PropertyOverride",
+    "builtin/wasm": "wasm.Wasm",
+}
+_LAMBDA = "builtin/aws/lambda"
+"""This extension replaces a service's instances, and guards none of its traffic."""
+
+
+class Listed(NamedTuple):
+    """An item of an ``EnvoyExtensions`` list."""
+
+    name: str
+    is_required: bool
+    proxy_kind: str
+    directions: tuple[str, ...]
+    extension: Extension | None
+    """The arguments, or ``None`` if the item cannot be applied."""
+    problem: str = ""
+    """Why the item cannot be applied."""
+    unknown_keys: tuple[str, ...] = ()
+
+
+def listed(extensions: Any) -> list[Listed]:
+    """Decode a stored list, whose items can be invalid or unknown."""
+    return [_item(item) for item in maps_in(extensions)]
+
+
+def check_write(extensions: Any, stored: Any) -> None:
+    """Raise ``BadRequestError`` for an invalid item that ``stored`` does not have."""
+    kept = [_identity(item) for item in maps_in(stored)]
+    for at, item in enumerate(maps_in(extensions)):
+        if _identity(item) in kept:
+            continue
+        found = _item(item)
+        unknown = [f"unknown argument {path}" for path in found.unknown_keys]
+        if problems := [*unknown, *filter(None, [found.problem])]:
+            text = (
+                f"invalid EnvoyExtensions[{at}] ({found.name}): {'; '.join(problems)}"
+            )
+            raise BadRequestError(text)
+
+
+def _identity(item: dict[str, Any]) -> tuple[object, ...]:
+    return item.get("Name"), bool(item.get("Required")), item.get("Arguments") or {}
+
+
+def _item(item: dict[str, Any]) -> Listed:
+    name, is_required = str(item.get("Name", "")), bool(item.get("Required"))
+    unknown: list[str] = []
+    try:
+        extension = decode(_class(name), item.get("Arguments"), unknown)
+        check_choice("ProxyType", extension.proxy_type, "", *extension.PROXY_TYPES)
+        extension.validate()
+    except ValueError as error:
+        kind, directions = _guessed_scope(name, item.get("Arguments"))
+        return Listed(
+            name, is_required, kind, directions, None, str(error), (*unknown,)
+        )
+    kind = extension.proxy_type or SIDECAR
+    return Listed(
+        name, is_required, kind, extension.directions, extension, "", (*unknown,)
+    )
+
+
+def _class(name: str) -> type[Extension]:
+    if name not in _CLASSES:
+        raise ValueError(f"pyconsul supports only {', '.join(_CLASSES)}")
+    module, _, attribute = _CLASSES[name].partition(".")
+    return getattr(import_module(f"{__package__}.{module}"), attribute)
+
+
+def _guessed_scope(name: str, arguments: Any) -> tuple[str, tuple[str, ...]]:
+    """Return the proxies and directions that an invalid item might have protected."""
+    if name == _LAMBDA:
+        return SIDECAR, ()
+    given = {plain_key(k): v for k, v in as_map(merged_blocks(arguments)).items()}
+    direction = given.get("listenertype") or given.get("listener")
+    if not direction and name in ("builtin/ext-authz", "builtin/otel-access-logging"):
+        direction = INBOUND
+    kind = API_GATEWAY if given.get("proxytype") == API_GATEWAY else SIDECAR
+    return kind, (direction,) if direction in DIRECTIONS else DIRECTIONS
