@@ -98,12 +98,21 @@ def _shared_proxy_fields():
     yield [proxy(Upstreams=[REMOTE])], {"MeshGateway": {"Mode": "local"}}
     yield [], {"Expose": {"Checks": True, "Paths": [EXPOSED]}}
     yield [TRANSPARENT], {"MutualTLSMode": "permissive"}
+    lua = {"Name": "builtin/lua", "Required": True, "Arguments": LUA}
+    yield [], {"EnvoyExtensions": [lua]}
 
 
 def _defaults():
     for context, fields in _shared_proxy_fields():
         yield [*context, entry("service-defaults", "web", **fields)]
         yield [*context, entry("proxy-defaults", "global", **fields)]
+    near = {"Locality": {"Region": "eu", "Zone": "a"}}
+    zones = [proxy() | near, instance("a", "127.0.0.5", "2", **near)]
+    for kind, name in (("proxy-defaults", "global"), ("service-resolver", "a")):
+        yield [*zones, entry(kind, name, PrioritizeByLocality={"Mode": "failover"})]
+    rate = {"RequestsPerSecond": 1, "RequestsMaxBurst": 5}
+    limits = {"InstanceLevel": rate | {"Routes": [path | rate for path in PATHS]}}
+    yield [entry("service-defaults", "web", RateLimits=limits)]
     direct = {"TransparentProxy": {"DialedDirectly": True}}
     yield [TRANSPARENT, entry("service-defaults", "a", **direct)]
     yield [TRANSPARENT, entry("proxy-defaults", "global", **direct)]

@@ -45,6 +45,8 @@ NOT_SETTINGS = {
     # They can only be empty or "default".
     *("Namespace", "Partition", "DestinationNamespace", "DestinationPartition"),
     *("UpstreamConfig.Defaults.Name", "UpstreamConfig.Defaults.Peer", "Parents.Kind"),
+    # Only one name fits the arguments. ``test_mesh_extensions.py`` uses each name.
+    *("EnvoyExtensions.Name", "EnvoyExtensions.Arguments"),
     # It permits other writes.
     "mesh.AllowEnablingPermissiveMutualTLS",
 }
