@@ -68,6 +68,7 @@ def test_editors_do_not_change_the_values(tmp_path, encoding, newline):
         ("a.yaml", "\n", "line 1: the file is empty"),
         ("a.json", "[" * 100_000, "nested too deeply"),
         ("a.json", '{"a": {"": 1}}', 'key "a/a/" has an empty'),
+        ("a.yaml", "db:\n  host:\xa0db1\n", "line 2: replace U"),
         ("a.json", '{"../b": 1}', 'key "a/../b" has an empty or invalid'),
         ("a.json", '{"b/c": 1, "b": {"c": 2}}', 'key "a/b/c" is also set by a.json'),
         ("a.yaml", "a: 1\n\tb: 2\n", "line 2: "),

@@ -14,6 +14,8 @@ from pyconsul_support.system.text_file import decoded
 
 SUFFIXES = (".json", ".yaml", ".yml")
 PROPERTIES = ".properties"
+_PASTED_FIELD = re.compile(r"^ *[\w.-]+:\n +[\w.-]+:\xa0", re.MULTILINE)
+"""A nested field with a no-break space, which YAML reads as its parent's text."""
 
 
 def expand(path: str, data: bytes) -> list[tuple[str, bytes]] | None:
@@ -36,6 +38,9 @@ def expand(path: str, data: bytes) -> list[tuple[str, bytes]] | None:
             document = parse_yaml_map(text)
         except ValueError as error:
             raise ValueError(str(error).removeprefix("yaml: ")) from None
+        if pasted := _PASTED_FIELD.search(text):
+            line = text.count("\n", 0, pasted.end()) + 1
+            raise ValueError(f"line {line}: replace U+00A0 after the colon by a space")
     if document is None and suffix != "json":
         return None
     if not isinstance(document, dict | list):
