@@ -1,6 +1,7 @@
 """A failed node's old tags never count again before its agent has synced."""
 
 import pytest
+from foreign import eventually
 
 from pyconsul.testing import run_cluster
 
@@ -51,7 +52,7 @@ def test_a_former_primary_returns_as_a_replica(outage):
         assert "unsynced" not in member(server, client)["Tags"]
 
 
-def test_an_agent_whose_sync_is_denied_still_returns():
+def test_an_agent_without_services_whose_sync_is_denied_still_returns():
     with run_cluster(1, 1, token="root") as cluster:
         server, client = cluster.agents
         path = f"/v1/health/node/{client.name}"
@@ -62,3 +63,32 @@ def test_an_agent_whose_sync_is_denied_still_returns():
         server.wait_for(path, lambda rows: rows[0]["Status"] == "critical", WAIT_S)
         client.restart(settings=tokens)
         server.wait_for(path, lambda rows: rows[0]["Status"] == "passing", WAIT_S)
+
+
+@pytest.mark.parametrize("rules", ["", 'node_prefix "" { policy = "write" }', None])
+def test_a_node_stays_critical_while_acls_keep_its_old_tags(rules):
+    def settings(tag, token):
+        service = {"name": "db", "tags": [tag], "token": token}
+        return {"services": [service], "acl": {"tokens": {"agent": token}}}
+
+    with run_cluster(1, 1, token="root") as cluster:
+        server, client = cluster.agents
+        client.restart(settings=settings("primary", "root"))
+        server.wait_for(PRIMARIES, seconds=WAIT_S)
+        client.kill()
+        server.wait_for(PRIMARIES, lambda rows: not rows, WAIT_S)
+        token = "deleted" if rules is None else server.create_token(rules)
+        client.restart(settings=settings("replica", token))
+        eventually(lambda: "blocked by ACLs: service: service=db" in client.log)
+        server.wait_for(
+            "/v1/agent/members", lambda _: member(server, client)["Status"] == 1, WAIT_S
+        )
+        for _ in range(20):
+            server.request("PUT", "/v1/kv/barrier", b"")
+            assert (
+                "unsynced" in client.request("GET", "/v1/agent/self")["Member"]["Tags"]
+            )
+            assert server.request("GET", PRIMARIES) == []
+        register(client, "replica")
+        [row] = server.wait_for("/v1/health/service/db?passing", seconds=WAIT_S)
+        assert row["Service"]["Tags"] == ["replica"]

@@ -94,6 +94,10 @@ class AntiEntropy:
         ``False`` when a change of a service does not reach them.
         """
         self._is_synced = self._is_running = False
+        self._listed: set[str] | None = None
+        """The IDs of this node's services in the catalog, unless ACLs hide some."""
+        self._is_denied = False
+        """Whether only ACLs keep this agent from being synced."""
         self._stall = Timer()
         self._pusher = Pusher(local, caller)
         self._paused = 0
@@ -185,12 +189,15 @@ class AntiEntropy:
                 self._early_sync_at = None
                 self._full_wanted = True
             if self._full_wanted or now >= due:
+                is_early_retry = now < due and self._reads.failures > 0
                 self._full_wanted = False
                 ok = await self._full()
-                due = self._next_full(ok)
+                # The early syncs of a starting cluster must not use up the backoff.
+                if ok or not is_early_retry:
+                    due = self._next_full(ok)
             else:
                 ok = await self.push()
-                if not self._is_synced:
+                if not (self._is_synced or self._is_denied):
                     due = min(due, now if ok else self._next_full(False))
 
     def _next_full(self, ok: bool) -> float:
@@ -206,13 +213,24 @@ class AntiEntropy:
         except ConsulError as error:
             self._reads.failed(error)
             if not is_unreachable(error):
-                self._set_synced(True)  # A rejected agent must not stay critical.
+                self._listed = None
+                await self._push_all()  # The services can have their own tokens.
             return False
         self._reads.succeeded()
+        return await self._push_all()
+
+    async def _push_all(self) -> bool:
+        self._is_denied = False
         ok = await self.push()
-        if ok or not self._pusher.was_unreachable:
-            self._set_synced(True)
+        if not self._is_synced and (ok or not self._pusher.was_unreachable):
+            self._is_denied = self._has_outdated_services()
+            self._set_synced(not self._is_denied)
         return ok
+
+    def _has_outdated_services(self) -> bool:
+        """Return whether the catalog might have a service that ACLs keep outdated."""
+        denied, listed = self._local.denied_service_ids(), self._listed
+        return bool(denied) and (listed is None or not listed.isdisjoint(denied))
 
     def _watch_progress(self) -> None:
         """Report a stalled sync from a timer, because calls hang in a partition."""
@@ -248,6 +266,8 @@ class AntiEntropy:
         checks = await await_call(self._caller, "Health.NodeChecks", args)
         remote: NodeServices | None = record_of(services.value)
         listed: list[NodeService] = remote.services if remote else []
+        is_complete = remote is not None and not services.filtered
+        self._listed = {service.id for service in listed} if is_complete else None
         records: list[HealthCheck] = [record_of(row) for row in checks.value]
         await self._pusher.run_exclusive(
             self._local.comparing(remote.node if remote else None, listed, records)
@@ -262,6 +282,9 @@ class AntiEntropy:
         ok = await self._pusher.push()
         if ok:
             self._pusher.writes.succeeded()
+        if self._is_denied and not self._has_outdated_services():
+            self._is_denied = False
+            self.request_full_sync()
         return ok
 
 

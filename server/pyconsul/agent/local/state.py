@@ -137,6 +137,14 @@ class LocalState:
             if not entry.deleted
         ]
 
+    def denied_service_ids(self) -> list[str]:
+        """Return the services whose registration or removal ACLs denied."""
+        return [
+            service_id
+            for service_id, entry in self._services.items()
+            if (entry.in_sync if entry.deleted else entry.denied)
+        ]
+
     def denied(self) -> list[str]:
         """Describe the services and checks whose latest registration ACLs denied."""
         return [
