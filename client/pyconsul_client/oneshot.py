@@ -210,8 +210,10 @@ def _exchange(
         lines.append(f"Content-Length: {size}")
     for name, value in (options.headers() | dict(headers)).items():
         lines.append(f"{name}: {value}")
-    if any("\r" in line or "\n" in line for line in lines) or " " in target:
+    if any("\r" in line or "\n" in line for line in lines):
         raise OptionsError("a line break in a header or the request target")
+    if " " in target:
+        raise OptionsError("a space in the request target; write it as %20")
     head = "\r\n".join(lines).encode() + b"\r\n\r\n"
     sock = _connect(options, label, min(timeout, CONNECT_TIMEOUT))
     try:

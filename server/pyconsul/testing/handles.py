@@ -12,7 +12,9 @@ import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from string import punctuation
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 from uuid import uuid4
 
 from msgspec.structs import replace
@@ -56,6 +58,9 @@ class Agent:
         self._host = host
         self._spec = spec
         self._reaches_quorum = True
+        self._is_launched = False
+        self.servers: Sequence[Agent] = ()
+        """The servers of this agent's cluster, if it belongs to one."""
         self.server = server
         """Whether this agent is a server instead of a client agent."""
         self.token = token
@@ -134,7 +139,9 @@ class Agent:
     ) -> tuple[Mapping[str, str], bytes]:
         token = self.token if token is None else token
         options = resolve({}, address=self.address, token=token)
-        status, headers, response = request(method, path, data, options=options)
+        status, headers, response = request(
+            method, quote(path, punctuation), data, options=options
+        )
         if not 200 <= status < 300:
             raise ApiError(status, response.decode(errors="replace"))
         return headers, response
@@ -184,16 +191,23 @@ class Agent:
             cluster.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
 
     def launch(self) -> None:
-        """Start the agent without waiting for it to be ready."""
+        """Start the agent without waiting for it to be ready, unless it is running."""
+        if self._is_launched:
+            if not self._host.problem(self.name):
+                if not self.running:
+                    raise RuntimeError(f"agent {self.name} is paused: call resume()")
+                return
+            self.kill()  # It has exited by itself.
         self._host.start(self._spec)
-        self.running = True
+        self.running = self._is_launched = True
 
     def ready(self) -> None:
         """Wait until the cluster has a leader and this node is in the catalog.
 
-        If a partition separates the agent from a quorum, wait only for its HTTP API.
+        If the agent cannot reach a running quorum, wait only for its HTTP API.
         """
-        if not self._reaches_quorum:
+        running = sum(server.running for server in self.servers)
+        if not self._reaches_quorum or 0 < len(self.servers) >= 2 * running:
             self._poll("/v1/", self._responds, bool, START_S)
             return
         self.wait_for("/v1/status/leader", seconds=START_S)
@@ -209,7 +223,7 @@ class Agent:
     def kill(self) -> None:
         """Stop the agent as a crash would, without leaving the cluster."""
         self._host.kill(self.name)
-        self.running = False
+        self.running = self._is_launched = False
 
     def start(self) -> None:
         """Restart the agent after ``kill``, and wait until it is ready.
@@ -331,6 +345,8 @@ class Cluster:
     def __init__(self, agents: Sequence[Agent]) -> None:
         self.agents = list(agents)
         self._minority: list[Agent] = []
+        for agent in self.agents:
+            agent.servers = self.servers
 
     @property
     def servers(self) -> list[Agent]:

@@ -249,3 +249,16 @@ def test_they_are_quick_to_start(monkeypatch, make, python_starts) -> None:
 def test_a_cluster_without_servers_is_refused(counts: tuple[int, int]) -> None:
     with pytest.raises(ValueError, match="servers and"), run_cluster(*counts):
         pass
+
+
+def test_start_works_for_running_agents_and_without_a_quorum() -> None:
+    with run_cluster(3) as cluster:
+        cluster.leader.request("PUT", "/v1/kv/a b/é", b"1")
+        for server in cluster.servers:
+            server.start()
+            server.kill()
+            assert not listens(server.ports["http"])
+        for server in cluster.servers:
+            server.start()
+        [entry] = cluster.leader.wait_for("/v1/kv/a%20b/%C3%A9", seconds=60)
+        assert entry["Key"] == "a b/é"

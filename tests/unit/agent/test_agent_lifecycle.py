@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 from typing import Any, cast
@@ -13,6 +14,7 @@ from running_agent import free_port
 
 from pyconsul.agent.components import Components
 from pyconsul.agent.lifecycle import Lifecycle
+from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.telemetry import Telemetry
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
@@ -50,8 +52,10 @@ def test_a_signal_that_comes_as_the_start_ends_is_heeded(
     config = build(parse_flags(flags, AGENT_FLAGS), HOST)
 
     async def main() -> None:
-        life = Signalled(config, cast(Any, None), lambda: config)
-        assert await life.run() == status
+        output = LogOutput("WARN", False, [logging.NullHandler()])
+        life = Signalled(config, output, lambda: config)
+        with contextlib.closing(output):
+            assert await life.run() == status
         assert life.parts.left == leaves
 
     asyncio.run(main())
