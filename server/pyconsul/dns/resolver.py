@@ -598,8 +598,12 @@ class Resolver:
         else:
             work = address_records(instances, name, qtype, ttl, answers)
             hosts = await resolved.await_sliced(work)
-            if is_weighted:
-                weighing = address_weights(instances, name, answers)
+            # Instances that share an address each count, as in a prepared query.
+            may_share = len(answers) < len(instances) and not resolved.answer.ordered
+            if is_weighted or may_share:
+                weighing = address_weights(
+                    instances, name, answers, is_weighted=is_weighted
+                )
                 resolved.answer.weights = await resolved.await_sliced(weighing)
             if not answers and hosts and qtype != codec.MX:
                 # A name can have only one CNAME, so each response chooses an instance.

@@ -97,17 +97,23 @@ def _target(instance: CheckServiceNode, name: str) -> str:
 
 
 def address_weights(
-    instances: list[CheckServiceNode], name: str, answers: list[Record]
+    instances: list[CheckServiceNode],
+    name: str,
+    answers: list[Record],
+    *,
+    is_weighted: bool = True,
 ) -> SlicedWork[WeightedOrder | None]:
     """Return the weights of the address records, or ``None`` if they are all equal.
 
-    An address has the sum of the weights of its instances.
+    An address has the sum of the weights of its instances, which are all 1 unless
+    ``is_weighted``.
     """
     totals: dict[object, int] = {}
     for instance in instances:
         yield
         if address := parse_address(_target(instance, name)):
-            totals[address.packed] = totals.get(address.packed, 0) + weight(instance)
+            share = weight(instance) if is_weighted else 1
+            totals[address.packed] = totals.get(address.packed, 0) + share
     return weighted_order([totals[record.data] for record in answers])
 
 

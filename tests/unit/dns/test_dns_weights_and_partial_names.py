@@ -77,6 +77,15 @@ def test_weights_are_ignored_by_default():
     assert 400 <= sum(order[0] == "10.0.0.0" for order in orders) <= 600
 
 
+def test_without_weights_each_instance_of_an_address_counts():
+    catalog = weighted_catalog([1, 50])
+    for name in "ab":
+        catalog.add("n0", "10.0.0.0", "web", id=name)
+    options = replace(WEIGHTED, enable_weights=False)
+    orders = responses(catalog, 1000, options=options)
+    assert 700 <= sum(order[0] == "10.0.0.0" for order in orders) <= 800
+
+
 def test_an_address_has_the_sum_of_its_weights_and_zero_comes_last():
     catalog = weighted_catalog([10, 20])
     catalog.add("n0", "10.0.0.0", "web", id="second", weights=Weights(passing=70))
