@@ -211,9 +211,9 @@ class Diagnostics:
         if (clock := self._clock) is None:
             return None
         clock.now_ns()  # This notices a step.
-        if clock.last_jump is None:
+        if (jump := clock.last_jump or clock.step_before_start) is None:
             return None
-        return round(clock.last_jump.size / SECOND), clock.steady_ns() // SECOND
+        return round(jump.size / SECOND), clock.steady_ns() // SECOND
 
     def _gossip_failures(self) -> list[Failure]:
         failures = [

@@ -355,6 +355,7 @@ class Server:
             state, self.clock.now_ns, self._staleness, lambda: self.clock.is_settled
         )
         self.clock.on_jump.append(self.history.on_clock_jump)
+        self.history.on_started_behind = self.clock.started_behind
         self.history_copies = history_copies.HistoryCopies(self)
         self.samples = Samples()
         state.on_changes = self.history.record

@@ -53,6 +53,8 @@ class ClusterClock:
         """The sum of all jumps of this time."""
         self.last_jump: Jump | None = None
         """The last step of the system clock, even if the other servers outvoted it."""
+        self.step_before_start: Jump | None = None
+        """A step back while the server was stopped, which was at least this large."""
         self.on_jump: list[Callable[[int], None]] = []
         """Callbacks that receive the size of each jump of this time."""
         self._started = self._steady_since = system.monotonic_ns()
@@ -99,6 +101,12 @@ class ClusterClock:
         if self.is_settled:
             self._settled_shift = self.shift
         return (now - max(self.shift - self._settled_shift, 0)) / SECOND
+
+    def started_behind(self, difference: int) -> None:
+        """Record that the time is behind the last one from before the start."""
+        self.step_before_start = Jump(difference, self._started)
+        text = "the system clock went back while the server was stopped: by=%s"
+        _log.warning(text, _text(difference))
 
     def uptime_ns(self) -> int:
         """Return how long this clock has been measured."""

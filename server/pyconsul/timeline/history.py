@@ -78,6 +78,8 @@ class ChangeHistory:
         is_settled: Callable[[], bool] = lambda: True,
     ) -> None:
         self._is_settled = is_settled
+        self.on_started_behind: Callable[[int], None] = lambda difference: None
+        """Called if the clock is behind the history that was saved before a restart."""
         self._state = state
         self.now = now
         self._staleness = staleness
@@ -299,6 +301,7 @@ class ChangeHistory:
     def _close_gap(self, last_index: int) -> None:
         now = self.now()
         if self._saved_until > now + CLOCK_TOLERANCE:  # One of the clocks is wrong.
+            self.on_started_behind(now - self._saved_until)
             self._relabel(relabel.mover(now - self._saved_until))
             self._own_since = 0
         gap = self.gaps.pop()
@@ -427,7 +430,8 @@ class ChangeHistory:
         for change in self._batch.changes():
             log.add(change)
         self._batch = KeyBatch()
-        self._batch_ends = now + _BATCH_INTERVAL
+        # With whole minutes, all servers combine the same writes.
+        self._batch_ends = now - now % _BATCH_INTERVAL + _BATCH_INTERVAL
         if log.horizon != horizon:
             self._changed(0)
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from foreign import eventually
 
 from pyconsul.testing import run_agent, run_cluster
 
@@ -68,3 +69,15 @@ def test_durations_do_not_use_the_clock_of_the_cli_or_the_client_agent(seconds):
         url = f"{client.environ['CONSUL_HTTP_ADDR']}/ui/dc1/changes?range=1h"
         with urllib.request.urlopen("http://" + url.removeprefix("http://")) as page:
             assert b"a/kept" in page.read()
+
+
+def test_a_step_back_while_a_server_was_stopped_is_reported():
+    with run_cluster(1) as cluster:
+        [server] = cluster.servers
+        server.request("PUT", "/v1/kv/a", b"1")
+        server.request("PUT", "/v1/agent/leave")  # This saves the change history.
+        eventually(lambda: "Exit code" in server.log)
+        server.step_clock(-7300)
+        server.start()
+        eventually(lambda: "went back while the server was stopped" in server.log)
+        assert f"{server.name} back by 2 hours" in cli(server, "doctor").stdout
