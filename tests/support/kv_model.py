@@ -93,11 +93,22 @@ class Model:
         new, old = self.copy(), self.points[index]
         for key in self.changed_since(index, prefix):
             holder = self.keys[key].session if key in self.keys else ""
-            if force or not holder:
+            is_held = holder if key in self.keys else self._last_holder(index, key)
+            if force or not is_held:
                 new.keys.pop(key, None)
                 if key in old:
                     new.keys[key] = replace(old[key], session=holder)
         return new
+
+    def _last_holder(self, index: int, key: str) -> str:
+        """Return the session that held a point's value when it was replaced."""
+        last = self.points[index][key]
+        for later in sorted(point for point in self.points if point > index):
+            entry = self.points[later].get(key)
+            if entry is None or replace(entry, session=last.session) != last:
+                break
+            last = entry
+        return last.session
 
 
 def contents(keys: Keys) -> dict[str, tuple[str, int]]:

@@ -8,7 +8,8 @@ from difflib import get_close_matches
 from typing import NamedTuple, cast
 
 from pyconsul.config.json_text import JsonTextError, loads
-from pyconsul_support.formats.durations import parse_seconds
+from pyconsul.types.durations import TTL_MAX, TTL_MIN
+from pyconsul_support.formats.durations import parse_duration
 from pyconsul_support.formats.gobase64 import decode
 from pyconsul_support.formats.kv_maps import (
     SourceScalar,
@@ -101,7 +102,7 @@ def _entry(item: object) -> Entry:
     ttl = fields.get("ttl", "")
     if not isinstance(ttl, str) or (ttl and not _is_duration(ttl)):
         raise _unmarshal_error(
-            f'the ttl of key {key} must be a duration, such as "30m"'
+            f'the ttl of key {key} must be a duration from 1s to 87600h, such as "30m"'
         )
     _reject_misspelled(key, fields)
     try:
@@ -125,6 +126,6 @@ def _reject_misspelled(key: str, names: Collection[str]) -> None:
 
 def _is_duration(text: str) -> bool:
     try:
-        return parse_seconds(text) > 0
+        return TTL_MIN <= parse_duration(text, days=True) <= TTL_MAX
     except ValueError:
         return False

@@ -20,6 +20,10 @@ class DurationError(BadRequestError):
     """A string is not a valid Go duration."""
 
 
+TTL_MIN, TTL_MAX = SECOND, 87_600 * HOUR
+"""The bounds of a key's TTL."""
+
+
 def parse_duration(text: str, *, days: bool = False) -> int:
     """Parse a Go duration into nanoseconds; raises ``DurationError``."""
     try:

@@ -174,7 +174,7 @@ def test_a_rollback_changes_a_locked_key_only_if_it_is_forced(browser, shop):
     force, preview = page.get_by_label("keys that a session holds"), page.url
     assert not force.is_checked()
     page.get_by_role("button", name="Roll back").click()
-    page.get_by_text("1 left unchanged because a session holds them").wait_for()
+    page.get_by_text("1 left unchanged because a session holds or held them").wait_for()
     assert (value(shop, "held/lock"), value(shop, "held/plain")) == (b"taken", b"old")
     page.goto(preview)
     force.check()

@@ -58,3 +58,25 @@ def test_an_agent_cannot_silently_ignore_a_ttl_or_a_page(agent, run):
     assert (status, "wrote a without one" in error) == (1, True)
     agent.answer("GET /v1/kv/?keys&separator=/&limit=1&after=a", ["a", "b", "c"])
     assert run("kv", "get", "-keys", "-limit=1", "-after=a")[1] == "b\n"
+
+
+def test_a_rollback_names_locked_keys_and_fails_for_a_single_one(agent, run):
+    counts = {"Written": 0, "Deleted": 0, "Skipped": 0, "Locked": 1}
+    for query in ("a/b?at=5", "a/?recurse&at=5"):
+        agent.answer(f"PUT {ROOT}/rollback/{query}", counts | {"LockedKeys": ["a/b"]})
+    status, output, error = run("kv", "rollback", "-at=5", "a/b")
+    assert (status, output, error.endswith("-force changes them: a/b\n")) == (
+        1,
+        "",
+        True,
+    )
+    status, output, error = run("kv", "rollback", "-at=5", "-recurse", "a/")
+    assert (status, error.endswith("-force changes them: a/b\n")) == (0, True)
+    assert output.endswith("0 skipped, 1 locked\n")
+
+
+def test_an_import_checks_all_ttls_before_it_writes(agent, run):
+    data = '[{"key": "a", "ttl": "2d"}, {"key": "b", "ttl": "500ms"}]'
+    status, _, error = run("kv", "import", data)
+    assert (status, agent.asked) == (1, [])
+    assert "the ttl of key b must be a duration from 1s" in error

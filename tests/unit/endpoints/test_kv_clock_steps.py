@@ -274,6 +274,55 @@ def test_a_key_outlives_a_wrong_clock_at_or_after_a_boot(at_boot, later):
     run(main)
 
 
+@pytest.mark.parametrize("errors", [(-7200, 0), (0, -7200, 0), (0, 7200, 0)])
+def test_a_restart_remembers_the_corrections_of_the_clock(errors):
+    async def main():
+        cluster = History(errors[0])
+        for error in errors:
+            set_error(cluster, error)
+            await asyncio.sleep(1)
+            cluster.server.clock.now_ns()
+            await asyncio.sleep(1)
+            await cluster.put(f"a/{len(cluster.values())}", ttl=HOUR)
+        await asyncio.sleep(1000)
+        cluster = reboot(cluster, 0)
+        await asyncio.sleep(2590)
+        assert len(cluster.values()) == len(errors)
+        await asyncio.sleep(50)
+        # A key that was written under a fast clock gets its whole TTL again.
+        assert [*cluster.values()] == ["a/1"] * (7200 in errors)
+        cluster.server.stop()
+
+    run(main)
+
+
+@pytest.mark.parametrize("error", [-600, -4, 4, 10, 600])
+def test_a_duration_is_right_or_fails_if_only_the_correction_was_measured(error):
+    async def main():
+        cluster, moments = History(), []
+        await cluster.enable()
+        for step in range(20):
+            if step in (8, 16):
+                cluster = reboot(cluster, error if step == 8 else 0)
+            elif step == 12:
+                set_error(cluster, 0)
+            await asyncio.sleep(4)
+            await cluster.put("a/b", b"%d" % step)
+            moments.append((true_time(cluster) + SECOND, cluster.values(), step > 16))
+            await asyncio.sleep(2)
+        for time, values, is_measured in moments:
+            try:
+                index = await locate(cluster, ago=true_time(cluster) - time)
+            except BadRequestError as problem:
+                if is_measured or "ambiguous" not in str(problem):
+                    raise
+            else:
+                assert await values_at(cluster, index=index) == values
+        cluster.server.stop()
+
+    run(main)
+
+
 def test_a_key_that_expired_during_an_outage_waits_for_the_clock_to_settle():
     async def main():
         cluster = History()

@@ -349,6 +349,27 @@ def test_a_rollback_changes_held_keys_only_if_it_is_forced():
     test()
 
 
+def test_a_rollback_re_creates_an_ephemeral_key_only_if_it_is_forced():
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        await cluster.node()
+        create = SessionRequest(
+            op="create", session=Session(node="n1", behavior="delete")
+        )
+        session = (await cluster.ask("Session.Apply", create)).value
+        assert await cluster.put("a/b", b"1", op="lock", session=session)
+        index = cluster.log.index
+        destroy = SessionRequest(op="destroy", session=Session(id=session))
+        await cluster.ask("Session.Apply", destroy)
+        assert (await cluster.roll_back(index)).locked_keys == ["a/b"]
+        assert cluster.values() == {}
+        await cluster.roll_back(index, force=True)
+        assert cluster.values() == {"a/b": b"1"}
+
+    test()
+
+
 @pytest.mark.parametrize("verb", ["set", "delete"])
 def test_a_lock_that_overtakes_a_rollback_is_left_alone(verb):
     @with_history

@@ -142,7 +142,7 @@ def test_bounds_have_the_documented_defaults_and_ranges():
 
         await cluster.enable()
         expected = await retention()
-        assert astuple(expected) == ("a/", 20, 720 * HOUR, 256 * 2**20)
+        assert astuple(expected)[:5] == ("a/", 20, 720 * HOUR, 256 * 2**20)
         for name, lowest, highest in (
             ("versions", 1, 1000),
             ("age", SECOND, 87_600 * HOUR),
@@ -263,7 +263,7 @@ def test_a_rollback_names_the_first_unknown_key_and_counts_the_others(count, tex
         with pytest.raises(BadRequestError, match=text):
             await cluster.roll_back(index)
         result = await cluster.roll_back(index, skip_unknown=True)
-        assert astuple(result) == (0, 0, count, 0, 0)
+        assert astuple(result)[:5] == (0, 0, count, 0, 0)
 
     test()
 
@@ -305,7 +305,7 @@ def test_a_slow_rollback_returns_after_20_seconds_and_counts_its_changes(monkeyp
             return await propose(command)
 
         cluster.log.propose = slowly
-        assert astuple(await cluster.roll_back(index)) == (0, 20, 0, 0, 5)
+        assert astuple(await cluster.roll_back(index))[:5] == (0, 20, 0, 0, 5)
         with pytest.raises(ConsulError, match="at least 3 of 5 keys"):
             await cluster.roll_back(index)
 

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from heapq import heappop, heappush
 
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.kv.corrections import Corrections
 from pyconsul.endpoints.kv.writes import stamp_of
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
@@ -49,7 +51,14 @@ class KeyExpiry:
         self._tasks = Tasks()
         self._is_pruning = False
         self._generation = 0
+        self._corrections = Corrections(server)
         server.state.watch_expiring(self._track, self._reload)
+        server.clock.on_jump.append(self._on_jump)
+
+    def _on_jump(self, size: int) -> None:
+        if self._server.log.is_leader and len(self._server.state.expiring_keys):
+            self._corrections.add(size)
+            self._changed.set()
 
     def _track(self, entry: DirEntry) -> None:
         self._add(entry, is_recent=self._server.log.has_leader_contact)
@@ -67,7 +76,8 @@ class KeyExpiry:
         self._push((due, entry.expires_at, entry.key, latest))
 
     def _left_s(self, entry: DirEntry) -> float:
-        return (entry.expires_at + CLOCK_SKEW - self._server.clock.now_ns()) / SECOND
+        ends = self._corrections.expires_at(entry) + CLOCK_SKEW
+        return (ends - self._server.clock.now_ns()) / SECOND
 
     def _push(self, deadline: _Deadline) -> None:
         heappush(self._heap, deadline)
@@ -121,9 +131,16 @@ class KeyExpiry:
         )
         while True:
             self._changed.clear()
+            if (jumps := self._corrections.unsaved_entry()) is not None:
+                with deletion.attempt():
+                    await self._apply([TxnKVOp(verb="set", dir_ent=jumps)])
+                await asyncio.sleep(_RETRY_S if deletion.failures else _PAUSE_S)
             wait_s = self._heap[0][0] - self._server.now() if self._heap else None
             if wait_s is None or wait_s > 0:
-                await wait_for_event(self._changed, wait_s and max(wait_s, _PAUSE_S))
+                if jumps is None:
+                    await wait_for_event(
+                        self._changed, wait_s and max(wait_s, _PAUSE_S)
+                    )
                 continue
             due = self._pop_due()
             try:
@@ -150,7 +167,10 @@ class KeyExpiry:
             if (entry := self._current(deadline)) is None:
                 continue
             latest, ends = deadline[3], entry.expires_at + CLOCK_SKEW
-            if now >= latest or self._server.clock.has_passed(ends, entry.ttl):
+            if now >= latest or (
+                self._left_s(entry) <= 0
+                and self._server.clock.has_passed(ends, entry.ttl)
+            ):
                 due[deadline] = entry
                 size += len(entry.key)
             else:
@@ -168,8 +188,12 @@ class KeyExpiry:
             DirEntry(key=entry.key, modify_index=entry.modify_index, stamp=stamp)
             for entry in entries
         )
-        ops = [TxnOp(kv=TxnKVOp(verb="delete-cas", dir_ent=entry)) for entry in targets]
-        command = commands.encode_txn(TxnRequest(ops=ops))
+        await self._apply(
+            TxnKVOp(verb="delete-cas", dir_ent=entry) for entry in targets
+        )
+
+    async def _apply(self, ops: Iterable[TxnKVOp]) -> None:
+        command = commands.encode_txn(TxnRequest(ops=[TxnOp(kv=op) for op in ops]))
         result = await asyncio.shield(self._server.log.propose(command))
         if not isinstance(result, TxnResponse):
             raise ConsulError(f"unexpected transaction result: {result!r}")

@@ -77,7 +77,9 @@ def cuts_of_query(
     is_measured = abs(clock.shift - measured) <= CLOCK_TOLERANCE
     if is_measured and query.ago <= clock.uptime_ns():
         return cuts
-    # Part of the duration depends on the time that this clock started with.
+    # A restart might have hidden a jump, of which only the correction was measured.
+    shown = _as_shown(now - query.ago, dating, now)
+    cuts += shown if jumps else ()
     if abs(error_at_start := skew - measured) > CLOCK_TOLERANCE:
         cuts += _counted_back(now - query.ago - error_at_start, jumps)
     return cuts

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.timelines import HistoryView
 from pyconsul.endpoints.kv.writes import stamp_of, stamped
@@ -27,6 +29,7 @@ _BATCH_KEYS, _BATCH_BYTES = 250, 256 << 10
 _CALL_S = 20.0
 """A rollback returns after this time, so that the RPC does not time out."""
 _CONFLICTS_MAX = 50
+_LOCKED_KEYS_NAMED = 10
 
 
 def _plan(
@@ -56,24 +59,26 @@ async def roll_back(
             f'The history no longer has the value of "{unknown[0]}"{others} at that '
             f"point, so {NOT_ROLLED_BACK}. Choose a later point, or use skip-unknown"
         )
-    total, written, deleted, locked = len(plan), 0, 0, 0
+    total, written, deleted, locked = len(plan), 0, 0, list[str]()
     until = server.now() + _CALL_S
     while plan and server.now() < until:
         batch = [*_next_batch(plan)]
         try:
-            verbs = await _write(server, args, batch)
+            writes = await _write(server, args, batch)
         except ConsulError as error:
             raise ConsulError(
                 f"{INCOMPLETE}: at least {written + deleted} of {total} keys were "
                 f"changed; repeat it to change the rest: {error}"
             ) from None
+        verbs, changed = [op.verb for op in writes], {op.dir_ent.key for op in writes}
         written, deleted = written + verbs.count(SET), deleted + verbs.count(DELETE)
-        locked += len(batch) - len(verbs)
+        locked += (each.key for each in batch if each.key not in changed)
     return RollbackResult(
         written=written,
         deleted=deleted,
         skipped=len(unknown),
-        locked=locked,
+        locked=len(locked),
+        locked_keys=sorted(locked)[:_LOCKED_KEYS_NAMED],
         remaining=len(plan),
     )
 
@@ -93,8 +98,8 @@ def _next_batch(plan: list[Difference]) -> Iterator[Difference]:
 
 async def _write(
     server: Context, args: RollbackRequest, batch: list[Difference]
-) -> list[str]:
-    """Commit a batch without its locked keys, and return the verbs of the writes."""
+) -> list[TxnKVOp]:
+    """Commit a batch without its locked keys, and return the writes."""
     for _ in range(_CONFLICTS_MAX):
         checks, writes = _operations(server, args, batch)
         if not writes:
@@ -104,7 +109,7 @@ async def _write(
         if not isinstance(result, TxnResponse):
             raise ConsulError(f"unexpected transaction result: {result!r}")
         if not result.errors:
-            return [op.verb for op in writes]
+            return writes
     raise ConsulError("other clients keep locking, creating or deleting these keys")
 
 
@@ -118,7 +123,7 @@ def _operations(
         key, old = difference.key, difference.old
         row = server.state.get_key(key)
         if not args.force:
-            if row is not None and row.record.session:
+            if replace(difference, new=row and row.record).is_locked:
                 continue
             verb = "check-not-exists" if row is None else "check-session"
             checks.append(TxnKVOp(verb=verb, dir_ent=DirEntry(key=key)))

@@ -6,10 +6,9 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
 from pyconsul.state.features import CLOCK_RECORDS
-from pyconsul.types.durations import HOUR, SECOND, format_duration
+from pyconsul.types.durations import TTL_MAX, TTL_MIN, format_duration
 from pyconsul.types.records import ClockReading, DirEntry, Stamp
 
-TTL_MIN, TTL_MAX = SECOND, 87_600 * HOUR
 _STORING_VERBS = frozenset(("set", "cas", "lock", "unlock"))
 
 

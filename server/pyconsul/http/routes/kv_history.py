@@ -135,11 +135,13 @@ def add_routes(routes: Routes) -> None:
     PUT /v1/kv-history/rollback/{key}
     Restores a key's earlier value, or deletes the key if it did not exist. Returns the
     numbers of `Written`, `Deleted` and `Skipped` keys. `Locked`, if present, counts the
-    keys that were left unchanged because a session holds them. If the rollback stops
-    after some keys, the error says so, and the same request completes it.
+    keys that were left unchanged because a session holds or held them, and `LockedKeys`
+    names up to 10. If the rollback stops after some keys, the error says so, and the
+    same request completes it.
     ?at: A Raft index or an RFC 3339 time.
     ?recurse: Selects all keys that start with `key`.
-    ?force: Also changes and deletes the keys that a session holds.
+    ?force: Also changes and deletes the keys that a session holds, and re-creates the
+        deleted keys that one held.
     ?skip-unknown: Leaves a key unchanged if the history no longer has its value.
         Otherwise such a key fails the request before anything is written.
     Shared: dc
@@ -363,7 +365,8 @@ def rollback(request: Request) -> HandlerResult:
     async def respond() -> Response:
         result = await roll_back(request.app.caller, args)
         counts = {"Written": result.written, "Deleted": result.deleted}
-        locked = {"Locked": result.locked} if result.locked else {}
+        locked = {"Locked": result.locked, "LockedKeys": result.locked_keys or []}
+        locked = locked if result.locked else {}
         return json_response(request, {**counts, "Skipped": result.skipped, **locked})
 
     return asyncio.ensure_future(respond())

@@ -91,7 +91,7 @@ class RollbackRequest(WriteOptions, frozen=True, kw_only=True):
     at: Point = Point()
     skip_unknown: bool = False
     force: bool = False
-    """Whether to change the keys that a session holds."""
+    """Whether to change the keys for which ``Difference.is_locked`` is true."""
 
 
 class KeyChange(Record, frozen=True, kw_only=True):
@@ -121,6 +121,15 @@ class Difference(Record, frozen=True, kw_only=True):
     unknown: bool = False
     """Whether the history no longer has one of the two values."""
 
+    @property
+    def is_locked(self) -> bool:
+        """Whether a session holds the key, or held it and the key is gone.
+
+        Without its session, a re-created ephemeral key would never be deleted.
+        """
+        entry = self.new or self.old
+        return entry is not None and bool(entry.session)
+
 
 class Differences(Record, frozen=True, kw_only=True):
     """A page of differences in key order. ``next`` is empty on the last page."""
@@ -143,6 +152,8 @@ class RollbackResult(Record, frozen=True, kw_only=True):
     skipped: int = 0
     locked: int = 0
     remaining: int = 0
+    locked_keys: list[str] = msgspec.field(default_factory=list[str])
+    """The first few of the ``locked`` keys."""
 
 
 class HistoryCommand(Record, frozen=True, kw_only=True):

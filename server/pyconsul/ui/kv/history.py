@@ -118,12 +118,11 @@ def _comparison(difference: Difference, shows_secrets: bool) -> dict[str, Any]:
     lines = None
     if not is_hidden and current is not None and earlier is not None:
         lines = diff(current, earlier)
-    is_locked = bool(difference.new and difference.new.session)
     return {
         "difference": difference,
         "hidden": is_hidden,
         "lines": lines,
-        "locked": is_locked,
+        "locked": difference.is_locked,
     }
 
 
@@ -157,7 +156,9 @@ async def roll_back(
             break
     counts = f"{written:,} written, {deleted:,} deleted, {result.skipped:,} skipped"
     if result.locked:
-        counts += f", {result.locked:,} left unchanged because a session holds them"
+        counts += (
+            f", {result.locked:,} left unchanged because a session holds or held them"
+        )
     done = UNDO_STORE.put(visit, f"Rolled back: {counts}.")
     rest = name if is_prefix else f"{name}/edit"
     return Redirect(visit.link("kv", rest=rest, do="history", done=done))

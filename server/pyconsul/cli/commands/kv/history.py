@@ -8,7 +8,7 @@ import time
 from binascii import a2b_base64
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, optional_argument, wants_json
@@ -283,7 +283,7 @@ def _diff_lines(difference: Record) -> Iterator[str]:
     "  exist then. To preview the changes in reverse, use 'kv diff -from=POINT'.\n\n"
     "      $ pyconsul kv rollback -at=10m -recurse config/",
     Flag("at", f"The point to restore: {_POINT}.", placeholder="point"),
-    Flag("force", "Also change and delete the keys that a session holds.", BOOL),
+    Flag("force", "Also change the keys that a session holds or held.", BOOL),
     _RECURSE,
     Flag(
         "skip-unknown",
@@ -314,10 +314,20 @@ def _rollback(flags: Flags) -> int:
             f"{error}\nSome keys may have changed. To complete the rollback, repeat it "
             f"with -at={query['at']}"
         ) from None
+    numbers = dict(result or {})
+    named = cast("list[str]", numbers.pop("LockedKeys", None) or [])
+    if locked := numbers.get("Locked"):
+        names = printable(", ".join(named) or key, "") + ", ..." * (
+            locked != len(named)
+        )
+        text = (
+            f"a session holds or held these keys, so only -force changes them: {names}"
+        )
+        if not flags.switch("recurse"):
+            raise CommandError(f"{failing}: {text}")
+        print(f"Warning: {text}", file=sys.stderr)
     if wants_json(flags):
         return print_json(result)
-    counts = ", ".join(f"{n} {what.lower()}" for what, n in (result or {}).items())
+    counts = ", ".join(f"{n} {what.lower()}" for what, n in numbers.items())
     line(f"Success! Rolled back {key} to {point.name}: {counts}")
-    if (result or {}).get("Locked"):
-        hint("Keys that a session holds were left unchanged. -force changes them.")
     return 0
