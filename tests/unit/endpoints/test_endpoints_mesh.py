@@ -326,6 +326,10 @@ def test_names_of_services():
             await add(cluster, "n1", name)
         reply = await cluster.ask("Catalog.ServiceList", DCSpecificRequest())
         assert (reply.value, reply.index) == (["api", "web"], cluster.log.index)
+        proxy = {"DestinationServiceName": "db"}
+        await add(cluster, "n1", "p", kind="connect-proxy", port=1, proxy=proxy)
+        reply = await cluster.ask("Catalog.ServiceList", DCSpecificRequest())
+        assert reply.value == ["api", "db", "p", "web"]
 
     run(main)
 

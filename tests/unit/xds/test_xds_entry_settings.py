@@ -1,5 +1,7 @@
 """Config entry settings whose effect the tests with real Envoys do not observe."""
 
+import json
+
 from xds_fakes import Agent, Envoy, cluster, gateway, sidecar, simulated
 
 from pyconsul.types.config_entries import GatewayService
@@ -64,3 +66,35 @@ async def test_a_restored_sds_listener_does_not_fall_back_to_plaintext(servers):
     envoy = await envoy_of(servers, gateway("ingress"))
     [chain] = envoy.get("listeners", "a:0.0.0.0:80")["filter_chains"]
     assert "transport_socket" in chain
+
+
+def manager_of(envoy, name):
+    [chain] = envoy.get("listeners", name)["filter_chains"]
+    return chain["filters"][-1]["typed_config"]
+
+
+@simulated
+async def test_tracing_can_name_any_provider_and_is_omitted_if_invalid(servers):
+    zipkin = {"@type": "type.googleapis.com/envoy.config.trace.v3.ZipkinConfig"}
+    provider = {"name": "zipkin", "typed_config": zipkin | {"collector_cluster": "z"}}
+    valid, default = {"provider": provider}, {"random_sampling": {}}
+    unknown = json.dumps(valid).replace("Zipkin", "Other")
+    for given in (json.dumps(valid), unknown, "{", "[]", '{"sampling": 1}'):
+        config = {"protocol": "http", "envoy_listener_tracing_json": given}
+        envoy = await envoy_of(servers, sidecar(Config=config))
+        expected = valid if given == json.dumps(valid) else default
+        assert manager_of(envoy, PUBLIC)["tracing"] == expected
+
+
+@simulated
+async def test_bind_addresses_never_fall_back_to_all_addresses(servers):
+    servers.gateway_services = [GatewayService(service="a", port=80, protocol="tcp")]
+    hcl = [{"one": [{"address": "127.0.0.2", "port": 1}]}]
+    for addresses, expected in ((hcl, ["a:127.0.0.2:80"]), ("127.0.0.2", [])):
+        servers.central = {
+            "bind_address": "0.0.0.0",
+            "envoy_gateway_no_default_bind": "true",
+            "envoy_gateway_bind_addresses": addresses,
+        }
+        envoy = await envoy_of(servers, gateway("ingress"))
+        assert [*envoy.resources["listeners"]] == expected

@@ -6,25 +6,32 @@ This module is not imported until the first Envoy connects.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import importlib
+import json
 import pkgutil
 import re
 import warnings
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
 
 from pyconsul.lib import protobuf
 from pyconsul.lib.private_keys import hide_private_keys
 from pyconsul.mesh.envoy.delta import Request, Response
 from pyconsul.mesh.envoy.inputs import Plain
+from pyconsul.mesh.envoy.tls import SECRET
+from pyconsul_support.bounded import BoundedDict
 
 with warnings.catch_warnings():  # the generated code is older than the library
     warnings.simplefilter("ignore")
     # These classes are created at run time and have no static types.
     _messages: Any = importlib.import_module("envoy.service.discovery.v3.discovery_pb2")
     _json: Any = importlib.import_module("google.protobuf.json_format")
+    _factory: Any = importlib.import_module("google.protobuf.message_factory")
     _pool: Any = importlib.import_module("google.protobuf.descriptor_pool").Default()
 
 _TYPE_NAME = re.compile(r"((?:envoy|xds|udpa)(?:\.[a-z][a-z0-9_]*)+)\.[A-Z].*")
+_parts = BoundedDict[bytes, bytes]()
 _NODE_TAG = b"\x0a"
 _NAME_LENGTH_MAX = 4096
 
@@ -135,13 +142,62 @@ def resource(name: str, version: str, content: Plain) -> bytes:
     The function ``response`` builds the full message by concatenating such encoded
     resources. Raises ``ValueError`` if ``content`` is not a valid resource.
     """
+    kind: str = content["@type"]
     try:
-        item: Plain = {"name": name, "version": version, "resource": content}
-        message = _messages.DeltaDiscoveryResponse()
-        _json.ParseDict({"resources": [item]}, message, descriptor_pool=MESSAGE_TYPES)
+        # The proxies of a service have equal secrets, and equal listeners but for
+        # their addresses.
+        encode = _cached if kind == SECRET else _encoded
+        packed = {"type_url": kind, "value": encode(content)}
     except (_json.ParseError, TypeError) as error:
         raise ValueError(f"{name}: {error}") from None
+    item = {"name": name, "version": version, "resource": packed}
+    return _messages.DeltaDiscoveryResponse(resources=[item]).SerializeToString()
+
+
+def _parsed(content: Plain) -> Any:
+    type_name: str = content["@type"].rpartition("/")[2]
+    message = _factory.GetMessageClass(MESSAGE_TYPES.FindMessageTypeByName(type_name))()
+    fields = {key: value for key, value in content.items() if key != "@type"}
+    return _json.ParseDict(fields, message, descriptor_pool=MESSAGE_TYPES)
+
+
+def _encoded(content: Plain) -> bytes:
+    """Encode a message. Concatenation appends the items of a repeated field."""
+    chains: Any = content.get("filter_chains")
+    if not isinstance(chains, list):
+        return _parsed(content).SerializeToString()
+    head = _parsed(content | {"filter_chains": []}).SerializeToString()
+    return head + b"".join(
+        _cached({"@type": content["@type"], "filter_chains": [chain]}, _with_one_chain)
+        for chain in cast("list[Any]", chains)
+    )
+
+
+def _with_one_chain(listener: Plain) -> bytes:
+    """Encode a filter chain. Most HTTP filters are the same for all services."""
+    chain: Plain = listener["filter_chains"][0]
+    match chain:
+        case {"filters": [*others, {"typed_config": {"@type": str()}} as last]} if (
+            isinstance(last["typed_config"].get("http_filters"), list)
+        ):
+            filters: list[Any] = last["typed_config"]["http_filters"]
+        case _:
+            return _parsed(listener).SerializeToString()
+    manager: Plain = last["typed_config"] | {"http_filters": []}
+    chain = chain | {"filters": [*others, last | {"typed_config": manager}]}
+    message = _parsed(listener | {"filter_chains": [chain]})
+    message.filter_chains[0].filters[-1].typed_config.value += b"".join(
+        _cached({"@type": manager["@type"], "http_filters": [item]}) for item in filters
+    )
     return message.SerializeToString()
+
+
+def _cached(content: Plain, encode: Callable[[Plain], bytes] = _encoded) -> bytes:
+    """Encode a part that many resources have. Parsing is slower than hashing."""
+    key = hashlib.sha256(json.dumps(content).encode()).digest()
+    if (data := _parts.get(key)) is None:
+        _parts.put(key, data := encode(content))
+    return data
 
 
 def response(delta: Response) -> bytes:

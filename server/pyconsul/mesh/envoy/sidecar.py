@@ -156,7 +156,7 @@ def _local(inputs: Inputs, proxy: Proxy) -> list[Plain]:
         if own
         else clusters.static_cluster(_LOCAL, timeout, place, **more)
     ]
-    for exposed in _exposed(proxy):
+    for exposed in _exposed(inputs, proxy):
         if not _uses_local_cluster(exposed, proxy):
             name = f"exposed_cluster_{exposed.local}"
             is_socket = path and not exposed.for_checks
@@ -199,7 +199,10 @@ def _public(inputs: Inputs, proxy: Proxy) -> list[Plain]:
         public = tcp_listener(
             _PUBLIC, host, port, chains, traffic_direction="INBOUND", **more
         )
-    return [public, *(_expose(inputs, path, host, proxy) for path in _exposed(proxy))]
+    return [
+        public,
+        *(_expose(inputs, path, host, proxy) for path in _exposed(inputs, proxy)),
+    ]
 
 
 def _permissive_port(settings: ProxyConfig) -> int:
@@ -256,7 +259,7 @@ def _secure_listener(
     return fields | {"filter_chains": chains, "traffic_direction": "INBOUND"}
 
 
-def _exposed(proxy: Proxy) -> list[Exposed]:
+def _exposed(inputs: Inputs, proxy: Proxy) -> list[Exposed]:
     configured = [
         Exposed(
             exposed.listener_port,
@@ -267,7 +270,13 @@ def _exposed(proxy: Proxy) -> list[Exposed]:
         )
         for exposed in proxy.settings.expose.paths or ()
     ]
-    return [*configured, *proxy.checked]
+    usable: list[Exposed] = []
+    for exposed in configured:  # Config entries accept any number as a port.
+        if 0 < exposed.port <= PORT_MAX and 0 <= exposed.local <= PORT_MAX:
+            usable.append(exposed)
+        else:
+            inputs.report(f"exposed path {exposed.path!r} has an invalid port")
+    return [*usable, *proxy.checked]
 
 
 def _uses_local_cluster(exposed: Exposed, proxy: Proxy) -> bool:
