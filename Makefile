@@ -99,6 +99,7 @@ conformance-security: $(VENV)/.dev
 
 differential: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
+	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.xds $(XDS_ARGS)
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev
@@ -146,6 +147,7 @@ soak: $(VENV)/.fuzz
 	CLOCK_SEEDS=1000 $(BIN)/python -m pytest -q tests/unit/endpoints/test_kv_clock_steps.py
 	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
 	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
+	XDS_CASES=32 $(BIN)/python -m pytest -q tests/e2e/mesh/test_mesh_recorded_xds.py
 	SYNC_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/replicate/test_kv_sync_*.py
 	ROLLOUT_SEEDS=1000 $(BIN)/python -m pytest -q --timeout=0 tests/unit/rollout
 	$(BIN)/python tests/simulation/autopilot_sim.py

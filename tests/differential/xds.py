@@ -2,8 +2,9 @@
 
     CONSUL_NEW=/path/to/consul python -m differential.xds [--first N] [--count N]
 
-Envoy must also accept each configuration of pyconsul. ``--record`` stores the set-ups
-and Consul's resources, which ``tests/e2e/mesh/test_mesh_recorded_xds.py`` replays.
+Envoy must accept each configuration of pyconsul, also after random entries are added.
+``--record`` stores the set-ups and Consul's resources, which
+``tests/e2e/mesh/test_mesh_recorded_xds.py`` replays.
 """
 
 from __future__ import annotations
@@ -12,24 +13,39 @@ import argparse
 import contextlib
 import json
 import lzma
+import os
 import sys
 import tempfile
 from pathlib import Path
+from random import Random
 
 from envoy_validation import validation_error
 from real_consul import NewConsul
 
+from differential.entries import config_entry
+from differential.values import Values
 from differential.xds_comparison import compare, without_certificates
 from differential.xds_runs import Datacenters
 from differential.xds_setups import generate
 
 RECORDING = Path(__file__).parents[1] / "data" / "consul-1.20" / "xds-generated.json.xz"
+_RANDOM_KINDS = (
+    *("service-defaults", "service-resolver", "service-router", "service-splitter"),
+    *("service-intentions", "proxy-defaults", "mesh"),
+)
 
 
 def record(consul, setup, quiet_s=1.5):
     """Return a case: a set-up with the resources that Consul generates for it."""
     with consul.applied(setup) as rejected:
         resources = without_certificates(consul.resources(setup, quiet_s=quiet_s))
+    # Consul never configures a few ingress gateways, which leaves nothing to compare.
+    proxies = {
+        name: kind
+        for name, kind in setup["proxies"].items()
+        if kind != "ingress-gateway" or any(resources[name].values())
+    }
+    setup = setup | {"proxies": proxies}
     return {"setup": setup, "rejected": rejected, "resources": resources}
 
 
@@ -46,6 +62,26 @@ def problems(ours, case, folder, quiet_s=1.5):
         resources = ours.resources(setup, lambda got: not differences(got), quiet_s)
     errors = (validation_error(own, folder) for own in resources.values())
     return [*differences(resources), *filter(None, errors)]
+
+
+def with_random_entries(setup, seed):
+    """Return a set-up that also has entries generated from the kinds' declarations."""
+    values = Values(Random(seed), oddity=0.02)
+    kinds = values.random.sample(_RANDOM_KINDS, 3)
+    entries = (config_entry(values, kind, changes=6, invalid=0) for kind in kinds)
+    added = [["/v1/config", entry] for entry in entries]
+    for _, entry in added:  # Envoy opens the file.
+        if "Path" in entry.get("AccessLogs", ()):
+            entry["AccessLogs"]["Path"] = os.devnull
+    return setup | {"requests": setup["requests"] + added}
+
+
+def rejections(ours, setup, folder):
+    """Return what Envoy rejects of the resources that pyconsul generates."""
+    with ours.applied(setup):
+        resources = ours.resources(setup, quiet_s=0.4)
+    errors = (validation_error(own, folder) for own in resources.values())
+    return [*filter(None, errors)]
 
 
 def main():
@@ -65,12 +101,15 @@ def main():
         for seed in range(options.first, options.first + options.count):
             case = record(consul, generate(seed), quiet_s=0.7)
             if found := problems(ours, case, folder):  # One side might have been slow.
-                case = record(consul, case["setup"], quiet_s=3)
+                case = record(consul, generate(seed), quiet_s=3)
                 found = problems(ours, case, folder, quiet_s=3)
+            found += rejections(ours, with_random_entries(case["setup"], seed), folder)
             cases.append(case)
             failed += bool(found)
             for problem in found:
                 print(f"seed {seed}: {problem}", flush=True)
+            if omitted := generate(seed)["proxies"].keys() - case["setup"]["proxies"]:
+                print(f"seed {seed}: Consul sent nothing to {omitted.pop()}")
     print(f"{failed} of {len(cases)} mesh set-ups differ")
     if options.record:
         RECORDING.write_bytes(lzma.compress(json.dumps(cases).encode()))

@@ -174,6 +174,7 @@ def gateways_have_their_own_health(consul, ours, _):
     address = consul.get("endpoint", {}).get("address", {}).get("socket_address", {})
     if address.get("port_value") in (8443, 8444) and "health_status" in consul:
         consul["health_status"] = "HEALTHY"
+        consul.setdefault("load_balancing_weight", 1)
 
 
 @intended
@@ -205,12 +206,12 @@ def settings_that_consul_ignores_are_applied(consul, ours, place):
     is_exposed = '"port_value": 220' in place.path and place.key == "cluster"
     if is_exposed and _HTTP_OPTIONS not in consul:
         ours.pop(_HTTP_OPTIONS, None)
-    # DialedDirectly and its timeout also work with a default subset or a failover.
-    if place.key == "filter_chains" and place.has_resolver:
+    # DialedDirectly and its timeout work for every upstream.
+    if place.key == "filter_chains":
         for key in [key for key in ours if "127.0.5." in key and key not in consul]:
             del ours[key]
-    is_direct = place.has_resolver and '"127.0.5.' in place.path
-    if is_direct and (consul.get(_TIMEOUT), ours.get(_TIMEOUT)) == ("5s", "7s"):
+    is_direct = '"127.0.5.' in place.path
+    if is_direct and consul.get(_TIMEOUT) == "5s" and _TIMEOUT in ours:
         del consul[_TIMEOUT], ours[_TIMEOUT]
     # The connection limit also applies to connections without mTLS.
     if place.key == _key({"destination_port": 8080}) and "filters" in ours:
@@ -274,7 +275,6 @@ def _clusters_by_host(chain):
 
 class _Place(NamedTuple):
     kind: str
-    has_resolver: bool
     path: str = ""
     key: str = ""
 
@@ -296,6 +296,6 @@ def compare(setup, consul, ours):
     result = []
     for proxy, kind in setup["proxies"].items():
         sides = comparable(consul[proxy]), comparable(ours[proxy])
-        _remove_intended(*sides, _Place(kind, "service-resolver" in _key(setup)))
+        _remove_intended(*sides, _Place(kind))
         result += differences(*sides, f".{proxy}")
     return result

@@ -53,6 +53,14 @@ def test_a_deletion_with_cas_needs_the_current_index(client):
     assert client.request("DELETE", path) == (200, {})
 
 
+def test_write_and_doctor_report_a_setting_without_effect(client, tmp_path):
+    (tmp_path / "mesh.hcl").write_text('Kind = "mesh"\nValidateClusters = true')
+    written = client.run("config", "write", str(tmp_path / "mesh.hcl"))
+    assert written.stdout == "Config entry written: mesh/mesh\n"
+    assert written.stderr.startswith("Warning: ValidateClusters has no effect")
+    assert "In mesh/mesh, ValidateClusters has no effect" in client.run("doctor").stdout
+
+
 def test_a_list_is_filtered(client):
     for name, protocol in (("a", "http"), ("b", "tcp")):
         entry = {"Kind": "service-defaults", "Name": name, "Protocol": protocol}
