@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul.mesh import guards
+from pyconsul.types.wire_fields import Plain
 
 _FIX = (
     "Correct it, or replace it with intentions or a check in the application. "
@@ -19,15 +20,13 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     """Report the config entries whose restrictions deny all traffic or are ignored."""
     places = defaultdict[guards.Guard, set[str]](set)
     hidden: list[str] = []
-    protocol = "tcp"
-    for kind in guards.KINDS:  # proxy-defaults comes first.
+    by_key: dict[tuple[str, str], Plain] = {}
+    for kind in guards.KINDS:
         entries, is_filtered = cluster.config_entries(kind)
         hidden += [kind] * is_filtered
-        for entry in entries:
-            if kind == "proxy-defaults":
-                protocol = guards.default_protocol(entry)
-            for guard in guards.unapplied(kind, entry, protocol):
-                places[guard].add(f"{kind}/{entry.get('Name')}")
+        by_key |= {(kind, str(entry.get("Name"))): entry for entry in entries}
+    for guard, place in guards.unapplied_in(by_key):
+        places[guard].add(place)
     for (name, denies), where in sorted(places.items()):
         effect = "the traffic is denied" if denies else "the traffic passes without it"
         yield Finding(

@@ -6,10 +6,12 @@ protected is denied, because ignoring the restriction would let every request in
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
-from pyconsul.entry_kinds.malformed import as_map
+from pyconsul.entry_kinds.api_gateway import APIGateway
+from pyconsul.entry_kinds.http_route import HTTPRoute
+from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
 from pyconsul.mesh.envoy.extensions.base import INBOUND, SIDECAR
 from pyconsul.mesh.envoy.extensions.registry import Listed, listed
@@ -23,6 +25,9 @@ _FIELDS: dict[str, tuple[str, ...]] = {
     "service-defaults": (),
     "service-intentions": ("Contains", "IgnoreCase"),
     "jwt-provider": ("CaCertificateProviderInstance",),
+    "api-gateway": (),
+    "http-route": (),
+    "terminating-gateway": (),
 }
 """The unsupported restrictions of each kind, whose traffic is denied."""
 KINDS = tuple(_FIELDS)
@@ -58,9 +63,36 @@ def inbound_denial(extensions: Any, *, runs_extensions: bool) -> str:
     return ""
 
 
-def default_protocol(proxy_defaults: Plain) -> str:
+def _default_protocol(proxy_defaults: Plain) -> str:
     """Return the protocol that a ``proxy-defaults`` entry gives to services."""
     return str(as_map(proxy_defaults.get("Config")).get("protocol") or "tcp")
+
+
+def unapplied_in(
+    entries: Mapping[tuple[str, str], Plain], native_services: Iterable[str] = ()
+) -> Iterator[tuple[Guard, str]]:
+    """Yield each guard without effect and its place, given entries by kind and name."""
+    shared = entries.get(("proxy-defaults", "global"), {})
+    without_sidecar = [(name, f"native service {name}") for name in native_services]
+    defaults: dict[str, Plain] = {}
+    for (kind, name), fields in entries.items():
+        for guard in unapplied(kind, fields, _default_protocol(shared)):
+            yield guard, f"{kind}/{name}"
+        if kind == "service-defaults":
+            defaults[name.lower()] = fields
+        elif kind == "terminating-gateway":
+            linked = (str(item.get("Name")) for item in maps_in(fields.get("Services")))
+            without_sidecar += [(to, f"{to} behind {kind}/{name}") for to in linked]
+    for service, place in without_sidecar:
+        own = defaults.get(service.lower(), {})
+        given = [
+            *_items(shared.get("EnvoyExtensions")),
+            *_items(own.get("EnvoyExtensions")),
+        ]
+        if inbound_denial(given, runs_extensions=False).endswith(NEEDS_SIDECAR):
+            yield Guard("a required Envoy extension without a sidecar", True), place
+        if not is_zero(own.get("RateLimits")):
+            yield Guard("RateLimits without a sidecar", False), place
 
 
 def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
@@ -69,7 +101,7 @@ def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
     ``protocol`` is that of ``proxy-defaults``, if it is known.
     """
     if kind == "proxy-defaults":
-        protocol = default_protocol(fields)
+        protocol = _default_protocol(fields)
     has_http = is_http(str(fields.get("Protocol") or protocol).lower())
     guards: list[Guard] = []
     for item in listed(fields.get("EnvoyExtensions")):
@@ -81,6 +113,8 @@ def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
     limits = as_map(fields.get("RateLimits"))
     if not is_zero(limits) and not (has_http and _is_valid(limits)):
         guards.append(Guard("RateLimits", denies=False))
+    if _has_unusable_jwt(kind, fields):
+        guards.append(Guard("JWT", denies=True))
     known = _FIELDS.get(kind, ())
     guards += [Guard(key, denies=True) for key in _set_keys(fields) if key in known]
     return list(dict.fromkeys(guards))
@@ -89,6 +123,21 @@ def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
 def _needs_http(item: Listed) -> bool:
     is_inbound = item.proxy_kind == SIDECAR and INBOUND in item.directions
     return is_inbound and bool(item.extension and item.extension.needs_http)
+
+
+def _has_unusable_jwt(kind: str, fields: Plain) -> bool:
+    """Return whether a gateway or route has a JWT policy that no request can meet."""
+    if kind == HTTPRoute.KIND:
+        rules = decode_block({"Rules": fields.get("Rules")}, HTTPRoute)
+        return UNUSABLE in rules.jwt_providers()
+    return kind == APIGateway.KIND and any(
+        provider.name == UNUSABLE or listener.protocol != "http"
+        for listener in decode_block(
+            {"Listeners": fields.get("Listeners")}, APIGateway
+        ).listeners
+        or ()
+        for provider in listener.accepted_tokens()
+    )
 
 
 def _is_valid(rate_limits: Plain) -> bool:

@@ -61,3 +61,35 @@ LOOSE = {"Permissions": [{"HTTP": {"Header": [{"Name": "a", "Contains": "b"}]}}]
 )
 def test_unapplied_restrictions_are_named(kind, fields, expected):
     assert guards.unapplied(kind, fields) == expected
+
+
+def test_a_jwt_policy_that_no_request_can_meet_is_named():
+    jwt = {"JWT": {"Providers": [{"Name": "corp"}]}}
+    for protocol, expected in (("http", []), ("tcp", [("JWT", True)])):
+        listeners = [{"Protocol": protocol, "Default": jwt}]
+        assert guards.unapplied("api-gateway", {"Listeners": listeners}) == expected
+    services = [{"Name": "a", "Filters": jwt}, {"Name": "b"}]
+    for count, expected in ((1, []), (2, [("JWT", True)])):
+        rules = [{"Services": services[:count]}]
+        assert guards.unapplied("http-route", {"Rules": rules}) == expected
+
+
+def test_a_required_filter_of_a_service_without_a_sidecar_is_named():
+    arguments = {"Script": "-- valid", "Listener": "inbound"}
+    lua = {"Name": "builtin/lua", "Required": True, "Arguments": arguments}
+    entries = {
+        ("proxy-defaults", "global"): {"Config": {"protocol": "http"}},
+        ("service-defaults", "bank"): {"EnvoyExtensions": [lua]},
+        ("service-defaults", "app"): {"EnvoyExtensions": [lua]},
+        ("service-defaults", "web"): {"EnvoyExtensions": [lua]},
+        ("terminating-gateway", "exit"): {
+            "Services": [{"Name": "bank"}, {"Name": "b"}]
+        },
+    }
+    found = {
+        place: guard.denies for guard, place in guards.unapplied_in(entries, ["app"])
+    }
+    assert found == {
+        "native service app": True,
+        "bank behind terminating-gateway/exit": True,
+    }

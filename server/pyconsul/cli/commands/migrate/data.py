@@ -99,6 +99,8 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
     """Report snapshot records that pyconsul restores but Consul treats differently."""
     names: dict[Finding, set[str]] = defaultdict(set)
     services: dict[str, set[str]] = defaultdict(set)
+    entries: dict[tuple[str, str], dict[str, Any]] = {}
+    native: set[str] = set()
     for number, packed in split_state(chunks)[2]:
         if number == REGISTER:
             fields = as_map(unpack_for_display(packed))
@@ -107,12 +109,20 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
             node, instance = str(fields.get("Node")), as_map(fields.get("Service"))
             if service := instance.get("Service"):
                 services[node].add(str(service))
+            if as_map(instance.get("Connect")).get("Native"):
+                native.add(str(service))
             if instance.get("Kind"):
-                for finding in _guard_problems("", as_map(instance.get("Proxy"))):
-                    names[finding].add(f"{service} on {node}")
+                for guard in guards.unapplied("", as_map(instance.get("Proxy"))):
+                    names[_guard_finding(guard)].add(f"{service} on {node}")
         elif number in _INSPECTED or (number == KVS and _RESERVED in packed):
-            for finding, name in _problems(number, unpack_for_display(packed)):
+            body = unpack_for_display(packed)
+            for finding, name in _problems(number, body):
                 names[finding].add(name)
+            if number == CONFIG_ENTRY and not describe_unused(CONFIG_ENTRY, body):
+                entry = decode_record(body).entry
+                entries[entry.kind, entry.name] = entry.fields
+    for guard, place in guards.unapplied_in(entries, native):
+        names[_guard_finding(guard)].add(place)
     for node, on_node in services.items():
         if _SERVER_SERVICE in on_node:
             for service in on_node - {_SERVER_SERVICE}:
@@ -151,8 +161,6 @@ def _entry_problems(body: Any) -> Iterator[tuple[Finding, str]]:
     if describe_unused(CONFIG_ENTRY, body):
         return  # The snapshot report counts the entries of unsupported kinds.
     entry = decode_record(body).entry
-    for finding in _guard_problems(entry.kind, entry.fields):
-        yield finding, f"{entry.kind}/{entry.name}"
     try:
         normalise(entry)
     except ConsulError as error:
@@ -160,10 +168,8 @@ def _entry_problems(body: Any) -> Iterator[tuple[Finding, str]]:
         yield Finding(Severity.WARNING, text), f"{entry.kind}/{entry.name}"
 
 
-def _guard_problems(kind: str, fields: dict[str, Any]) -> Iterator[Finding]:
-    for name, denies in guards.unapplied(kind, fields):
-        text = f"pyconsul cannot apply {name}, and would "
-        if denies:
-            yield Finding(Severity.BLOCKER, text + "deny the traffic that it protects")
-        else:
-            yield Finding(Severity.WARNING, text + "let the traffic pass without it")
+def _guard_finding(guard: guards.Guard) -> Finding:
+    text = f"pyconsul cannot apply {guard.name}, and would "
+    if guard.denies:
+        return Finding(Severity.BLOCKER, text + "deny the traffic that it protects")
+    return Finding(Severity.WARNING, text + "let the traffic pass without it")
