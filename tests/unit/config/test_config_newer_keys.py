@@ -136,7 +136,7 @@ def test_informational_tags_give_way_to_segments(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("key", ["retry_join", "retry_join_wan", "start_join"])
-@pytest.mark.parametrize("provider", ["nosuch", "digitalocean"])
+@pytest.mark.parametrize("provider", ["nosuch", "triton"])
 def test_validate_rejects_a_provider_that_does_not_exist(key, provider):
     validate_join_entries(config(f'{key} = ["127.0.0.2", "provider=k8s"]'))
     with pytest.raises(StartError, match=f"{key}: .*provider {provider}"):

@@ -44,10 +44,13 @@ def test_settings_are_read_with_quotes_and_escapes() -> None:
 
 
 def test_unknown_providers_are_named() -> None:
-    available = "(available: aws, azure, dns-srv, exec, file, gce, k8s, srv)"
+    available = (
+        "(available: aws, azure, digitalocean, dns-srv, exec, file, gce, k8s, linode, "
+        "os, scaleway, softlayer, srv, vsphere)"
+    )
     assert refused("provider=nope") == f"discover: unknown provider nope {available}"
-    assert refused("provider=linode tag_name=x") == (
-        f"discover: provider linode is not supported {available}"
+    assert refused("provider=triton tag_name=x") == (
+        f"discover: provider triton is not supported {available}"
     )
     assert refused("provider= x=1") == "discover: no provider"
 

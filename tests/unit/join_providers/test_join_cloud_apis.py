@@ -1,4 +1,4 @@
-"""The GCE, Azure and Kubernetes join providers, against stand-ins on loopback."""
+"""The join providers that call an HTTP API, against stand-ins on loopback."""
 
 import asyncio
 import json
@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from pyconsul.agent.join_providers import DiscoverError, azure, discover, gce, rest
+from pyconsul.agent.secrets import redact_join_entry
 
 INSTANCES = "/compute/v1/projects/shop/aggregated/instances"
 INTERFACES = "/subscriptions/sub/providers/Microsoft.Network/networkInterfaces"
@@ -34,18 +35,19 @@ def cloud(monkeypatch, tmp_path):
             body = responses[path].pop(0)
             status, body = body if isinstance(body, tuple) else (200, body)
             self.send_response(status)
+            self.send_header("X-Subject-Token", "subject")
             self.end_headers()
             self.wfile.write(
                 body if isinstance(body, bytes) else json.dumps(body).encode()
             )
 
-        do_POST = do_GET
+        do_POST = do_DELETE = do_GET
 
         def log_message(self, *_):
             pass
 
     for name in list(os.environ):
-        if name.startswith(("ARM_", "AZURE_", "GOOGLE_", "KUBE")):
+        if name.startswith(("ARM_", "AZURE_", "GOOGLE_", "KUBE", "OS_", "VSPHERE_")):
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("no_proxy", "*")
@@ -248,3 +250,153 @@ def test_errors_do_not_quote_a_kubeconfig_file(tmp_path):
 )
 def test_invalid_settings_are_named(entry, text):
     assert text in error_of(entry)
+
+
+def droplet(address, region="nyc3"):
+    public = {"ip_address": "127.0.9.9", "type": "public"}
+    v4 = [public, {"ip_address": address, "type": "private"}]
+    return {"region": {"slug": region}, "networks": {"v4": v4}}
+
+
+def guest(address, tag="consul"):
+    return {
+        "primaryBackendIpAddress": address,
+        "datacenter": {"name": "dal06"},
+        "tagReferences": [{"tag": {"name": tag}}],
+    }
+
+
+def nova_server(address, role="consul"):
+    floating = {"addr": "127.0.9.9", "OS-EXT-IPS:type": "floating"}
+    networks = {"net": [floating, {"addr": address, "OS-EXT-IPS:type": "fixed"}]}
+    return {"id": address, "metadata": {"role": role}, "addresses": networks}
+
+
+def keystone(url):
+    endpoints = [
+        {"interface": "public", "region": "other", "url": f"{url}/wrong"},
+        {"interface": "internal", "region": "one", "url": f"{url}/wrong"},
+        {"interface": "public", "region": "one", "url": f"{url}/nova/"},
+    ]
+    return 201, {"token": {"catalog": [{"type": "compute", "endpoints": endpoints}]}}
+
+
+def cases(url):
+    """Each provider finds 127.0.0.2 and 127.0.0.3, on two pages of two items."""
+    a, b, other = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+    tagged = {"tags": ["consul"], "region": "us-east"}
+    guests = [
+        [{"ip": {"ip_addresses": [{"ip_address": ip} for ip in ("fe80::1", a, b)]}}, {}]
+    ]
+    machines = [{"type": "VirtualMachine", "id": name} for name in ("off", "on")]
+    return {
+        "digitalocean": (
+            "tag_name=consul region=nyc3 api_token=s3cret",
+            {
+                "/v2/droplets": [
+                    {"droplets": [droplet(a), droplet(other, "ams3")]},
+                    {"droplets": [droplet(b)]},
+                ]
+            },
+            (1, {"page": "2", "tag_name": "consul"}, "Authorization", "Bearer s3cret"),
+        ),
+        "linode": (
+            "tag_name=consul region=us-east api_token=s3cret",
+            {
+                "/v4/linode/instances": [
+                    {"data": [{"id": 1, **tagged}, {"id": 9}], "pages": 2},
+                    {"data": [{"id": 2, **tagged}, {"id": 3, **tagged}], "pages": 2},
+                ],
+                "/v4/linode/instances/1/ips": [{"ipv4": {"private": [{"address": a}]}}],
+                "/v4/linode/instances/2/ips": [{"ipv4": {"private": [{"address": b}]}}],
+                "/v4/linode/instances/3/ips": [{"ipv4": {"private": []}}],
+            },
+            (2, {"page": "2"}, "Authorization", "Bearer s3cret"),
+        ),
+        "scaleway": (
+            "tag_name=consul region=par1 organization=o token=s3cret",
+            {
+                "/instance/v1/zones/fr-par-1/servers": [
+                    {"servers": [{"private_ip": a, **tagged}, {"private_ip": other}]},
+                    {"servers": [{"private_ip": b, **tagged}]},
+                ]
+            },
+            (1, {"page": "2", "organization": "o"}, "X-Auth-Token", "s3cret"),
+        ),
+        "softlayer": (
+            "tag_value=consul datacenter=dal06 username=u api_key=s3cret",
+            {
+                "/rest/v3.1/SoftLayer_Account/getVirtualGuests.json": [
+                    [guest(a), guest(other, "web")],
+                    [guest(b)],
+                ]
+            },
+            (1, {"resultLimit": "2,2"}, "Authorization", "Basic dTpzM2NyZXQ="),
+        ),
+        "os": (
+            f"tag_key=role tag_value=consul auth_url={url}/v3 project_id=p region=one "
+            "user_name=u password=s3cret",
+            {
+                "/v3/auth/tokens": [keystone(url)],
+                "/nova/servers/detail": [
+                    {"servers": [nova_server(a), nova_server(other, "web")]},
+                    {"servers": [nova_server(b)]},
+                ],
+            },
+            (2, {"marker": other, "status": "ACTIVE"}, "X-Auth-Token", "subject"),
+        ),
+        "vsphere": (
+            "category_name=role tag_name=consul host=127.0.0.1 user=u password=s3cret",
+            {
+                "/api/session": [(201, "id"), (204, b"")],
+                "/api/cis/tagging/category": [["c:0", "c:1"]],
+                "/api/cis/tagging/category/c:0": [{"name": "team"}],
+                "/api/cis/tagging/category/c:1": [{"name": "role"}],
+                "/api/cis/tagging/tag": [["t:1"]],
+                "/api/cis/tagging/tag/t:1": [{"name": "consul"}],
+                "/api/cis/tagging/tag-association/t:1": [machines],
+                "/api/vcenter/vm/off/guest/networking/interfaces": [(503, {})],
+                "/api/vcenter/vm/on/guest/networking/interfaces": guests,
+            },
+            (-1, {}, "vmware-api-session-id", "id"),
+        ),
+    }
+
+
+def prepare(cloud, provider):
+    settings, responses, expected = cases(cloud.url)[provider]
+    cloud.responses.update(responses)
+    endpoint = "" if provider == "os" else f" endpoint={cloud.url}"
+    return f"provider={provider} {settings}{endpoint}", expected
+
+
+@pytest.mark.parametrize("provider", cases(""))
+def test_a_provider_reads_every_page_and_filters(cloud, monkeypatch, provider):
+    monkeypatch.setattr(rest, "PAGE_SIZE", 2)
+    entry, (at, values, header, credential) = prepare(cloud, provider)
+    assert found(entry) == ["127.0.0.2", "127.0.0.3"]
+    assert not any(cloud.responses.values())
+    assert values.items() <= cloud.requests[at].values.items()
+    assert cloud.requests[at].headers[header] == credential
+    assert "s3cret" not in redact_join_entry(entry)
+
+
+@pytest.mark.parametrize("provider", cases(""))
+@pytest.mark.parametrize(
+    ("response", "text"), [((401, {}), "status 401"), ({}, "unexpected response")]
+)
+def test_a_failure_is_not_an_empty_result(cloud, provider, response, text):
+    entry, _ = prepare(cloud, provider)
+    next(iter(cloud.responses.values()))[0] = response
+    error = error_of(entry)
+    assert (text in error, "s3cret" in error) == (True, False)
+
+
+def test_a_token_comes_from_the_environment(cloud, monkeypatch):
+    entry = f"provider=digitalocean tag_name=a endpoint={cloud.url}"
+    monkeypatch.delenv("DIGITALOCEAN_TOKEN", raising=False)
+    assert error_of(entry) == "discover-digitalocean: api_token is missing"
+    monkeypatch.setenv("DIGITALOCEAN_TOKEN", "t")
+    cloud.responses["/v2/droplets"] = [{"droplets": []}]
+    assert found(entry) == []
+    assert cloud.requests[0].headers["Authorization"] == "Bearer t"

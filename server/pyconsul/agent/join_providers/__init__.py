@@ -21,27 +21,21 @@ Provider = Callable[[Settings], Awaitable[list[str]]]
 PROVIDERS: Mapping[str, str] = {
     "aws": "aws",
     "azure": "azure",
+    "digitalocean": "digitalocean",
     "dns-srv": "srv",
     "exec": "command",
     "file": "file",
     "gce": "gce",
     "k8s": "kubernetes",
+    "linode": "linode",
+    "os": "openstack",
+    "scaleway": "scaleway",
+    "softlayer": "softlayer",
     "srv": "srv",
+    "vsphere": "vsphere",
 }
 UNSUPPORTED_PROVIDERS = frozenset(
-    (
-        "aliyun",
-        "digitalocean",
-        "linode",
-        "mdns",
-        "os",
-        "packet",
-        "scaleway",
-        "softlayer",
-        "tencentcloud",
-        "triton",
-        "vsphere",
-    )
+    ("aliyun", "mdns", "packet", "tencentcloud", "triton")
 )
 """Providers that Consul supports but pyconsul does not."""
 MOST_ADDRESSES = 256

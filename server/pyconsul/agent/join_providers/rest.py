@@ -1,6 +1,6 @@
 """The HTTP client of the cloud auto-join providers that call a JSON API.
 
-Each provider needs only one or two requests, so it calls the API directly. The vendors'
+Each provider needs only a few requests, so it calls the API directly. The vendors'
 SDKs are large, and they query the instance metadata service without being asked to.
 """
 
@@ -8,14 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import os
 import ssl
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 import httpx
 import msgspec
 
-from pyconsul.agent.join_providers import DiscoverError, Settings
+from pyconsul.agent.join_providers import (
+    DiscoverError,
+    Provider,
+    Settings,
+    read_timeout_s,
+    reject_unknown_settings,
+)
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.proxies import ProxyTransport
 
@@ -24,6 +32,7 @@ T = TypeVar("T")
 TIMEOUT_S = 30.0
 """The default time limit for one discovery, including all of its requests."""
 RESPONSE_BYTES_MAX = 16 << 20
+PAGE_SIZE = 100
 _REASON_MAX = 300
 
 
@@ -52,6 +61,12 @@ class Api:
     def __init__(self, provider: str, client: httpx.AsyncClient) -> None:
         self._prefix = f"discover-{provider}"
         self._client = client
+        self.last_headers: Mapping[str, str] = {}
+        """The headers of the last successful response."""
+
+    def error(self, text: str) -> DiscoverError:
+        """Return an error that names the provider."""
+        return DiscoverError(f"{self._prefix}: {text}")
 
     async def fetch(
         self, url: str, kind: type[T], method: str = "GET", **options: Any
@@ -84,8 +99,9 @@ class Api:
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             reason = str(error) or type(error).__name__
             raise DiscoverError(f"{where}: {reason}") from None
-        if (status := response.status_code) != 200:
+        if (status := response.status_code) not in (200, 201, 204):
             raise DiscoverError(f"{where} returned status {status}{_reason(body)}")
+        self.last_headers = response.headers
         return bytes(body)
 
 
@@ -126,6 +142,61 @@ async def time_limit(provider: str, seconds: float) -> AsyncGenerator[None]:
     except TimeoutError:
         text = f"discover-{provider}: timed out after {seconds:g}s"
         raise DiscoverError(text) from None
+
+
+_Search = Callable[[Api, Settings], AsyncIterator[str]]
+
+
+def provider(
+    name: str,
+    *,
+    required: str,
+    optional: str,
+    environment: Mapping[str, str],
+    insecure: str = "",
+) -> Callable[[_Search], Provider]:
+    """Turn a generator of addresses into a provider; empty addresses are dropped.
+
+    ``required`` and ``optional`` list its settings, besides ``endpoint`` and
+    ``timeout``. The generator gets all of them, from the entry, from the variables in
+    ``environment``, or as ``""``. The setting ``insecure`` disables TLS verification.
+    """
+    names = [*required.split(), *optional.split(), "endpoint", "timeout"]
+
+    def decorate(search: _Search) -> Provider:
+        async def find(given: Settings) -> list[str]:
+            reject_unknown_settings(name, given, *names)
+            variables = {key: os.environ.get(v, "") for key, v in environment.items()}
+            settings = {key: given.get(key) or variables.get(key, "") for key in names}
+            for key in required.split():
+                if not settings[key]:
+                    raise DiscoverError(f"discover-{name}: {key} is missing")
+            tls = None
+            if settings.get(insecure, "").lower() in ("1", "true"):
+                tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+            timeout_s = read_timeout_s(name, settings, TIMEOUT_S)
+            async with time_limit(name, timeout_s), connect(name, tls) as api:
+                return [address async for address in search(api, settings) if address]
+
+        return find
+
+    return decorate
+
+
+async def paged(read: Callable[[int], Awaitable[list[T]]]) -> AsyncIterator[T]:
+    """Yield the items of the pages from 1 on, until one is not full."""
+    for number in itertools.count(1):
+        items = await read(number)
+        for item in items:
+            yield item
+        if len(items) < PAGE_SIZE:
+            return
+
+
+def endpoint(settings: Settings, default: str) -> str:
+    """Return the URL of a provider's API, which the setting ``endpoint`` replaces."""
+    return (settings.get("endpoint") or default).rstrip("/")
 
 
 def bearer(token: str) -> Mapping[str, str]:
