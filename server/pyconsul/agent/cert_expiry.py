@@ -1,4 +1,4 @@
-"""Advance warning that the agent's TLS or CA certificates will expire.
+"""Advance warning that the certificates of an agent or of the mesh will expire.
 
 Expiry is reported in the log, in metrics, in ``pyconsul info`` and to systemd. It is
 not reported as a node health check, because a check in the warning state would exclude
@@ -9,63 +9,119 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
 
+from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.agent.metrics.settings import CertificateSettings, telemetry_settings
 from pyconsul.agent.tls_files import tls_files
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import LISTENERS
-from pyconsul.lib.pem_expiry import earliest_expiry
+from pyconsul.lib.pem_expiry import Certificate, earliest_expiry
+from pyconsul.types.errors import BadRequestError
 
 log = logging.getLogger("agent")
 DAY_S = 86400
-SOON_S = 30 * DAY_S
+_LEVELS = {"critical": logging.ERROR, "warning": logging.WARNING, "info": logging.INFO}
+_GAUGES = {
+    "file": "agent.tls.cert.expiry",
+    "auto_encrypt": "agent.tls.auto_cert.expiry",
+    "root": "mesh.active-root-ca.expiry",
+    "signing": "mesh.active-signing-ca.expiry",
+    "service": "leaf-certs.cert_expiry",
+}
+_TYPES = {"root": "ca", "signing": "ca", "service": "leaf"}
+_WARNINGS = {
+    "file": "certificate expires soon: file=%s days=%d",
+    "root": "the CA root expires soon, rotate it: root=%s days=%d",
+}
+"""The certificates that an operator must replace. Failed renewals are logged apart."""
+
+
+def _severity(item: Certificate, now: float, settings: CertificateSettings) -> str:
+    if now >= item.renewed_by:
+        for severity, days in settings.thresholds.items():
+            if item.expires_at - now < days * DAY_S:
+                return severity
+    return "ok"
 
 
 class CertExpiryMonitor:
-    """Reports certificate expiry in metrics and in a daily log warning."""
+    """Reports certificate expiry in metrics and in a daily log message."""
 
     def __init__(
-        self,
-        config: Callable[[], AgentConfig],
-        clock: Callable[[], float] = time.time,
-        made: Callable[[], float] = float,
+        self, config: Callable[[], AgentConfig], clock: Callable[[], float] = time.time
     ) -> None:
-        """Create the monitor for the expiry of the agent's TLS certificates.
-
-        The arguments are functions. ``config`` returns the current configuration, and
-        ``clock`` returns the Unix time. ``made`` returns the Unix time when the
-        auto-encrypt certificate expires, or 0 if there is no such certificate.
-        """
+        """``config`` returns the current configuration, and ``clock`` the Unix time."""
         self._config = config
         self._clock = clock
-        self._auto_cert_expiry = made
+        self.sources: list[Callable[[], Iterable[Certificate]]] = []
+        """The functions that list the certificates which are not files."""
         self._read: dict[str, tuple[int, float]] = {}
         """The modification time and earliest certificate expiry of each file."""
-        self._warned_at: dict[str, float] = {}
+        self._logged: dict[str, tuple[str, float]] = {}
+        """The severity and time of each certificate's last log message."""
+
+    @property
+    def _settings(self) -> CertificateSettings:
+        return telemetry_settings(self._config().raw, 0).certificate
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the certificate expiry gauges, and warn of certificates that expire soon.
+        """Set each gauge to its earliest expiry, and log what expires soon."""
+        now, settings = self._clock(), self._settings
+        if not settings.enabled:
+            return
+        earliest: dict[str, float] = {}
+        logged, self._logged = self._logged, {}
+        for item in self._certificates():
+            left = item.expires_at - now
+            earliest[item.subtype] = min(left, earliest.get(item.subtype, left))
+            severity = _severity(item, now, settings)
+            if severity in _LEVELS and (text := _WARNINGS.get(item.subtype)):
+                last, at = logged.get(item.name, ("", 0.0))
+                if last != severity or now - at >= DAY_S:
+                    at = now
+                    log.log(_LEVELS[severity], text, item.name, int(left // DAY_S))
+                self._logged[item.name] = severity, at
+        for subtype, left in earliest.items():
+            metrics.gauge(_GAUGES[subtype], int(left))
 
-        The gauge ``agent.tls.cert.expiry`` is the number of seconds until the earliest
-        expiry. A warning is logged at most once a day for each file.
-        """
-        now = self._clock()
-        remaining = self._seconds_left()
-        for path, left in remaining.items():
-            if left < SOON_S and now - self._warned_at.get(path, 0.0) >= DAY_S:
-                self._warned_at[path] = now
-                log.warning(
-                    "certificate expires soon: file=%s days=%d", path, left // DAY_S
-                )
-        if remaining:
-            metrics.gauge("agent.tls.cert.expiry", int(min(remaining.values())))
-        if (
-            made := self._auto_cert_expiry()
-        ):  # short-lived and renewed automatically, so no warning
-            metrics.gauge("agent.tls.auto_cert.expiry", int(made - now))
+    def report(self, authz: Authorizer) -> dict[str, Any]:
+        """Return the response of ``/v1/agent/metrics/certificates``."""
+        now, settings = self._clock(), self._settings
+        if not settings.enabled:
+            raise BadRequestError("telemetry.certificate.enabled is false")
+        rows: dict[str, dict[str, Any]] = {}
+        for item in sorted(self._certificates(), key=lambda item: item.expires_at):
+            key = f"{item.subtype}:{item.name}"  # A service has a leaf for each token.
+            is_excluded = settings.exclude_auto_renewable and item.renewed_by
+            is_hidden = item.subtype == "service" and not authz.service_read(item.name)
+            if not (key in rows or is_excluded or is_hidden):
+                left = int(item.expires_at - now)
+                rows[key] = {
+                    "id": key,
+                    "name": item.name,
+                    "type": _TYPES.get(item.subtype, "agent"),
+                    "subtype": item.subtype,
+                    "days_remaining": left // DAY_S,
+                    "seconds_remaining": left,
+                    "severity": _severity(item, now, settings),
+                }
+        counts = Counter(row["severity"] for row in rows.values())
+        return {
+            "certificates": [*rows.values()],
+            "summary": {"total": len(rows), **{s: counts[s] for s in (*_LEVELS, "ok")}},
+            "thresholds": {f"{s}_days": n for s, n in settings.thresholds.items()},
+        }
+
+    def _certificates(self) -> list[Certificate]:
+        files = [Certificate("file", *item) for item in self._file_expiries().items()]
+        return files + [item for source in self.sources for item in source()]
 
     def stats(self) -> dict[str, str]:
         """Return the days until expiry for each certificate file."""
@@ -80,26 +136,27 @@ class CertExpiryMonitor:
 
     def expiry_warning(self) -> str:
         """Return a short warning if a certificate expires soon, otherwise ``""``."""
-        days = min(
-            (left // DAY_S for left in self._seconds_left().values()), default=SOON_S
-        )
-        if days * DAY_S >= SOON_S:
+        days = min(self._seconds_left().values(), default=math.inf) / DAY_S
+        if days >= self._settings.warning_threshold_days:
             return ""
         return (
             "a certificate has expired"
             if days < 0
-            else f"a certificate expires in {days:.0f} days"
+            else f"a certificate expires in {int(days)} days"
         )
 
     def _seconds_left(self) -> dict[str, float]:
         """Return the seconds until expiry for each certificate file."""
         now = self._clock()
-        remaining: dict[str, float] = {}
+        return {path: end - now for path, end in self._file_expiries().items()}
+
+    def _file_expiries(self) -> dict[str, float]:
+        expiries: dict[str, float] = {}
         for path in sorted(self._paths()):
             # a reload reports these errors
             with contextlib.suppress(OSError, ValueError):
-                remaining[path] = self._expiry(path) - now
-        return remaining
+                expiries[path] = self._expiry(path)
+        return expiries
 
     def _paths(self) -> set[str]:
         config = self._config()

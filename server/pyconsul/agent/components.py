@@ -37,6 +37,7 @@ from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
 from pyconsul.lib.operations import Operation
+from pyconsul.lib.pem_expiry import Certificate
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.options import PoolEvent
@@ -139,9 +140,10 @@ class Components:
 
             side = ServerDelegate(config, pools, tls, clock)
             server, resolver = side.server, side.server.resolver
+            ca_sources = [side.ca_certificates]
         else:
             side = ClientDelegate(config, pools, tls)
-            server, resolver = None, side.resolver
+            server, resolver, ca_sources = None, side.resolver, []
         self._delegate = side
         process = Process(
             delegate=side,
@@ -159,9 +161,10 @@ class Components:
         side.on_failure.append(self._on_failure)
         self._collectors = Collectors(agent.telemetry)
         self._collectors.add_pools(pools.named(), pools.segments.members)
-        self._cert_expiry = CertExpiryMonitor(
-            lambda: self._config, made=self._auto_cert_expiry
-        )
+        self._cert_expiry = CertExpiryMonitor(lambda: self._config)
+        self._cert_expiry.sources += [self._auto_certificate, agent.leaves.certificates]
+        self._cert_expiry.sources += ca_sources
+        agent.certificate_report = self._cert_expiry.report
         self._collectors.collectors.append(self._cert_expiry)
         agent.more_stats["certificate_days"] = self._cert_expiry.stats
         self._self_test = SelfTest(
@@ -342,9 +345,13 @@ class Components:
         soon = self._cert_expiry.expiry_warning()
         return f"{kind}, {self._pools.alive()} members alive" + (soon and f"; {soon}")
 
-    def _auto_cert_expiry(self) -> float:
-        """Return the auto-encrypt certificate's expiry in Unix seconds (0 if none)."""
-        return self._certificate.expires_at / SECOND if self._certificate else 0.0
+    def _auto_certificate(self) -> list[Certificate]:
+        client = self._certificate
+        if client is None or not client.expires_at:
+            return []
+        end, name = client.expires_at / SECOND, self._config.node_name
+        overdue = (client.due / SECOND + end) / 2
+        return [Certificate("auto_encrypt", name, end, overdue)]
 
     # -- events ------------------------------------------------------------------
 

@@ -71,7 +71,9 @@ _TOPICS = {
         "disable_coordinates gossip_* protocol segment* serf_*_allowed_cidrs"
     ),
     "Gossip encryption": "disable_keyring_file encrypt*",
-    "WAN federation": "primary_* retry_*_wan start_join_wan translate_wan_addrs",
+    "WAN federation": (
+        "federation_* primary_* retry_*_wan start_join_wan translate_wan_addrs"
+    ),
     "ACLs": "acl* enable_acl_replication",
     "Audit log": "audit",
     "TLS and mTLS": "ca_* cert_file key_file tls* verify_*",

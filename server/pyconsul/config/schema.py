@@ -47,6 +47,28 @@ _TELEMETRY = Obj(
                 *("submission_interval", "submission_url"),
             )
         },
+        "certificate": obj(
+            cache_duration=DURATION("", no_effect("expiry times are always current")),
+            critical_threshold_days=I(
+                "Days before a certificate's expiry from which an error is logged.",
+                default="7",
+            ),
+            enabled=B(
+                "Reports the expiry of certificates in metrics and in the log.",
+                default="true",
+            ),
+            exclude_auto_renewable=B(
+                "Omits the certificates that are renewed automatically from "
+                "`/v1/agent/metrics/certificates`.",
+                default="false",
+            ),
+            info_threshold_days=I(
+                "Days before the expiry from which it is logged.", default="90"
+            ),
+            warning_threshold_days=I(
+                "Days before the expiry from which a warning is logged.", default="30"
+            ),
+        ),
         "disable_compat_1.9": B(
             "", no_effect("metric names deprecated in Consul 1.9 are never emitted")
         ),
@@ -722,6 +744,10 @@ SCHEMA = obj(
         "a running cluster."
     ),
     experiments=LS("", no_effect("pyconsul has no experimental features")),
+    federation_state_anti_entropy_sync_interval=DURATION(
+        "Minimum time between two updates of this datacenter's mesh gateways in the "
+        "primary datacenter."
+    ),
     gossip_lan=_gossip("3", "200ms", "1s", "500ms", "4", "4"),
     gossip_wan=_gossip("4", "500ms", "5s", "3s", "6", "4"),
     http_config=obj(

@@ -9,12 +9,26 @@ from __future__ import annotations
 import base64
 import re
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 _CERTIFICATE = re.compile(
     rb"-----BEGIN (?:X509 )?CERTIFICATE-----([^-]*)-----END (?:X509 )?CERTIFICATE-----"
 )
 _VERSION_TAG = 0xA0
 _UTC_TIME_TAG = 0x17
+
+
+class Certificate(NamedTuple):
+    """A certificate whose expiry is monitored. Times are Unix seconds."""
+
+    subtype: str
+    """``file``, ``auto_encrypt``, ``root``, ``signing`` or ``service``."""
+    name: str
+    expires_at: float
+    renewed_by: float = 0.0
+    """When an automatic renewal is overdue. Until then, the thresholds do not apply,
+    because such a certificate's whole lifetime can be below them.
+    """
 
 
 def earliest_expiry(pem: bytes) -> float:

@@ -130,6 +130,7 @@ _AGENT = [
     Case("PUT agent/maintenance?enable=false"),
     Case("GET agent/members", shows="node-1"),
     Case("GET agent/metrics"),
+    Case("GET agent/metrics/certificates"),
     Case("GET agent/metrics/stream"),
     Case("GET agent/monitor"),
     Case("PUT agent/reload", disruptive=True),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from certificates import server_files
@@ -13,6 +15,8 @@ from pyconsul.agent.cert_expiry import DAY_S, CertExpiryMonitor
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
+from pyconsul.lib.pem_expiry import Certificate
+from pyconsul.types.errors import BadRequestError
 
 
 class Gauges:
@@ -47,3 +51,63 @@ def test_it_warns_once_a_day_from_thirty_days_on(
         f"certificate expires soon: file={files.cert_file} days={days}"
         for days in (28, 27)
     ]
+
+
+def monitor(*certificates, **settings):
+    text = json.dumps({"telemetry": {"certificate": settings}})
+    flags = parse_flags(["-dev", "-hcl", text], AGENT_FLAGS)
+    config = build(flags, HostFacts("box", lambda: ["10.0.0.7"]))
+    made = CertExpiryMonitor(lambda: config, lambda: 0.0)
+    made.sources.append(lambda: certificates)
+    return made
+
+
+def gauges_of(made):
+    gauges = {}
+    made(SimpleNamespace(gauge=gauges.__setitem__))
+    return gauges
+
+
+@pytest.mark.parametrize(
+    ("days", "settings", "level"),
+    [
+        (90, {}, None),
+        (89, {}, "INFO"),
+        (29, {}, "WARNING"),
+        (6, {}, "ERROR"),
+        (29, {"critical_threshold_days": 30, "cache_duration": "5m"}, "ERROR"),
+        (29, {"warning_threshold_days": 20}, "INFO"),
+        (89, {"info_threshold_days": 60}, None),
+        (6, {"enabled": False}, None),
+    ],
+)
+def test_the_thresholds_set_the_log_level(caplog, days, settings, level):
+    caplog.set_level(logging.INFO)
+    made = monitor(Certificate("root", "id", days * DAY_S), **settings)
+    gauges_of(made)
+    assert bool(gauges_of(made)) == settings.get("enabled", True)
+    text = f"the CA root expires soon, rotate it: root=id days={days}"
+    logged = [(record.levelname, record.getMessage()) for record in caplog.records]
+    assert logged == ([(level, text)] if level else [])
+
+
+def test_the_report_has_each_readable_certificate_once():
+    leaves = (
+        Certificate("service", "web", 900, renewed_by=800),
+        Certificate("service", "web", 600, renewed_by=500),
+        Certificate("service", "late", 60, renewed_by=-1),
+        Certificate("service", "hidden", 30, renewed_by=20),
+    )
+    reader = SimpleNamespace(service_read=lambda name: name != "hidden")
+    report = monitor(*leaves).report(reader)
+    assert [
+        (row["name"], row["seconds_remaining"], row["severity"])
+        for row in report["certificates"]
+    ] == [("late", 60, "critical"), ("web", 600, "ok")]
+    assert (report["summary"]["total"], report["summary"]["critical"]) == (2, 1)
+    assert gauges_of(monitor(*leaves)) == {"leaf-certs.cert_expiry": 30}
+    assert not monitor(*leaves, exclude_auto_renewable=True).report(reader)[
+        "certificates"
+    ]
+    with pytest.raises(BadRequestError, match="enabled is false"):
+        monitor(enabled=False).report(reader)

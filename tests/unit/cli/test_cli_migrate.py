@@ -39,8 +39,10 @@ def jwt_method(**config):
         (entry("service-splitter", "web", Splits=[]), 2, "service-splitter/web"),
         (entry("service-defaults", "web", Protocol="http"), 0, ""),
         (entry("proxy-defaults", "global", Protocol="http"), 0, ""),
+        (record(15, {"Provider": "vault", "Config": {"AuthMethod": {}}}), 3, "a Token"),
+        (record(15, {"Provider": "vault", "Config": {"token": "t"}}), 0, ""),
     ],
-    ids=range(13),
+    ids=range(15),
 )
 def test_snapshot_findings(run, tmp_path, item, status, text):
     path = tmp_path / "a.snap"

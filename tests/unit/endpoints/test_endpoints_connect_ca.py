@@ -163,20 +163,6 @@ def test_a_lack_of_descriptors_only_delays_the_first_root(monkeypatch) -> None:
     assert ca_manager._make_issuer is make_issuer
 
 
-def test_the_log_says_that_the_root_ends_soon(caplog: Any) -> None:
-    async def main() -> None:
-        short = {"cluster_id": CLUSTER, "RootCertTTL": "700h"}
-        cluster = Cluster(connect=ConnectOptions(enabled=True, ca_config=short))
-        cluster.log.lead(True)
-        await ask(cluster, "GET roots")  # waits for it
-        cluster.server.ca.warn_if_root_expires()
-        cluster.server.ca.warn_if_root_expires()
-        cluster.log.lead(False)
-
-    run(main)
-    assert caplog.text.count("expires soon") == caplog.text.count("days=29") == 1
-
-
 def test_a_misspelt_setting_is_taken_and_the_log_warns(caplog: Any) -> None:
     async def main() -> None:
         misspelt = {"cluster_id": CLUSTER, "leaf_cert_tlt": "24h"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import jumping_time
 from endpoints_fakes import Cluster
 
 from pyconsul.endpoints.context import ConnectOptions
@@ -62,6 +63,22 @@ async def until(condition):
     async with asyncio.timeout(10):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.001)
+
+
+def test_changes_within_the_sync_interval_are_published_together():
+    async def main():
+        cluster = Cluster(connect=ConnectOptions(enabled=True), federation_sync_s=5)
+        cluster.log.lead(True)
+        counts = []
+        for name in "abc":
+            wan = gateway(name, **{"consul-wan-federation": "1"})
+            await settled(cluster, "Catalog.Register", wan)
+            await asyncio.sleep(2)
+            counts.append(len(cluster.server.gateways.directory.published("dc1")))
+        assert counts == [1, 1, 3]
+        cluster.log.lead(False)
+
+    jumping_time.run(main)
 
 
 def test_the_state_follows_health_and_is_restored_and_pruned(monkeypatch):

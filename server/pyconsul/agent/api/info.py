@@ -87,6 +87,8 @@ class FullAgent(Agent):
 
         It is set before the HTTP API starts.
         """
+        self.certificate_report: Callable[[Authorizer], dict[str, Any]]
+        """A function that lists the expiry of certificates, which is set likewise."""
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller, self._authorizer_in)
@@ -98,6 +100,7 @@ class FullAgent(Agent):
         self.telemetry = Telemetry(
             telemetry_settings(config.raw, config.prometheus_retention)
         )
+        self.leaves.on_renewal = self._count_renewal
         self._process_gauges = ProcessGauges(self.telemetry.metrics)
         self.telemetry.collectors += [self._process_gauges, self._measure]
         if self.telemetry.settings.host_metrics:
@@ -304,6 +307,13 @@ class FullAgent(Agent):
         """Stop collecting metrics."""
         self.telemetry.stop()
         self._process_gauges.close()
+
+    def _count_renewal(self, outcome: str) -> None:
+        self.telemetry.metrics.counter(f"leaf-certs.cert_renewal.{outcome}").add()
+
+    def certificates(self, authz: Authorizer) -> dict[str, Any]:
+        """Return the expiry of the certificates that a token can see."""
+        return self.certificate_report(authz)
 
     def metrics_summary(self) -> dict[str, Any]:
         """Return the metrics of the most recently completed aggregation interval."""

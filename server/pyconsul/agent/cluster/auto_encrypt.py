@@ -120,7 +120,8 @@ class AutoEncryptClient:
         self._servers = servers
         self._random = Random()
         self._root = ""
-        self._due = 0
+        self.due = 0
+        """When the renewal starts, in nanoseconds since the epoch."""
         self.expires_at = 0
         """The certificate's expiry in nanoseconds since the epoch; 0 if there is
         none.
@@ -167,7 +168,7 @@ class AutoEncryptClient:
             roots.stop()
 
     async def _until_due(self, roots: RootsWatcher) -> None:
-        while (left_s := (self._due - time.time_ns()) / SECOND) > 0:
+        while (left_s := (self.due - time.time_ns()) / SECOND) > 0:
             if await roots.wait_for_rotation(self._root, min(left_s, _CLOCK_CHECK_S)):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
@@ -219,7 +220,7 @@ class AutoEncryptClient:
             issued = response.issued_cert
             life = issued.valid_before - issued.valid_after
             part = self._random.uniform(*_RENEW_FRACTION)
-            self._due = issued.valid_after + int(life * part)
+            self.due = issued.valid_after + int(life * part)
             self.expires_at = issued.valid_before
             self._root = response.connect_ca_roots.active_root_id
             return

@@ -11,9 +11,8 @@ import asyncio
 import contextlib
 import gc
 import logging
-import time
 from asyncio import Future
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -56,7 +55,7 @@ from pyconsul.endpoints.leader.gossip_pools import (
 )
 from pyconsul.endpoints.leader.lost_servers import lost_servers
 from pyconsul.endpoints.server import Server
-from pyconsul.lib.pem_expiry import earliest_expiry
+from pyconsul.lib.pem_expiry import Certificate, earliest_expiry
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.disk.store import LogStore, MemoryStore
@@ -233,6 +232,9 @@ class ServerDelegate:
                 connect=connect_options(config),
                 auto_config=auto_config_options(config, pools),
                 session_ttl_min_s=config.session_ttl_min / SECOND,
+                federation_sync_s=(
+                    config.federation_state_anti_entropy_sync_interval / SECOND
+                ),
                 default_query_time_s=config.default_query_time / SECOND,
                 max_query_time_s=config.max_query_time / SECOND,
                 coordinate_period_s=0.1 if config.dev_mode else 5.0,
@@ -513,22 +515,25 @@ class ServerDelegate:
                 health = server.cluster.autopilot.health()
                 gauge("autopilot.healthy", int(health.healthy))
                 gauge("autopilot.failure_tolerance", health.failure_tolerance)
-                self._collect_ca_expiry(metrics)
 
         collectors.collectors.append(collect)
         metered = collectors.metered(server, "rpc.local")
         return metered, metered
 
-    def _collect_ca_expiry(self, metrics: Metrics) -> None:
-        def seconds_left(pem: str) -> int:
-            return int(earliest_expiry(pem.encode()) - time.time())
-
+    def ca_certificates(self) -> Iterator[Certificate]:
+        """Yield the mesh CA's root and signing certificate, if this is the leader."""
+        if not self.driver.is_leader:
+            return
         # The mesh might be disabled, or its CA not initialized yet.
         with contextlib.suppress(ConsulError, ValueError):
-            root = self.server.ca.active_root().root_cert
-            metrics.gauge("mesh.active-root-ca.expiry", seconds_left(root))
-            signing = self.server.ca.signer().certificate
-            metrics.gauge("mesh.active-signing-ca.expiry", seconds_left(signing))
+            root = self.server.ca.active_root()
+            yield Certificate("root", root.id, earliest_expiry(root.root_cert.encode()))
+            end = earliest_expiry(self.server.ca.signer().certificate.encode())
+            # An intermediate is renewed at half its life, long before its last week.
+            is_root = end == root.not_after // SECOND
+            yield Certificate(
+                "signing", root.id, end, 0 if is_root else end - 7 * 86400
+            )
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC limits, Raft snapshot settings and primary gateways."""

@@ -13,7 +13,7 @@ import logging
 import time
 from asyncio import Future, Task
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -28,6 +28,7 @@ from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.lib.operations import Operation
+from pyconsul.lib.pem_expiry import Certificate
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     AclNotFoundError,
@@ -139,6 +140,17 @@ class LeafCertCache:
         """The cache entries, least recently used first."""
         self._size_bytes = 0
         self._roots: dict[str, RootsWatcher] = {}
+        self.on_renewal: Callable[[str], None] = lambda outcome: None
+        """Called with ``success`` or ``failed`` after each attempt to renew."""
+
+    def certificates(self) -> Iterator[Certificate]:
+        """Yield the expiry of each cached certificate."""
+        for key, entry in self._entries.items():
+            if issued := entry.issued:
+                end = issued.valid_before / SECOND
+                life = end - issued.valid_after / SECOND
+                overdue = end - life * (1 - _RENEW_FRACTION[1]) / 2
+                yield Certificate("service", key.service, end, overdue)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -274,6 +286,8 @@ class LeafCertCache:
                 issued, root = await self._issue(key)
                 await _until_valid(issued)
             except ConsulError as error:
+                if entry.issued is not None:
+                    self.on_renewal("failed")
                 if entry.issued is None or not is_valid_now(entry.issued):
                     raise
                 renewal.failed(error)
@@ -282,6 +296,8 @@ class LeafCertCache:
                 continue
             backoff.reset()
             renewal.succeeded()
+            if entry.issued is not None:
+                self.on_renewal("success")
             entry.issued = issued
             for waiting in entry.waiting:
                 succeed(waiting, None)

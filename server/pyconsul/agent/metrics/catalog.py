@@ -231,12 +231,18 @@ _GOSSIP = {
 _CERTIFICATES = {
     "agent.tls.cert.expiry": _gauge(
         "Seconds until the earliest expiry among the agent's certificate and CA "
-        "files. The agent logs warnings during the last 30 days."
+        "files. `telemetry.certificate` sets when the agent logs it."
     ),
     "agent.tls.auto_cert.expiry": _gauge(
         "Seconds until the `auto_encrypt` certificate expires. The agent renews it "
         "automatically."
     ),
+    "leaf-certs.cert_expiry": _gauge(
+        "Seconds until the earliest expiry among the leaf certificates of the agent's "
+        "services."
+    ),
+    "leaf-certs.cert_renewal.success": _counter("Renewals of those certificates."),
+    "leaf-certs.cert_renewal.failed": _counter("Failed attempts to renew them."),
     "mesh.active-root-ca.expiry": _gauge(
         "Seconds until the active mesh CA root expires. Only the leader reports it."
     ),

@@ -11,6 +11,25 @@ from pyconsul.agent.metrics.registry import INTERVAL_S, Filter
 from pyconsul.types.durations import SECOND
 
 
+class CertificateSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings for monitoring the expiry of certificates."""
+
+    enabled: bool = True
+    critical_threshold_days: int = 7
+    warning_threshold_days: int = 30
+    info_threshold_days: int = 90
+    exclude_auto_renewable: bool = False
+
+    @property
+    def thresholds(self) -> dict[str, int]:
+        """The days of each severity, from the most severe."""
+        return {
+            "critical": self.critical_threshold_days,
+            "warning": self.warning_threshold_days,
+            "info": self.info_threshold_days,
+        }
+
+
 class TelemetrySettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings for naming and filtering metrics and for sending them to sinks.
 
@@ -26,6 +45,7 @@ class TelemetrySettings(msgspec.Struct, frozen=True, kw_only=True):
     dogstatsd_address: str = msgspec.field(name="dogstatsd_addr", default="")
     dogstatsd_tags: tuple[str, ...] = ()
     host_metrics: bool = msgspec.field(name="enable_host_metrics", default=False)
+    certificate: CertificateSettings = CertificateSettings()
     retention_intervals: int = 0
     """How many intervals a series without updates stays in the Prometheus output.
 

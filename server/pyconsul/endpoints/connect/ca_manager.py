@@ -42,7 +42,6 @@ from pyconsul.mesh.settings import (
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import config_indexes
 from pyconsul.state.tables.declared import CA_CONFIG, CA_PROVIDER_STATES, CA_ROOTS
-from pyconsul.types.durations import HOUR
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError, ConsulError
 from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.gotime import Time
@@ -63,8 +62,6 @@ _RENEWAL_RETRY_S_MAX = 600.0
 This applies while the CA can still sign leaf certificates.
 """
 _PRUNING_S = 3600.0
-_DAY = 24 * HOUR
-_EXPIRY_WARNING = 30 * _DAY
 _ROOT_NAME = "Consul CA Primary Cert"
 
 
@@ -91,7 +88,6 @@ class CAManager:
     def __init__(self, server: Context) -> None:
         self._server = server
         self._tasks = Tasks()
-        self._warned_at = 0
         self.change_lock = asyncio.Lock()
 
     # -- current state
@@ -202,7 +198,6 @@ class CAManager:
                     await self.initialize_root()
                 await self.prune()
                 await self.renew()
-                self.warn_if_root_expires()
             except (*RETRYABLE, ValueError) as error:
                 maintenance.failed(error)
                 active = self._active()
@@ -215,18 +210,6 @@ class CAManager:
                 renewal_backoff.reset()
                 maintenance.succeeded()
                 await asyncio.sleep(_PRUNING_S)
-
-    def warn_if_root_expires(self) -> None:
-        """Log a warning, at most daily, if the root expires within 30 days.
-
-        Consul 1.8 creates Vault roots that are valid for only 32 days.
-        """
-        now, active = self._server.clock.now_ns(), self.active_root()
-        left = active.not_after - now
-        if left < _EXPIRY_WARNING and now - self._warned_at >= _DAY:
-            self._warned_at = now
-            text = "the CA root expires soon, rotate it: root=%s days=%d"
-            _log.warning(text, active.id, left // _DAY)
 
     def _provider_in_use(self) -> Vault | None:
         """Return the external CA provider, or ``None`` for the built-in CA.

@@ -124,16 +124,17 @@ class GatewaySync:
         )
         while True:
             self._changed.clear()
-            read = self.directory.local()
+            read, pause_s = self.directory.local(), 0.0
             cells = always + read.cells
             for cell in cells:
                 cell.subscribe(self)
             try:
                 if self._is_outdated(read.value, sent):
                     await self._publish(read.value)
-                    sent = read.value
+                    sent, pause_s = read.value, self._server.options.federation_sync_s
                 backoff.reset()
                 publishing.succeeded()
+                await asyncio.sleep(pause_s)
                 await self._changed.wait()
             except ConsulError as error:
                 publishing.failed(error)

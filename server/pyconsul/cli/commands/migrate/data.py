@@ -14,19 +14,23 @@ from pyconsul.cli.commands.migrate.usage import read_usage
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.mesh import guards
+from pyconsul.mesh.settings import plain_names
 from pyconsul.state.commands import KVS, REGISTER
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_archive
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
-from pyconsul.state.tables.declared import AUTH_METHODS, INTENTIONS, POLICIES
+from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.state.unused_records import describe_unused, imported_from
 from pyconsul.types.errors import ConsulError
 
 _CHUNK_BYTES = 1 << 20
 _RESERVED = HIDDEN_PREFIX.encode()
-_INSPECTED = (CONFIG_ENTRY, AUTH_METHODS.number, INTENTIONS.number, POLICIES.number)
+_INSPECTED = (
+    CONFIG_ENTRY,
+    *(table.number for table in (AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES)),
+)
 
 _RESERVED_KEYS = Finding(
     Severity.WARNING,
@@ -56,6 +60,11 @@ _JWT_ALGORITHMS = Finding(
     "pyconsul enforces JWTSupportedAlgs, which Consul 1.10 ignores without "
     "OIDCDiscoveryURL. Check that it lists the issuer's algorithm in these auth "
     "methods",
+)
+_VAULT_LOGIN = Finding(
+    Severity.BLOCKER,
+    "pyconsul's Vault CA provider cannot log in with an AuthMethod. Replace it with a "
+    "Token in the CA configuration for this Vault",
 )
 _LEGACY_INTENTIONS = Finding(
     Severity.NOTE,
@@ -145,6 +154,10 @@ def _problems(number: int, body: Any) -> Iterator[tuple[Finding, str]]:
             yield _RESERVED_KEYS, key
     elif number == INTENTIONS.number:
         yield _LEGACY_INTENTIONS, str(fields.get("DestinationName"))
+    elif number == CA_CONFIG.number:
+        config = plain_names(as_map(fields.get("Config")))
+        if fields.get("Provider") == "vault" and not config.get("token"):
+            yield _VAULT_LOGIN, str(config.get("address"))
     elif number == AUTH_METHODS.number:
         config = as_map(fields.get("Config"))
         if config.get("JWTSupportedAlgs") and not config.get("OIDCDiscoveryURL"):

@@ -210,6 +210,10 @@ class AgentApi(Protocol):
         """Return the metrics of the last completed aggregation interval."""
         ...
 
+    def certificates(self, authz: Authorizer) -> Mapping[str, Any]:
+        """Return the expiry of the certificates that a token can see."""
+        ...
+
     def metrics_stream(self) -> Callable[[StreamSink], None]:
         """Return a function that streams metrics after each aggregation interval."""
         ...

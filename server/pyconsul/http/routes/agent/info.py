@@ -70,6 +70,11 @@ class _Info:
             return Response(200, text.encode(), EXPOSITION)
         return json_response(request, self._agent.metrics_summary())
 
+    def certificates(self, request: Request, authz: Authorizer) -> HandlerResult:
+        """Return the expiry of the agent's certificates."""
+        require(authz.agent_read(self._agent.node_name))
+        return json_response(request, self._agent.certificates(authz))
+
     def metrics_stream(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Stream the agent's metrics at the end of each aggregation interval."""
         require(authz.agent_read(self._agent.node_name))
@@ -171,6 +176,18 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     ?format: `prometheus` returns the Prometheus text format. It requires
         `telemetry.prometheus_retention_time`.
     Example: /v1/agent/metrics
+    """
+    routes.add(
+        "agent/metrics/certificates",
+        GET=authorized(handlers.certificates),
+        acl=AGENT_READ,
+    )
+    """
+    GET /v1/agent/metrics/certificates
+    Lists the expiry and `severity` of the agent's TLS certificates, of the leaf
+    certificates of readable services and, on the leader, of the mesh CA. A
+    certificate that is renewed automatically is `ok` until its renewal is overdue.
+    Example: /v1/agent/metrics/certificates
     """
     routes.add(
         "agent/metrics/stream", GET=authorized(handlers.metrics_stream), acl=AGENT_READ
