@@ -84,7 +84,8 @@ class Fleet:
         probe_s=1,
     ):
         self.random = Random(seed)
-        self.rules, self.has_history, self.has_caches = rules, has_history, has_caches
+        self.rules = replace(rules, check_s=check_s and check_s + 1)
+        self.has_history, self.has_caches = has_history, has_caches
         self.check_s, self.wait_s, self.probe_s = check_s, wait_s, probe_s
         self.absent = PADDING if has_group else ()
         self.fleet_probe = lambda: ""
@@ -397,7 +398,7 @@ class Machine:
     def __init__(self, fleet, name, tool, has_cache):
         self.fleet, self.name = fleet, name
         self._tool_class, self.has_cache, self.cache = tool, has_cache, None
-        self.running = self.core = self.files = None
+        self.running = self.core = self.files = self._measured = None
         self.is_broken = self.is_exempt = self.ignores_changes = False
         self.cut_until = -1.0
         self.restarts = -1
@@ -606,7 +607,11 @@ class Machine:
 
     def _applied(self, applies, is_changed):
         if applies == self._applies and self.core.turn is not None:
-            self._checks = AgentChecks(_HEALTHY, self.fleet.now)
+            if (turn := self.core.turn) is not self._measured or turn.has_passed:
+                self._checks, self._measured = (
+                    AgentChecks(_HEALTHY, self.fleet.now),
+                    turn,
+                )
             self.core.applied(changed=is_changed)
             self._probe(applies)
 

@@ -19,6 +19,7 @@ from pyconsul_toolkit.rollout.rules import Rules, Step
 pytestmark = pytest.mark.own_logic
 
 SEEDS = int(os.environ.get("ROLLOUT_SEEDS", "9"))
+FOUND_FAULTS = 417, 525, 871, 924
 PLANS = [(), (Step(1, bake_s=20),), (Step(1, bake_s=10), Step(50, True, 15))]
 
 
@@ -173,7 +174,7 @@ class History:
         self.fleet.restore(self.snapshot, lag=8)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", sorted({*range(SEEDS), *FOUND_FAULTS}))
 def test_the_invariants_hold_and_a_good_change_reaches_every_host(seed):
     History(seed).play()
 

@@ -21,7 +21,7 @@ from ..registration import Registration, instance_id
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .core import Host
 from .fleet_probe import NoResultError, fleet_problem
-from .health import Health
+from .health import CHECK_TIMEOUT_S, Health
 from .messages import (
     Accept,
     Action,
@@ -114,6 +114,7 @@ def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -
     if block.canary or (not steps and (block.bake or has_probe or needs_promotion)):
         later = steps[1:] if block.steps[:1] == ["1"] else steps
         steps = [Step(1, bake_s=block.canary or block.bake), *later]
+    has_check = block.healthy.service or block.healthy.check
     limit, is_percent = _size(block.limit)
     return Rules(
         limit=limit,
@@ -123,6 +124,7 @@ def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -
         has_probe=has_probe,
         timeout_s=block.healthy.timeout + delay_s,
         stable_s=block.healthy.stable,
+        check_s=block.healthy.check_interval + CHECK_TIMEOUT_S if has_check else 0.0,
         starts_unproven=block.on_halted_start == "start",
         is_brief=is_brief,
     )
@@ -183,6 +185,7 @@ class Rollout(Generic[T]):
         self._health: Health | None = None
         self._logged = self._warned = ""
         self._counted: object = None
+        self._measured: object = None
         self._pending_since = self._now()
         self._changes = self._rollbacks = 0
 
@@ -356,7 +359,11 @@ class Rollout(Generic[T]):
             if turn is not None and host.turn is turn:
                 host.applied(changed=changed)
             block, registration = self._block.healthy, self._registration
-            health = self._health = Health(block, self._link, registration, self._now)
+            health = self._health
+            # Frequent refreshes would otherwise keep an agent's check from counting.
+            if not (health and turn and turn is self._measured and not turn.has_passed):
+                health = Health(block, self._link, registration, self._now)
+            self._health, self._measured = health, turn
             while turn is not None and host.turn is turn:
                 is_healthy = await health.measure()
                 await target.verify()

@@ -297,8 +297,11 @@ class Shared(Struct, frozen=True):
         state = state.with_failed(failure.version)
         if (trial := ledger.trial) is not None and not trial.is_over:
             if failure.changed:
-                is_shared = not failure.changed.keys().isdisjoint(trial.changed)
-                is_hit = is_shared and not differ(failure.changed, trial.changed)
+                # A late report of another set must not give the trial a second host.
+                marks = trial.context | trial.changed
+                is_hit = failure.changed == trial.changed or failure.covers(
+                    trial.changed, marks, trial.version
+                )
             else:
                 is_hit = trial.version <= failure.version
             if is_hit:

@@ -36,6 +36,8 @@ class Rules(Struct, frozen=True, kw_only=True):
     timeout_s: float = 60.0
     """The time from the start of a change until the host must be healthy."""
     stable_s: float = 5.0
+    check_s: float = 0.0
+    """The expected time until an agent's check counts, which extends the timeout."""
     starts_unproven: bool = False
     """Whether a starting host runs its newest data if it has nothing else."""
     is_brief: bool = False
@@ -54,10 +56,10 @@ class Rules(Struct, frozen=True, kw_only=True):
     @property
     def reserved_s(self) -> float:
         """The longest time from a claim to the verdict; 0 if there is no timeout."""
-        total = GRANT_S + self.timeout_s + self.stable_s
+        total = GRANT_S + self.check_s + self.timeout_s + self.stable_s
         return total if math.isfinite(total) else 0.0
 
     @property
     def return_s(self) -> float:
         """How long an interrupted trial waits for its host."""
-        return max(self.reserved_s, RETURN_S)
+        return max(self.reserved_s - self.check_s, RETURN_S)
