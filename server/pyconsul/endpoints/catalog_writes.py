@@ -50,7 +50,8 @@ def propose_register(
 def _propose(server: Context, request: RegisterRequest) -> Future[object]:
     if request.service is not None:
         request = replace(request, service=server.virtual_ips.tag(request.service))
-    return server.log.propose(commands.encode_register(request))
+    command = commands.encode_register(request)
+    return server.log.propose(server.older_servers.marked(command))
 
 
 def _repeats_node(server: Context, request: RegisterRequest) -> bool:

@@ -18,6 +18,7 @@ from pyconsul.serf.consul import (
     supports_peering,
 )
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.state import consul_commands
 from pyconsul.state.features import Feature
 from pyconsul.types.consul_versions import LATEST, Version, field_since
 from pyconsul.types.errors import BadRequestError
@@ -63,6 +64,19 @@ class OlderServers:
         """Return a server that would store a feature's data but lacks the feature."""
         servers = self._affected(feature.replicated, remote)
         return next(filter(feature.is_missing_on, servers), None)
+
+    def consul_server(self) -> ServerInfo | None:
+        """Return a Consul server of any datacenter, or ``None``."""
+        return next((one for one in self._affected(True, "") if one.is_consul), None)
+
+    @property
+    def has_consul(self) -> bool:
+        """Whether a server of this datacenter runs Consul."""
+        return bool(self.behind) and any(one.is_consul for one in self.behind.values())
+
+    def marked(self, command: bytes) -> bytes:
+        """Make a Raft command follow Consul's rules if a local server runs Consul."""
+        return consul_commands.marked(command) if self.has_consul else command
 
     def check_feature(self, feature: Feature, remote: str = "") -> None:
         """Raise ``BadRequestError`` if a server lacks a feature."""

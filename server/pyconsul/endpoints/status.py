@@ -56,6 +56,7 @@ def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
             current=server.state.rules.version,
             supported=LATEST.version,
             is_new_log=not server.state.virtual_ips.is_old_log,
+            consul_rules_since=server.state.consul_rules_since,
         )
     )
 

@@ -25,6 +25,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.writes import stamp_of, stamped, ttl_problem
 from pyconsul.endpoints.newer_fields import storable_check
 from pyconsul.endpoints.record_lengths import check_operation
+from pyconsul.endpoints.txn_repeats import RepeatedWrites
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
@@ -73,11 +74,19 @@ def apply(
             op if op.service is None else _with_virtual_ip(server, op.service)
             for op in ops
         ]
-    command = commands.encode_txn(replace(args, ops=ops + preserved, token=""))
+    ops += preserved
+    older = server.older_servers
+    repeated = RepeatedWrites(ops) if "" in verbs and older.has_consul else None
+    request = replace(args, ops=repeated.ops if repeated else ops, token="")
+    command = commands.encode_txn(request)
+    if repeated:
+        command = older.marked(command)
 
     def applied(result: Any) -> Reply:
         if not isinstance(result, TxnResponse):
             raise ConsulError(f"unexpected transaction result: {result!r}")
+        if repeated:
+            result = repeated.original(result)
         if preserved and not result.errors:
             result = replace(result, results=result.results[: -len(preserved)])
         return Reply(result if only_writes_keys else _readable(result, authz))
@@ -212,6 +221,10 @@ def _problem(server: Context, op: TxnOp) -> str:
         return ttl_problem(op.kv.verb, ttl) if ttl else ""
     if op.peer_name:
         return PEER_WRITE
+    # A Consul server exits when it applies an unknown verb, and again at each start.
+    for name, part in (("Node", op.node), ("Service", op.service), ("Check", op.check)):
+        if part is not None and part.verb not in ("get", *_SETS, *_DELETES):
+            return f'unknown {name} verb "{part.verb}"'
     if op.node is not None and op.node.verb != "get":
         return node_problem(op.node.node.node, op.node.node.id)
     if op.service is not None and op.service.verb != "get":
@@ -227,6 +240,8 @@ def _problem(server: Context, op: TxnOp) -> str:
         return "" if op.check.check.check_id or op.check.check.name else NAMELESS_CHECK
     if op.intention is not None:
         return "Intentions cannot be changed in a transaction"
+    if op.session is not None and op.session.verb != "delete":
+        return f'unknown Session verb "{op.session.verb}"'
     return ""
 
 

@@ -120,7 +120,9 @@ def entry_hash(entry: ConfigEntry) -> int:
     if kind is ProxyDefaults:
         # Consul copies the protocol to a field that responses do not show.
         config: Plain = entry.fields.get("Config") or {}
-        total ^= hash_member("Protocol", hash_value(config.get("protocol") or ""))
+        spellings = (config[key] for key in config if key.lower() == "protocol")
+        protocol = config.get("protocol", next(spellings, ""))
+        total ^= hash_member("Protocol", hash_value(protocol or ""))
     return total
 
 

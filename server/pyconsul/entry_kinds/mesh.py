@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from pyconsul.entry_kinds.base import Entry
 from pyconsul.entry_kinds.tls import ONLY_TLS_1_3, TLSVersions
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Trait
+from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Newer, Plain, Shown, wire_name
 
@@ -19,6 +19,7 @@ SLASH_ACTIONS = (
     *SAFE_SLASH_ACTIONS,
 )
 UNDERSCORE_ACTIONS = ("ALLOW", REJECT, "DROP_HEADER")
+_NORMALIZATION = Details(feature=FieldFeature("Request normalization", 1, (1, 20, 1)))
 
 
 class RequestNormalization(Record, frozen=True, kw_only=True):
@@ -55,7 +56,7 @@ class MeshHTTP(Record, frozen=True, kw_only=True):
     """Removes the [`X-Forwarded-Client-Cert`](how-to/mesh/envoy.md#caller-identity)
     header, instead of adding the caller's certificate to it.
     """
-    incoming: IncomingHTTP | None = None
+    incoming: Annotated[IncomingHTTP | None, _NORMALIZATION] = None
     """Settings for requests to sidecars and terminating gateways."""
 
 

@@ -129,6 +129,7 @@ class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
     use_tls: bool
     feature_flags: Mapping[str, int]
     status: Status
+    is_consul: bool = False
 
     @property
     def address(self) -> tuple[str, int]:
@@ -247,6 +248,7 @@ def server_info(member: Member) -> ServerInfo | None:
         use_tls="use_tls" in tags,
         feature_flags=cast(dict[str, int], flags),
         status=member.status,
+        is_consul=runs_consul(tags),
     )
 
 

@@ -161,12 +161,23 @@ def _set_batch(number: int, field: str) -> Apply:
                 is_cas = is_cas and bool(not stored or record.get(_MODIFIED))
             if is_cas and _is_stale(stored, record):
                 continue
+            if tables.journal.as_consul and not body.get("AllowMissingLinks"):
+                _check_links(tables, record)
             if secret and record.get("AccessorID"):
                 table.delete(index, secret)
             _write(tables, index, kind, record, stored)
         return True
 
     return apply
+
+
+def _check_links(tables: Tables, record: Plain) -> None:
+    """Reject a role or token that links to a missing record, as Consul does."""
+    links = ("Policies", POLICIES, "policy"), ("Roles", ROLES, "role")
+    for field, kind, noun in links:
+        for link in maps(record.get(field)):
+            if tables.declared[kind.number].find(link.get("ID")) is None:
+                raise CommandError(f"No such {noun} with ID: {link.get('ID')}")
 
 
 def _delete_batch(number: int, field: str) -> Apply:

@@ -10,14 +10,17 @@ One ``Feature`` in ``FEATURES`` has these effects:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import starmap
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.malformed import as_map
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.entry_kinds.sameness_group import uses_groups
 from pyconsul.serf.consul import ServerInfo
@@ -39,7 +42,7 @@ class Feature(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     """The subject of an error message, such as ``A TTL on a key``."""
     level: int
-    """The first ``serf.consul.FEATURE_LEVEL`` that has the feature."""
+    """The first ``serf.consul.FEATURE_LEVEL`` that has the feature; 0 means 0.1."""
     is_used_by: Mapping[str, Callable[[Any], object]]
     """For each RPC method, whether a call's arguments use the feature.
 
@@ -72,7 +75,9 @@ class Feature(msgspec.Struct, frozen=True, kw_only=True):
         level = server.feature_flags.get("nf")
         if level is not None:
             return level < self.level
-        return self.consul_since is None or server.build[:2] < self.consul_since
+        if not (server.is_consul or self.level):
+            return False
+        return self.consul_since is None or server.build < self.consul_since
 
 
 def _has_oidc_methods(state: StateStore) -> bool:
@@ -137,6 +142,18 @@ def _field_feature(declared: FieldFeature, kinds: Mapping[str, type[Entry]]) -> 
         predates_support=True,
         keeps_consul_peers=True,
     )
+
+
+def _has_null_item(value: object) -> bool:
+    if isinstance(value, list):
+        items = cast("list[object]", value)
+        return None in items or any(map(_has_null_item, items))
+    return any(map(_has_null_item, as_map(value).values()))
+
+
+def _stops_consul(entry: ConfigEntry) -> bool:
+    """Return whether a Consul 1.20 server exits when it decodes an entry (observed)."""
+    return entry.kind == ProxyDefaults.KIND and _has_null_item(entry.fields)
 
 
 def _sets_ttl(args: TxnRequest) -> bool:
@@ -218,6 +235,17 @@ FEATURES: list[Feature] = [
         loss="the KV history",
     ),
     CLOCK_RECORDS,
+    Feature(
+        name="A null in a list of the proxy-defaults Config",
+        level=0,
+        is_used_by={"ConfigEntry.Apply": lambda args: _stops_consul(args.entry)},
+        is_stored_in=lambda state: any(
+            _stops_consul(row.record)
+            for row in state.config_entries(ProxyDefaults.KIND).value
+        ),
+        loss="the null items in the Config of proxy-defaults",
+        replicated=True,
+    ),
     *field_features(KINDS),
 ]
 
@@ -229,12 +257,19 @@ def stored_features(state: StateStore) -> list[Feature]:
 
 def features_in_snapshot(chunks: Iterable[bytes]) -> list[Feature]:
     """Return the features whose data a ``state.bin`` has; raises ``MsgpackError``."""
+    with restored(chunks) as state:
+        return stored_features(state)
+
+
+@contextmanager
+def restored(chunks: Iterable[bytes]) -> Generator[StateStore]:
+    """Load a ``state.bin`` into a temporary state store; raises ``MsgpackError``."""
     # Client agents use this module too, and must not load the state store.
     from pyconsul.state.store import StateStore
 
     state = StateStore()
     try:
         state.restore(chunks)
-        return stored_features(state)
+        yield state
     finally:
         state.free()

@@ -23,12 +23,14 @@ from msgspec.structs import replace
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state import apply_acl_mesh, commands
+from pyconsul.state.consul_commands import IS_FROM_CONSUL
 from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import OrderedTable
 from pyconsul.state.memdb.schema import Schema, Table, plain_map
 from pyconsul.state.memdb.watch import Cell, Read, WatchSet
 from pyconsul.state.rules.chains_v2 import find_services_routing_to
+from pyconsul.state.rules.consul.entries import Entries
 from pyconsul.state.rules.versions import DEFAULT, RULES, Rules
 from pyconsul.state.snapshot import Snapshot, read_state
 from pyconsul.state.tables import autopilot, kv_history, peerings, resources
@@ -99,6 +101,8 @@ class StateStore:
 
         It applies until a command or snapshot selects a newer version.
         """
+        self.consul_rules_since = 1
+        """The first Raft index to which ``state/rules/consul`` applies."""
         self.on_dropped: Callable[[Sequence[DroppedRecord]], None] | None = None
         """A callback that receives the records that a snapshot restore had to drop.
 
@@ -167,7 +171,8 @@ class StateStore:
         if not command:
             raise CommandError("the Raft command is empty")
         number = command[0]
-        handler = self._handlers.get(number & ~commands.IGNORE_UNKNOWN)
+        kind = number & ~commands.IGNORE_UNKNOWN
+        handler = self._handlers.get(kind)
         if handler is None:
             if number >= commands.IGNORE_UNKNOWN:
                 return None
@@ -175,6 +180,11 @@ class StateStore:
             raise UnknownCommandError(f"Unrecognized msg type {number} {name}".rstrip())
         journal = self._journal
         try:
+            journal.as_consul = (
+                kind in IS_FROM_CONSUL
+                and index >= self.consul_rules_since
+                and (number != kind or IS_FROM_CONSUL[kind](command))
+            )
             result = handler(index, memoryview(command)[1:])
         except CommandError as error:
             journal.rollback()
@@ -740,6 +750,10 @@ class StateStore:
         ``proxy-defaults`` entry with one of these names changes.
         """
         return self._config.routing_read(value, names)
+
+    def entries_in_consul(self, datacenter: str) -> Entries:
+        """Return the config entries with the checks that Consul makes of them."""
+        return Entries(self._config, datacenter)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-Version = tuple[int, int]
-"""A major and a minor version."""
+Version = tuple[int, ...]
+"""A major and a minor version, and sometimes a patch version."""
 
 OLDEST: Version = (0, 0)
 LATEST: Version = (1, 22)

@@ -65,7 +65,7 @@ class FieldFeature(msgspec.Struct, frozen=True):
     """The subject of an error message, such as ``Routing by locality``."""
     level: int
     """The first ``serf.consul.FEATURE_LEVEL`` that implements the field."""
-    consul_since: tuple[int, int] | None = None
+    consul_since: tuple[int, ...] | None = None
     """The first version of Consul's community edition that accepts it, if any."""
 
 

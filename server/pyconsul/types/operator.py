@@ -75,9 +75,11 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """
     current: int = 0
     supported: int = 0
+    """The newest supported version of the rules for applying Raft log entries."""
     is_new_log: bool = False
     """Whether Consul or a release after pyconsul 0.2 began the log."""
-    """The newest supported version of the rules for applying Raft log entries."""
+    consul_rules_since: int = 0
+    """The first Raft index that ``state/rules/consul`` applies to, or 0 if unknown."""
 
 
 class RaftStats(Record, frozen=True, kw_only=True):

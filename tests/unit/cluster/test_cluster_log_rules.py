@@ -15,7 +15,7 @@ from pyconsul.state.rules.versions import V1, V2
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError, StartError
 from pyconsul.types.messages import Reply
-from pyconsul.types.operator import LogRulesStatus
+from pyconsul.types.operator import LogRulesStatus, RaftStats
 
 OWN = "127.0.0.1:1"
 DOWN = ("1.10.11", None)
@@ -34,6 +34,7 @@ class World:
     """The Raft driver, gossip pool and RPC pool of a server with the given peers."""
 
     address = node_id = OWN
+    last_log_index = 0
 
     def __init__(self, *peers):
         self.peers = {f"127.0.0.1:{port}": one for port, one in enumerate(peers, 2)}
@@ -78,6 +79,8 @@ class World:
         methods = self.peers[address][1]
         if methods is None:
             raise ConsulError("connection refused")
+        if method == "Status.RaftStats":
+            return Reply(RaftStats(last_index=40))
         if method not in methods:
             raise ConsulError(UNKNOWN_METHOD_PREFIX + method)
         return Reply(methods[method])
@@ -148,3 +151,52 @@ def test_the_rules_of_a_data_directory_are_determined_once(tmp_path):
     (raft / "log-rules").write_text("7\n")
     with pytest.raises(StartError, match="log-rules is damaged"):
         World().rules.open(raft, bootstrap=True)
+
+
+@pytest.mark.parametrize(
+    ("leader", "since"),
+    [
+        (CONSUL, 1),
+        (current(2), 41),
+        (AT_9A3411B, 41),
+        (
+            (
+                "1.22.0",
+                {"Status.LogRules": LogRulesStatus(initial=2, consul_rules_since=7)},
+            ),
+            7,
+        ),
+    ],
+)
+def test_a_new_server_applies_consuls_rules_from_where_the_leader_does(
+    leader, since, tmp_path
+):
+    async def main():
+        world = World(leader)
+        world.rules.open(tmp_path, bootstrap=False)
+        world.rules.on_log_loaded()
+        world.elect("127.0.0.1:2")
+        learned = asyncio.Event()
+        world.resume_applying = learned.set
+        await learned.wait()
+        restarted = World()
+        restarted.rules.open(tmp_path, bootstrap=False)
+        assert world.state.consul_rules_since == since
+        assert restarted.state.consul_rules_since == since
+
+    asyncio.run(main())
+
+
+def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path):
+    (tmp_path / "log-rules").write_text("2\n")
+    for last_index in (90, 500):
+        world = World()
+        world.rules.open(tmp_path, bootstrap=True)
+        assert world.state.consul_rules_since > 90
+        world.last_log_index = last_index
+        world.rules.on_log_loaded()
+        assert world.state.consul_rules_since == 91
+
+    (tmp_path / "consul-rules").write_text("")
+    with pytest.raises(StartError, match="consul-rules is damaged"):
+        World().rules.open(tmp_path, bootstrap=True)

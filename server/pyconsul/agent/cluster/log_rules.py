@@ -50,6 +50,11 @@ NEW_LOG_FILE = "new-log"
 
 Those releases ignored the system metadata that turns on Consul's virtual IP rules.
 """
+CONSUL_RULES_FILE = "consul-rules"
+"""A file in ``raft/`` with the first Raft index that ``state/rules/consul`` applies to.
+
+An earlier release applied the entries before it, and their effect must not change.
+"""
 POLL_S = 5.0
 """Seconds between checks of whether the cluster can upgrade its log rules.
 
@@ -73,9 +78,11 @@ class _Start(NamedTuple):
 
     rules: Rules
     is_old_log: bool
+    consul_rules_since: int
 
 
-_NEW_LOG = _Start(DEFAULT, is_old_log=False)
+_NEW_LOG = _Start(DEFAULT, is_old_log=False, consul_rules_since=1)
+_NEVER = 1 << 62
 
 
 def mark_unversioned_log(data_dir: str) -> None:
@@ -98,11 +105,36 @@ def mark_unversioned_log(data_dir: str) -> None:
         raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
 
 
-def _write(path: Path, rules: Rules | None, is_old_log: bool = True) -> None:
+def _write(
+    path: Path,
+    rules: Rules | None,
+    is_old_log: bool = True,
+    consul_rules_since: int = 0,
+) -> None:
+    if rules is not None and consul_rules_since:
+        _write_index(path.with_name(CONSUL_RULES_FILE), consul_rules_since)
     if rules is not None and not is_old_log:
         replace_file(path.with_name(NEW_LOG_FILE), b"", lasting=True)
     text = _UNKNOWN if rules is None else rules.version
     replace_file(path, f"{text}\n".encode(), lasting=True)
+
+
+def _write_index(path: Path, index: int) -> None:
+    replace_file(path, f"{index}\n".encode(), lasting=True)
+
+
+def _read_index(path: Path) -> int:
+    """Return the Raft index in a file, or ``_NEVER`` if the file does not exist."""
+    try:
+        return int(path.read_bytes())
+    except FileNotFoundError:
+        return _NEVER
+    except OSError as error:
+        raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
+    except ValueError:
+        raise StartError(
+            f"{path} is damaged: copy it from another server of this datacenter"
+        ) from None
 
 
 def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
@@ -114,7 +146,7 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     """
     try:
         if not path.exists():
-            _write(path, rules, is_old_log=False)
+            _write(path, rules, is_old_log=False, consul_rules_since=1)
         text = path.read_text(errors="replace").strip()
     except OSError as error:
         raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
@@ -150,6 +182,7 @@ class LogRules:
         self._datacenter = datacenter
         self._learning = Tasks()
         self._upgrading = Tasks()
+        self._index_file: Path | None = None
 
     def open(self, directory: Path | None, *, bootstrap: bool) -> None:
         """Select the version of the rules by which this server applies its Raft log.
@@ -164,11 +197,24 @@ class LogRules:
         path = None if directory is None else directory / FILE
         if path is not None:
             rules = _read_or_create(path, rules)
+            self._index_file = path.with_name(CONSUL_RULES_FILE)
+            self._state.consul_rules_since = _read_index(self._index_file)
         is_old_log = path is not None and not path.with_name(NEW_LOG_FILE).exists()
         self._state.start_with(rules, is_old_log=is_old_log)
         if rules is None:
             self._driver.pause_applying()
             self._learning.start(self._learn(path))
+
+    def on_log_loaded(self) -> None:
+        """At the first start after an upgrade, record where the earlier log ends."""
+        state, path = self._state, self._index_file
+        if path and state.initial_rules and state.consul_rules_since == _NEVER:
+            state.consul_rules_since = self._driver.last_log_index + 1
+            try:
+                _write_index(path, state.consul_rules_since)
+            except OSError as error:
+                message = f"cannot write {path}: {format_os_error(error)}"
+                raise StartError(message) from None
 
     def close(self) -> None:
         """Cancel the tasks that select and upgrade the rules for Raft commands."""
@@ -192,6 +238,7 @@ class LogRules:
                     if path is not None:
                         await asyncio.to_thread(_write, path, *start)
                     self._state.start_with(start.rules, is_old_log=start.is_old_log)
+                    self._state.consul_rules_since = start.consul_rules_since
                     driver.resume_applying()
                     return
             except (ConsulError, OSError) as error:
@@ -217,10 +264,14 @@ class LogRules:
 
     async def _initial_rules_of(self, address: str) -> _Start | None:
         if (status := await self._status_of(address)) is not None:
-            rules = RULES.get(status.initial)
-            return rules and _Start(rules, not status.is_new_log)
+            rules, since = RULES.get(status.initial), status.consul_rules_since
+            if rules is None or since == _NEVER:
+                return None
+            since = since or await self._next_index_of(address)
+            return _Start(rules, not status.is_new_log, since)
         if self._build_of(address) != UNVERSIONED_BUILD:
             return _NEW_LOG
+        since = await self._next_index_of(address)
         try:
             # The method was added between the releases with rules 1 and rules 2.
             await self._call(address, "Operator.ListSegments")
@@ -229,8 +280,12 @@ class LogRules:
         except ConsulError as error:
             if UNKNOWN_METHOD_PREFIX not in str(error):
                 raise
-            return _Start(V1, is_old_log=True)
-        return _Start(V2, is_old_log=True)
+            return _Start(V1, True, since)
+        return _Start(V2, True, since)
+
+    async def _next_index_of(self, address: str) -> int:
+        """Return the index after the entries that an earlier release has applied."""
+        return (await self._call(address, "Status.RaftStats")).last_index + 1
 
     def _build_of(self, address: str) -> str:
         for member in self._pool.members():

@@ -415,6 +415,7 @@ class ServerDelegate:
             history_file = HistoryFile(self.server, Path(self._config.data_dir, "raft"))
             await history_file.load()
         await self.driver.start()
+        self._log_rules.on_log_loaded()
         _freeze()
         closing.push_async_callback(self.driver.stop)
         closing.callback(self.server.stop)

@@ -45,7 +45,7 @@ from pyconsul.types.acl import (
     ACLBindingRuleSetRequest,
 )
 from pyconsul.types.durations import format_duration
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import Reply
 
 _NAME_MAX = 128
@@ -54,6 +54,17 @@ _NAME_MAX = 128
 def find_method(server: Context, name: str) -> ACLAuthMethod | None:
     """Return the ACL auth method with this name, or ``None`` if it does not exist."""
     return server.state.table(AUTH_METHODS).find(name)
+
+
+def _check_spelling(server: Context, name: str) -> None:
+    """Reject a name that a Consul server would take for another method's name."""
+    for consul in server.older_servers.behind.values():
+        for other in server.state.table(AUTH_METHODS).all() if consul.is_consul else ():
+            if other.name != name and other.name.lower() == name.lower():
+                raise BadRequestError(
+                    f'server "{consul.name}" runs Consul, which ignores case and would '
+                    f'replace the auth method "{other.name}"; choose another name'
+                )
 
 
 # -- auth methods
@@ -71,6 +82,7 @@ def write_method(
         given = replace(given, type=given.type or existing.type)
         if given.type != existing.type:
             raise ConsulError("the Type field of an Auth Method is immutable")
+    _check_spelling(server, given.name)
     if given.type not in TYPES:
         known = " ".join(sorted(TYPES))
         raise ConsulError(f"Invalid Auth Method: Type should be one of: [{known}]")

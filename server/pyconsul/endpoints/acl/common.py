@@ -321,7 +321,8 @@ def _merged_datacenters(
 
 def propose(server: Context, kind: Schema[R], *records: R) -> Future[object]:
     """Propose a Raft command that stores ACL records."""
-    return server.log.propose(acl_write_command(kind, records))
+    command = acl_write_command(kind, records)
+    return server.log.propose(server.older_servers.marked(command))
 
 
 def propose_deletion(

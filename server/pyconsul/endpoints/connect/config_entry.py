@@ -16,7 +16,9 @@ from pyconsul.acl.rules import Level
 from pyconsul.endpoints.connect.config_entry_changes import (
     check_against_stored,
     check_unused,
+    check_with_consul,
     find_entry,
+    with_protocol_field,
 )
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
 from pyconsul.endpoints.connect.entry_costs import check_cost
@@ -28,6 +30,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.replication import FilteredByAclError, PrimaryCall
 from pyconsul.entry_kinds import INVALID_KIND, UNSUPPORTED_KINDS, invalid_kind_error
 from pyconsul.entry_kinds.mesh import Mesh
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.filter import compile_filter
@@ -176,6 +179,7 @@ def apply(
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
         server.state.check_change(request.entry, server.options.datacenter)
+        check_with_consul(server, request.entry, gone=False)
         server.virtual_ips.assign(request.entry)
     return _propose(server, request, claims)
 
@@ -205,6 +209,7 @@ def delete(
     if op == "delete" or not _is_stale(server, entry):
         check_unused(server, entry)
         server.state.check_change(entry, server.options.datacenter, gone=True)
+        check_with_consul(server, entry, gone=True)
     return _propose(server, replace(args, op=op, entry=entry), claims)
 
 
@@ -216,7 +221,13 @@ def _propose(
             warn_of_evasion(server, request.entry.name, request.entry.kind)
         return Reply(result is not False)
 
-    proposed = server.log.propose(encode_config_entry(request))
+    if (
+        request.entry.kind == ProxyDefaults.KIND
+        and server.older_servers.consul_server()
+    ):
+        request = replace(request, entry=with_protocol_field(request.entry))
+    command = server.older_servers.marked(encode_config_entry(request))
+    proposed = server.log.propose(command)
     server.pending.track(proposed, claims)
     return then_shielded(proposed, applied)
 

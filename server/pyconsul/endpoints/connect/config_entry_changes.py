@@ -10,14 +10,17 @@ import re
 from functools import partial
 from typing import cast
 
+from msgspec.structs import replace
+
 from pyconsul.endpoints.context import Context
 from pyconsul.entry_kinds.base import E, Entry
 from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.registry import decoded
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.mesh.envoy.extensions.registry import check_write
+from pyconsul.state.rules.consul.chains import default_protocol
 from pyconsul.types.config_entries import ConfigEntry
-from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.errors import BadRequestError, CommandError, ConsulError
 from pyconsul.types.wire_fields import NewerField, Plain, is_zero, newer_fields
 
 _LIST_INDEX = re.compile(r"\[[0-9]+\]")
@@ -58,6 +61,25 @@ def check_unused(server: Context, entry: ConfigEntry) -> None:
                 "cannot delete jwt provider config entry referenced by an intention. "
                 f"Provider name: {entry.name}, intention name: {row.record.name}"
             )
+
+
+def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> None:
+    """Raise ``BadRequestError`` if a Consul server would reject a write or deletion."""
+    if (consul := server.older_servers.consul_server()) is None:
+        return
+    try:
+        entries = server.state.entries_in_consul(server.options.datacenter)
+        entries.check_change(entry, gone=gone)
+    except CommandError as error:
+        raise BadRequestError(
+            f'server "{consul.name}" runs Consul and would reject this change: {error}'
+        ) from None
+
+
+def with_protocol_field(proxies: ConfigEntry) -> ConfigEntry:
+    """Add the field from which Consul reads the protocol of new ``proxy-defaults``."""
+    protocol = default_protocol(proxies.fields)
+    return replace(proxies, fields=proxies.fields | {"Protocol": protocol})
 
 
 def find_entry(server: Context, kind: type[E], name: str) -> E | None:

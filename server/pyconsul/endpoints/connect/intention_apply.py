@@ -344,7 +344,7 @@ def _propose(
 ) -> Future[Reply]:
     datacenter = server.options.datacenter
     request = IntentionRequest(op=op, mutation=mutation, datacenter=datacenter)
-    proposed = server.log.propose(command_of(request))
+    proposed = server.log.propose(server.older_servers.marked(command_of(request)))
     server.pending.track(proposed, claims)
 
     def applied(_: object) -> Reply:

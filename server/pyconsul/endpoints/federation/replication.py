@@ -286,7 +286,7 @@ class Replication:
         batch: list[Future[object]] = []
         size = 0
         for number, command in enumerate(commands, 1):
-            batch.append(server.log.propose(command))
+            batch.append(server.log.propose(server.older_servers.marked(command)))
             size += len(command)
             if size >= BATCH_BYTES or number == len(commands):
                 results = await asyncio.gather(*batch, return_exceptions=True)

@@ -33,6 +33,7 @@ class Journal:
     """
 
     __slots__ = (
+        "as_consul",
         "cells",
         "changes",
         "discarded",
@@ -46,6 +47,8 @@ class Journal:
         self.watch = watch
         self.indexes: dict[str, int] = {}
         self.undo: list[Undo] | None = None
+        self.as_consul = False
+        """Whether ``state/rules/consul`` applies to the current command."""
         self.ended_sessions: list[tuple[Session, Sequence[str]]] = []
         self.changes: list[RecordChange] = []
         """The records that the current command changed, for the change history."""

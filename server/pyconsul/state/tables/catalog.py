@@ -26,6 +26,7 @@ from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul.state.memdb.journal import Journal, RecordChange
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
 from pyconsul.state.memdb.watch import Cell, Read, ReadCell
+from pyconsul.state.rules.consul.catalog import with_ignored_fields
 from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables.case_conflicts import (
     CaseConflict,
@@ -309,7 +310,8 @@ class Catalog:
             old = entry.node
             if self._is_unchanged(old, node):
                 return old
-            created = old.create_index
+            if created == index or not self.journal.as_consul:
+                created = old.create_index
         stored = msgspec.structs.replace(node, create_index=created, modify_index=index)
         journal = self.journal
         if entry is None:
@@ -639,8 +641,10 @@ class Catalog:
         if not self.scope.peer:
             self.journal.changes += changes
 
-    def _is_unchanged(self, old: msgspec.Struct, new: msgspec.Struct) -> bool:
+    def _is_unchanged(self, old: R, new: R) -> bool:
         """Return whether two records are equal apart from their Raft indexes."""
+        if self.journal.as_consul:
+            new = with_ignored_fields(new, old)
         is_exact = self.rules.empty_differs_from_nil
         names = old.__struct_fields__
         for name, before, after in zip(names, astuple(old), astuple(new), strict=True):

@@ -38,6 +38,11 @@ from pyconsul.state.rules.chains_v2 import (
     find_services_routing_to,
     routed_services,
 )
+from pyconsul.state.rules.consul.entries import (
+    REFERS_TO_INDEX,
+    Entries,
+    referenced_services,
+)
 from pyconsul.state.rules.entries_consul import check_entry, is_from_consul
 from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables.case_conflicts import (
@@ -187,7 +192,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
         stored_index = old.modify_index if old is not None else 0
         if request.op.endswith("-cas") and entry.modify_index != stored_index:
             return False
-        if request.op in ("delete", "delete-cas"):
+        is_deletion = request.op in ("delete", "delete-cas")
+        if self.journal.as_consul:
+            Entries(self, request.datacenter).check_change(entry, gone=is_deletion)
+        if is_deletion:
             if self.delete(index, key):
                 self._check(request, old)
             return True
@@ -215,6 +223,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return old is not None
 
     def _check(self, request: ConfigEntryRequest, old: ConfigEntry | None) -> None:
+        if self.journal.as_consul:
+            return
         self.rules.check_chains(self, request.entry, old, request.datacenter)
         if is_from_consul(request):
             check_entry(self, request.entry, old, request.datacenter)
@@ -687,6 +697,7 @@ def _schema(rules: Rules) -> Schema[ConfigEntry]:
         write=_snapshot_record,
         indexes={
             ROUTES_TO_INDEX: routed_services,
+            REFERS_TO_INDEX: referenced_services,
             FAILS_OVER_TO_INDEX: failover_services,
             _LINKS: _linked,
             _DEFAULT_GROUPS: lambda entry: [True] if _is_default_group(entry) else [],

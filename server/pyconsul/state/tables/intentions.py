@@ -16,6 +16,8 @@ from pyconsul.entry_kinds.service_intentions import (
     check_unique_sources,
 )
 from pyconsul.state.memdb.schema import Table, maps, plain_map
+from pyconsul.state.rules.consul.entries import Entries
+from pyconsul.state.rules.consul.intentions import check_sources, normalized
 from pyconsul.state.tables.config_entries import ConfigEntryTable, entry_from_wire
 from pyconsul.types.config_entries import entry_key
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -81,6 +83,8 @@ def _change_source(
         fields |= old.fields
     sources = list(maps(fields.get("Sources")))
     new = [] if op == "delete" else [_source(mutation, destination)]
+    if as_consul := config.journal.as_consul:
+        new = [*map(normalized, new)]
     if op == "create":
         _check_legacy_allowed(new[0], sources, destination)
         sources += new
@@ -91,6 +95,8 @@ def _change_source(
         if not wanted:
             # As in Consul, the first change by name removes the legacy IDs.
             sources = [source | WITHOUT_LEGACY_ID for source in sources]
+        elif as_consul and new:
+            new = [new[0] | {"LegacyCreateTime": sources[at]["LegacyCreateTime"]}]
         sources[at : at + 1] = new
     if not sources:
         config.delete(index, entry_key(KIND, destination))
@@ -101,8 +107,12 @@ def _change_source(
     )
     sources.sort(key=lambda source: -int(source["Precedence"] or 0))
     entry = entry_from_wire(KIND, fields | {"Sources": sources}, restrict=False)
+    if as_consul:
+        check_sources(destination, sources, by_id=op == "create" or bool(wanted))
+        Entries(config, datacenter).check_change(entry, gone=False)
     config.put(index, entry)
-    config.rules.check_chains(config, entry, old, datacenter)
+    if not as_consul:
+        config.rules.check_chains(config, entry, old, datacenter)
 
 
 def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:

@@ -8,6 +8,7 @@ write omits the key's value.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext, suppress
 
 import msgspec
 
@@ -179,7 +180,9 @@ class Transactions:
         if verb == "get":
             return [TxnResult(node=current)]
         if verb in ("set", "cas"):
-            return [TxnResult(node=catalog.set_node(index, node))]
+            with _as_in_consul(catalog, verb):
+                return [TxnResult(node=catalog.set_node(index, node))]
+            return ()
         if current is not None:
             catalog.delete_node(index, current.node)
         return ()
@@ -210,9 +213,17 @@ class Transactions:
         if verb in ("set", "cas"):
             if not check.check_id:
                 check = msgspec.structs.replace(check, check_id=check_id)
-            return [TxnResult(check=catalog.set_check(index, check))]
+            with _as_in_consul(catalog, verb):
+                return [TxnResult(check=catalog.set_check(index, check))]
+            return ()
         catalog.delete_check(index, check.node, check_id)
         return ()
+
+
+def _as_in_consul(catalog: Catalog, verb: str) -> suppress | nullcontext[None]:
+    """Ignore a failed write of a node or check whose index matched, as Consul does."""
+    is_ignored = verb == "cas" and catalog.journal.as_consul
+    return suppress(CommandError) if is_ignored else nullcontext()
 
 
 def _validate(verb: str, kind: str, where: str, current: object, index: int) -> None:

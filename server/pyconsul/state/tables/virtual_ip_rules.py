@@ -56,15 +56,14 @@ class VirtualIPRules:
         if not self._table.follows_consul:
             return service
         tags: dict[str, ServiceAddress] = {}
-        if name := mesh_name(service):
-            if address := self._table.assign(index, name, catalog.scope):
-                tags[ASSIGNED_VIRTUAL] = ServiceAddress(
-                    address=address, port=service.port
-                )
-        elif service.kind == _GATEWAY and catalog is self._catalog:
+        name = mesh_name(service)
+        if name and (address := self._table.assign(index, name, catalog.scope)):
+            tags[ASSIGNED_VIRTUAL] = ServiceAddress(address=address, port=service.port)
+        is_gateway = service.kind == _GATEWAY and catalog is self._catalog
+        if is_gateway and (catalog.journal.as_consul or not name):
             entry = self._config.find((_GATEWAY, service.service))
             if entry is not None and self._covers_gateways():
-                tags = self._gateway_tags(index, entry)
+                tags |= self._gateway_tags(index, entry)
         if not tags:
             return service
         return replace(
@@ -109,7 +108,10 @@ class VirtualIPRules:
     def _update_gateway(
         self, index: int, entry: ConfigEntry, old: ConfigEntry | None
     ) -> None:
-        catalog, linked = self._catalog, self._gateway_tags(index, entry)
+        catalog, services = self._catalog, entry.fields["Services"]
+        if catalog.journal.as_consul and old and old.fields["Services"] == services:
+            return
+        linked = self._gateway_tags(index, entry)
         instances = self._gateway_instances(entry.name)
         # The gateway's own instances count as Connect instances of its old services.
         for name in _linked_names(old) if old is not None and not instances else ():
@@ -123,14 +125,16 @@ class VirtualIPRules:
                 for tag, address in tags.items()
                 if not tag.startswith(LINKED_VIRTUAL)
             }
-            if kept | linked != tags:
+            # Consul also sees a change if it replaces nil with an empty map.
+            if catalog.journal.as_consul or kept | linked != tags:
                 tagged = replace(service, tagged_addresses=kept | linked)
                 catalog.set_service(index, instance.node_entry.node.node, tagged)
 
     def _gateway_instances(self, name: str) -> list[Instance]:
         group = self._catalog.groups.get(service_key(name))
         instances = group.members.values() if group else ()
-        return [instance for instance in instances if instance.svc.kind == _GATEWAY]
+        any_kind = self._catalog.journal.as_consul
+        return [one for one in instances if any_kind or one.svc.kind == _GATEWAY]
 
     def _free(self, index: int, catalog: Catalog, service: ServiceKey) -> None:
         if self._table.find(service) is None or service in catalog.groups:

@@ -1,0 +1,27 @@
+"""The catalog writes that Consul skips, because it sees no change in them."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from pyconsul.types.records import HealthCheck, Node, NodeService
+
+R = TypeVar("R", Node, NodeService, HealthCheck)
+
+
+def with_ignored_fields(new: R, old: R) -> R:
+    """Return ``new`` with the values of ``old`` in the fields that Consul ignores."""
+    if isinstance(old, NodeService):
+        return replace(new, locality=old.locality, socket_path=old.socket_path)
+    if isinstance(old, Node):
+        return replace(new, node=old.node, locality=old.locality)
+    return replace(
+        new,
+        node=old.node,
+        type=old.type,
+        interval=old.interval,
+        timeout=old.timeout,
+        exposed_port=old.exposed_port,
+    )
