@@ -235,6 +235,25 @@ def test_a_closed_grpc_port_stops_the_migration(agent, run, item, needs_port, ha
     assert outcome(run, "-ignore=grpc-tls-port") == safe
 
 
+def test_a_rollback_names_the_records_that_consul_cannot_use(agent, run):
+    cluster(agent, "py1")
+    stored = archive_of(
+        entry("proxy-defaults", "global", Config={"protocol": "http"}),
+        entry("service-defaults", "web"),
+        entry("service-router", "web"),
+        entry("service-router", "api"),
+        record(27, {"Name": "CI"}),
+        record(27, {"Name": "ci"}),
+    )
+    agent.answer("GET /v1/snapshot?stale", stored)
+    assert outcome(run, "-rollback") == (3, "stop", ["unusable-records"])
+    _, router, method = status(run, "-rollback")[1]["NextStep"]["Message"].split("\n")
+    assert router.startswith('  service-router "web": ')
+    assert 'set its Protocol to "http"' in router
+    assert method.startswith('  auth method "ci": ')
+    assert outcome(run, "-rollback", "-ignore=unusable-records")[0] == 0
+
+
 @pytest.mark.parametrize("names", ["py1", "go1 py1"])
 def test_a_network_area_stops_a_rollback(agent, run, names):
     cluster(agent, names)

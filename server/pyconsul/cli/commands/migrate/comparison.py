@@ -202,7 +202,8 @@ def _identify(record: Record) -> tuple[Name, Plain]:
     if number == _VIRTUAL_IP:
         service = as_map(fields.get("Service"))
         name = as_map(service.get("ServiceName", service)).get("Name")
-        addresses = {key: fields.get(key) for key in ("IP", "ManualIPs", "ModifyIndex")}
+        addresses = {key: fields.get(key) for key in ("IP", "ModifyIndex")}
+        addresses["ManualIPs"] = sorted(map(str, fields.get("ManualIPs") or ()))
         return ("virtual IP", _path(service.get("Peer"), name)), addresses
     if number == _FREE_VIRTUAL_IP:
         return ("virtual IP", "(last)" if fields.get("IsCounter") else "(free)"), fields

@@ -111,6 +111,12 @@ def _rollback_obstacles(datacenter: Datacenter, evidence: Evidence) -> Iterator[
     if rollback and rollback.losses:
         # An override would not help, because the leader keeps Consul out of Raft.
         yield _stop(f"Remove {' and '.join(rollback.losses)}, which Consul would lose.")
+    if rollback and (records := rollback.unacceptable):
+        yield _stop(
+            "Change these records, which Consul cannot use:"
+            + "".join(f"\n  {record}" for record in records),
+            "unusable-records",
+        )
     if usage and usage.areas:
         yield _stop(
             "Consul does not join pyconsul's network areas, so a rollback cuts the "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,8 @@ from pyconsul.endpoints.newer_fields import newer_names
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER
-from pyconsul.state.features import features_in_snapshot
+from pyconsul.state.consul_limits import unacceptable_records
+from pyconsul.state.features import restored, stored_features
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.tables import virtual_ips
@@ -40,9 +41,13 @@ class Rollback:
     losses: list[str]
     """The data that every Consul version would lose."""
     loses_virtual_ips: bool = False
+    unacceptable: Sequence[str] = ()
+    """Each record that Consul would restore but cannot use, with the reason."""
 
 
-def rollback_limits(state: Callable[[], Iterable[bytes]]) -> Rollback:
+def rollback_limits(
+    state: Callable[[], Iterable[bytes]], datacenter: str = ""
+) -> Rollback:
     """Examine the ``state.bin`` that each call of ``state`` reads from its start."""
     needs = {
         "virtual IPs or records of newer features": report_state(state()).readable_since
@@ -51,13 +56,19 @@ def rollback_limits(state: Callable[[], Iterable[bytes]]) -> Rollback:
     for number, packed in records:
         if number != KVS:
             needs.update(_needs(number, unpack_for_display(packed)))
-    features = features_in_snapshot(state())
+    with restored(state()) as store:
+        features = stored_features(store)
+        unacceptable = [*unacceptable_records(store, datacenter)]
     needs.update({f.loss: f.consul_since for f in features if f.consul_since})
     losses = [*dict.fromkeys(f.loss for f in features if f.consul_since is None)]
     version = max(OLDEST_MIXED, *needs.values())
     needed_by = [what for what, since in needs.items() if since == version]
     return Rollback(
-        version, sorted(needed_by), losses, virtual_ips.HEADER_FIELD in header
+        version,
+        sorted(needed_by),
+        losses,
+        virtual_ips.HEADER_FIELD in header,
+        unacceptable,
     )
 
 

@@ -120,7 +120,7 @@ def _gather(client: AgentClient, datacenter: Datacenter) -> Evidence:
     failing = "Error reading the cluster's data"
     with _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state):
         usage = usage or read_usage(state())
-        return Evidence(comparison, usage, rollback_limits(state))
+        return Evidence(comparison, usage, rollback_limits(state, datacenter.name))
 
 
 def _compare(
@@ -169,6 +169,8 @@ def _limits_text(rollback: Rollback) -> str:
             f" Consul would lose {' and '.join(rollback.losses)}. A Consul server can "
             "join only after you remove that data."
         )
+    if count := len(rollback.unacceptable):
+        text += f" Records that Consul cannot use: {count}; -rollback names them."
     if rollback.loses_virtual_ips:
         text += " Consul might not keep the virtual IPs that pyconsul has assigned."
     return text
