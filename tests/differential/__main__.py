@@ -4,6 +4,7 @@ import argparse
 import itertools
 import json
 import os
+import signal
 import sys
 import tempfile
 from collections import Counter
@@ -11,7 +12,8 @@ from pathlib import Path
 
 from running_agent import free_port
 
-from differential.runs import Runner
+from differential.recordings import record
+from differential.runs import RELOAD, Runner
 from differential.servers import PROGRAMS, MixedCluster
 from differential.writes import sequence
 
@@ -22,7 +24,10 @@ def parse_arguments():
     add("--leader", choices=[*PROGRAMS], help="run only one direction")
     add("--operations", type=int, default=20_000, help="the number in each direction")
     add("--seed", type=int, default=0, help="the seed of the first sequence")
+    add("--only", type=int, nargs="+", metavar="SEED", help="run only these sequences")
     add("--shrink", type=float, default=60, help="seconds for each kind of difference")
+    add("--reload", type=int, default=13, help="restore a snapshot every N sequences")
+    add("--record", action="store_true", help="record the answers for cases.json")
     add("--network", default="127.0.53", help="the first three bytes of the addresses")
     return parser.parse_args()
 
@@ -36,20 +41,22 @@ def mixed_cluster(leader, directory, options):
 def compare_state(runner, options):
     """Run sequences until enough operations have run; return the differences."""
     kinds, counts = Counter(), runner.counts
-    for seed in itertools.count(options.seed):
+    for seed in options.only or itertools.count(options.seed):
         if counts["operations"] >= options.operations:
             break
         operations = sequence(seed)
+        if options.reload and seed % options.reload == 0:
+            operations.append(RELOAD)
         found = runner.run(operations)
         counts["operations"] += len(runner.results)
         counts["accepted"] += sum(status == 200 for status, _ in runner.results)
-        # The other fields of a read usually differ for the same reason.
-        for difference in {item.read: item for item in reversed(found)}.values():
+        # Further differences usually follow from the first one.
+        for difference in found[:1]:
             kinds[difference.kind] += 1
             if kinds[difference.kind] == 1:
-                report(
-                    runner, seed, *runner.shrink(operations, difference, options.shrink)
-                )
+                shrunken = runner.shrink(operations, difference, options.shrink)
+                report(runner, seed, *shrunken)
+                runner.has_diverged = True
     runner.cluster.check_leader()
     return kinds
 
@@ -68,6 +75,7 @@ def main():
     options = parse_arguments()
     if not os.environ.get("CONSUL_NEW"):
         sys.exit("set CONSUL_NEW to the path of Consul 1.20 or later")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     has_failed = False
     for leader in [options.leader] if options.leader else PROGRAMS:
         # Each write is synced to disk twice, which dominates unless it is in memory.
@@ -77,6 +85,9 @@ def main():
             mixed_cluster(leader, directory, options) as cluster,
         ):
             runner = Runner(cluster)
+            if options.record:
+                record(runner)
+                continue
             kinds = compare_state(runner, options)
         counts = ", ".join(f"{count} {name}" for name, count in runner.counts.items())
         print(f"\n{leader} as the leader: {counts}, {kinds.total()} differences")

@@ -1,11 +1,13 @@
 """The reads that show a server's state, and the comparison of their answers."""
 
 import json
+import re
 
 from differential.values import GATEWAYS, NODES, PEERS, SERVICES
-from pyconsul.entry_kinds import KIND_NAMES
+from pyconsul.entry_kinds.base import Role
+from pyconsul.entry_kinds.registry import KINDS, kinds_with
 
-_KINDS = [kind for kind in KIND_NAMES if kind != "sameness-group"]
+_KINDS = [kind for kind in KINDS if kind != "sameness-group"]
 _CATALOG = ["internal/ui/nodes", "session/list", "kv/k?recurse", "query"]
 _ACL = ["acl/tokens", "acl/policies", "acl/roles"]
 _AUTH = ["acl/auth-methods", "acl/binding-rules"]
@@ -24,6 +26,7 @@ _TOUCHED = {
     "peering": ["peerings"],
     "operator": ["operator/autopilot/configuration"],
     "internal": [],
+    "snapshot": [],
 }
 RECORDS = [*_CATALOG, *_ACL, *_AUTH, "peerings", *(f"config/{k}" for k in _KINDS)]
 """The reads that list every record."""
@@ -47,6 +50,9 @@ _DERIVED = {
         for name in ("one", "two")
     ],
 }
+RECONCILED = re.compile("api-gateway|peering")
+"""Matches the reads of the records that the leader changes after a write."""
+_CHAIN_FIELDS = ("Protocol", "StartNode", "AutoVirtualIPs", "ManualVirtualIPs")
 _ZERO_TIME = "0001-01-01T00:00:00Z"
 
 
@@ -59,12 +65,29 @@ def touched(operation):
     return next(reads for prefix, reads in _TOUCHED.items() if path.startswith(prefix))
 
 
+def record_of(operation):
+    """Return a value that is equal for most writes of the same record."""
+    body = operation.get("body")
+    body = body if isinstance(body, dict) else {}
+    if operation["path"].startswith("catalog/"):
+        return body.get("Node"), (body.get("Service") or {}).get("Service")
+    if "Kind" in body:
+        return f"config/{body['Kind']}/{body.get('Name', 'mesh')}"
+    return (
+        operation.get("index_of")
+        or operation.get("defines")
+        or (operation["path"].partition("?")[0])
+    )
+
+
 def affected(operations):
     """Return every read that the operations can affect, directly or indirectly."""
     areas = {op["path"].partition("?")[0].partition("/")[0] for op in operations}
     reads = [read for operation in operations for read in touched(operation)]
     if areas & {"catalog", "txn"}:
         reads += _CATALOG
+    if areas & {"config", "internal"}:
+        reads += [f"config/{kind}" for kind in kinds_with(Role.CHAIN_INPUT)]
     if "acl" in areas:
         reads += _ACL
     if any(read.endswith(("api-gateway", "-route")) for read in reads):
@@ -77,7 +100,13 @@ def affected(operations):
 
 def comparable(status, answer):
     """Reduce an answer to its data. The conformance suite tests the formats."""
-    return _reduced(answer) or None if status == 200 else f"status {status}"
+    if status != 200:
+        return f"status {status}"
+    if isinstance(answer, dict) and (chain := answer.get("Chain")):
+        # The comparison of Envoy resources covers the rest of a chain.
+        kept = {key: chain.get(key) for key in _CHAIN_FIELDS}
+        answer = kept | {"Targets": sorted(chain["Targets"])}
+    return _reduced(answer) or None
 
 
 def _reduced(value):

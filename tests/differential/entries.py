@@ -53,9 +53,9 @@ def entry_name(values, kind):
     struct = KINDS[kind]
     if fixed := struct.FIXED_NAME or struct.EXAMPLE.get("Name"):
         return fixed
-    if struct.ROLES & Role.CHAIN_INPUT:
-        return values.text(SERVICES)
-    return values.text((*SERVICES, "*") if kind == "service-intentions" else GATEWAYS)
+    names = SERVICES if struct.ROLES & Role.CHAIN_INPUT else GATEWAYS
+    # Consul accepts some entries without a name, but then cannot delete them.
+    return values.text((*SERVICES, "*") if "intentions" in kind else names) or "web"
 
 
 def config_entry(values, kind, *, changes=3, invalid=0.05):
@@ -101,7 +101,8 @@ def _start(values, kind):
             other = choose((*[{}] * 8, outside, {"ExternalSNI": "a.example"}))
             return {"Protocol": choose(("", *PROTOCOLS)), **other}
         case "proxy-defaults":
-            return {"Config": {"protocol": choose(PROTOCOLS)}}
+            null = choose((*[{}] * 20, {"a": [None]}))
+            return {"Config": {"protocol": choose(PROTOCOLS), **null}}
         case "service-resolver":
             subsets = {name: {} for name in SUBSETS if values.random.random() < 0.5}
             targets = {"Targets": [choose((target, remote))() for _ in range(2)]}

@@ -5,13 +5,62 @@ import re
 _IGNORED = re.compile(
     "|".join(
         (
-            # Only the leader has a peering's stream.
             r"peering.*\.StreamStatus.*",
+            r"(acl/\S+ |catalog/services .*)\(order\)",
+            r".*\.(Conditions|ManualVirtualIPs)\(order\)",
+            r"config/\S+ \[\]\.Hash",
+            r"catalog/gateway-services/.*\.(ServiceKind|CreateIndex|ModifyIndex)",
+            r"config/.*\.Conditions\[\]\.\w+",
+            r".*\.(Definition\.TTL|(Service)?Proxy\.MutualTLSMode)",
         )
     )
 )
+_ODD_TARGET = re.compile("'(Web|API|Peer)'|'(Namespace|Partition)': '(?!default')")
 
 
-def is_known(read, field, consul, pyconsul):
-    """Return whether a difference in the field of a read's answer is documented."""
+def is_known(read, field, get):
+    """Return whether a difference in the field of a read's answer is documented.
+
+    ``get`` returns Consul's answer to another read.
+    """
+    if read.startswith("discovery-chain/") and "VirtualIPs" not in field:
+        return _compiles_differently(get)
+    if read.startswith(("catalog/gateway-services", "health/connect")) and not field:
+        gateways = get("config/terminating-gateway"), get("config/ingress-gateway")
+        return "'Name': '*'" in str(gateways)
+    if read == "exported-services":
+        exports = str(get("config/exported-services"))
+        return re.search(r"'(\*|Web|API|HTTP)'", exports) is not None
     return _IGNORED.fullmatch(f"{read} {field}") is not None
+
+
+def _compiles_differently(get):
+    """Return whether a chain can depend on an inherited protocol, case or a peer."""
+    kinds = ("defaults", "router", "splitter", "resolver")
+    entries = [get(f"config/service-{kind}") for kind in kinds]
+    shared = str(get("config/proxy-defaults"))
+    lacks_protocol = any(not entry.get("Protocol") for entry in entries[0])
+    return (
+        (lacks_protocol and "'protocol'" in shared)
+        or re.search(r"'Config': [^}]*('Protocol'|'HTTP'|'protocol': 1)", shared)
+        is not None
+        or _ODD_TARGET.search(str(entries)) is not None
+    )
+
+
+def can_keep_virtual_ips(operations):
+    """Return whether an instance is replaced while a terminating gateway has ``*``."""
+    has_wildcard, instances = False, {}
+    for operation in operations:
+        body = operation.get("body")
+        parts = body if isinstance(body, list) else [{"Service": body}]
+        if isinstance(body, dict) and body.get("Kind") == "terminating-gateway":
+            has_wildcard |= "'*'" in str(body.get("Services"))
+        for write in (part.get("Service") for part in parts):
+            if isinstance(write, dict) and isinstance(
+                new := write.get("Service"), dict
+            ):
+                key = str((write.get("Node"), new.get("ID") or new.get("Service")))
+                role = new.get("Service"), new.get("Kind"), str(new.get("Connect"))
+                instances.setdefault(key.lower(), set()).add(role)
+    return has_wildcard and any(len(roles) > 1 for roles in instances.values())

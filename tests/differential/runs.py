@@ -1,5 +1,6 @@
 """Run operations in a mixed cluster, compare the servers, and shrink a failure."""
 
+import io
 import json
 import re
 import time
@@ -8,9 +9,15 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from differential import answers
-from differential.known import is_known
+from differential.known import can_keep_virtual_ips, is_known
 from differential.servers import ROOT, until
+from differential.values import SERVICES
+from pyconsul.cli.commands.migrate.comparison import compare, hash_records
+from pyconsul.state.snapshot_archive import read_archive_file
 
+RELOAD = {"method": "PUT", "path": "snapshot"}
+"""The operation that makes both servers load the leader's snapshot."""
+_SNAPSHOT = "snapshot"
 _MISSING_ID = "99999999-9999-4999-8999-999999999999"
 _REFERENCE = re.compile(r'"@index@"|@(\w+)@')
 _BUILT_IN = "00000000-0000-0000-0000-"
@@ -47,8 +54,23 @@ class Difference(NamedTuple):
         return f"{read} {field}{side}"
 
 
+def _is_hidden(difference):
+    """Return whether a difference can outlast the deletion of all records."""
+    return difference.read == _SNAPSHOT or "virtual" in difference.field.lower()
+
+
+def restore(server, archive):
+    """Restore a snapshot, which the follower then installs."""
+    until(lambda: server.send("PUT", "snapshot", archive)[0] == 200, "a restore")
+
+
 def perform(server, operation, ids):
     """Send an operation, and add the ID that it defines to ``ids``."""
+    if operation == RELOAD:
+        for name in SERVICES:  # Consul loses manual virtual IPs when it restores.
+            server.request("PUT", "internal/service-virtual-ip", {"Service": name})
+        restore(server, server.send("GET", "snapshot")[1])
+        return 200, None
 
     def value(match):
         if match[1] not in (None, "index"):
@@ -61,7 +83,10 @@ def perform(server, operation, ids):
 
     path = _REFERENCE.sub(value, operation["path"])
     body = json.loads(_REFERENCE.sub(value, json.dumps(operation.get("body"))))
-    status, answer = server.request(operation["method"], path, body)
+    try:
+        status, answer = server.request(operation["method"], path, body)
+    except ConnectionError as error:  # A handler of Consul has panicked.
+        return 500, str(error)
     if "defines" in operation and status == 200:
         ids[operation["defines"]] = answer.get("AccessorID") or answer["ID"]
     return status, answer
@@ -73,28 +98,66 @@ class Runner:
     def __init__(self, cluster):
         self.cluster, self.counts = cluster, Counter()
         self.ids, self.results, self._used = {}, [], []
+        self.has_diverged = False
+        # The servers' own nodes are complete only after their first anti-entropy sync.
+        until(lambda: not self.compare(0, ["internal/ui/nodes"]), "the servers' nodes")
         self._empty = cluster.leader.send("GET", "snapshot")[1]
 
     def run(self, operations, reads=None):
         """Return the first differences, in the given ``reads`` or else in any."""
+        found = self.apply(operations, reads)
+        if not found and (not reads or _SNAPSHOT in reads):
+            found = self._compare_snapshots(len(operations))
+            # Deletions free virtual IPs, which would only show in a later sequence.
+            if not found and any(read.startswith("health/c") for read in self._used):
+                self.reset()
+                found = self._compare_snapshots(len(operations))
+        # A difference can leave virtual IPs behind that no deletion repairs.
+        self.has_diverged = any(not reads or _is_hidden(item) for item in found)
+        is_virtual = found and all("virtual" in item.field.lower() for item in found)
+        if is_virtual and can_keep_virtual_ips(operations):
+            self.counts["known differences of virtual IPs"] += 1
+            return []
+        return found
+
+    def apply(self, operations, reads=None):
+        """Like ``run``, but compare only reads, and leave the records in place."""
         self.reset()
+        self.ids, self.results = {}, []
         self._used = answers.affected(operations)
-        pending = []
+        pending = {}
         for count, operation in enumerate(operations):
-            # Comparing before a write can hide a difference is as exact as comparing
-            # after each write.
-            touched = [] if reads else answers.touched(operation)
-            if set(touched) & set(pending):
-                if found := self.compare(count, pending):
+            # Compare only before a second write of a record can hide a difference.
+            record = answers.record_of(operation)
+            if record in pending and not reads:
+                touched = {read: None for some in pending.values() for read in some}
+                if found := self.compare(count, [*touched]):
                     return found
-                pending = []
+                pending = {}
             self.results.append(perform(self.cluster.leader, operation, self.ids))
-            pending += touched
-        return self.compare(len(operations), reads or self._used)
+            pending[record] = answers.touched(operation)
+        last = [read for read in reads or self._used if read != _SNAPSHOT]
+        return self.compare(len(operations), last)
+
+    def _compare_snapshots(self, count):
+        """Compare what no read shows, in the way that ``migrate status`` does."""
+
+        def records(program):
+            self.cluster.sync()
+            archive = self.cluster.servers[program].send("GET", "snapshot?stale")[1]
+            read_archive_file(io.BytesIO(archive), state := io.BytesIO())
+            return hash_records(0, [state.getvalue()])
+
+        found = compare(lambda: records("consul"), lambda: records("pyconsul"))
+        return [
+            Difference(count, _SNAPSHOT, item.kind, item, None)
+            for item in found.differences
+        ]
 
     def compare(self, count, reads):
         """Return the differences that last while the leader's own writes go on."""
-        for pause in (0, 0.03, 0.1):
+        is_reconciled = any(map(answers.RECONCILED.search, self._used))
+        for pause in (0, 0.02, 0.2) if is_reconciled else (0,):
             time.sleep(pause)
             self.cluster.sync()
             found = [item for read in reads for item in self._differences(count, read)]
@@ -103,28 +166,28 @@ class Runner:
         return found
 
     def _differences(self, count, read):
-        servers = self.cluster.servers
-        pair = [servers[name].read(read) for name in ("consul", "pyconsul")]
+        consul, pyconsul = map(self.cluster.servers.get, ("consul", "pyconsul"))
+        pair = consul.read(read), pyconsul.read(read)
         self.counts["comparisons"] += 1
         if pair[0] != pair[1]:
             reduced = [answers.comparable(*answer) for answer in pair]
             for field, *values in answers.differences(*reduced):
-                if not is_known(read, field, *values):
+                if not is_known(read, field, lambda path: consul.read(path)[1]):
                     yield Difference(count, read, field, *values)
 
     def reset(self):
         """Delete every generated record, or else restore the initial snapshot."""
-        self.ids, self.results = {}, []
         leader = self.cluster.leader
         reads, remaining = (
             [read for read in answers.RECORDS if read in self._used],
             None,
         )
-        for _ in range(8):
+        for _ in range(0 if self.has_diverged else 8):
             found = {read: self._deletions(read) for read in reads}
             reads = [read for read in reads if found[read]]
             deletions = [item for read in reversed(reads) for item in found[read]]
             if not deletions:
+                self._used = []
                 return
             if deletions == remaining:
                 time.sleep(0.05)
@@ -132,9 +195,8 @@ class Runner:
                 leader.request(*deletion)
             self.cluster.sync()
         self.counts["restores"] += 1
-        until(
-            lambda: leader.send("PUT", "snapshot", self._empty)[0] == 200, "a restore"
-        )
+        self.has_diverged, self._used = False, []
+        restore(leader, self._empty)
         self.cluster.sync()
 
     def _deletions(self, read):
@@ -165,10 +227,14 @@ class Runner:
                         return True
             return False
 
+        # The results are those of the last run, and most rejected writes do nothing.
         operations = operations[: difference.count]
-        # Most differences need only the writes of the same read, or the last write.
-        related = [op for op in operations if difference.read in answers.affected([op])]
-        operations = next(filter(fails, (related[-1:], related)), operations)
+        outcomes = zip(operations, self.results, strict=True)
+        accepted = [operation for operation, (status, _) in outcomes if status == 200]
+        for variant in (operations[-1:], accepted, accepted + operations[-1:]):
+            if fails(variant):
+                operations = variant
+                break
         size = len(operations) // 2
         while size:
             for start in reversed(range(0, len(operations), size)):
@@ -199,7 +265,7 @@ def _smallest(value, fails):
 
     for key in [*items]:
         rest = {other: item for other, item in items.items() if other != key}
-        if key != "Kind" and fails(built(rest)):
+        if key not in ("Kind", "Name") and fails(built(rest)):
             items = rest
         else:
             items[key] = _smallest(

@@ -78,7 +78,7 @@ STRINGS = _pools(
 _NUMBERS = {"Port": (80, 8080, 8443), "Weight": (0, 50, 100)}
 _FREE_FORM = (
     *({"protocol": protocol} for protocol in PROTOCOLS),
-    {"a": 1, "b": [1.5, "x", None], "c": {"d": True}},
+    {"a": 1, "b": [1.5, "x"], "c": {"d": True, "e": None}},
     {"Protocol": "http"},
     {"protocol": "HTTP"},
     {"protocol": "http", "local_request_timeout_ms": 5},

@@ -18,6 +18,8 @@ from pyconsul.types.prepared_queries import ServiceQuery
 _KEYS = ("k/a", "k/a/b", "k/b", "k/", "k/é", "k/A")
 _NODE_IDS = ("", "", *(f"0000000{n}-aaaa-4aaa-8aaa-000000000000" for n in (1, 2, 3)))
 _NAMES = ("one", "two", "three", "One")
+_METHOD_NAMES = _NAMES[:3]
+"""Only Consul ignores the case of these names, which is a known difference."""
 _BUILT_IN = "00000000-0000-0000-0000-000000000001"
 _RULES = ('key "k" { policy = "read" }', 'service_prefix "" { policy = "write" }', "")
 _ROUTING = ("service-router", "service-splitter", "service-resolver")
@@ -140,7 +142,7 @@ class Writes:
         addresses = self.random.sample(
             ("127.0.0.8", "127.0.0.9"), self.choose((0, 1, 2))
         )
-        body = {"Service": self.values.text(SERVICES), "ManualVIPs": addresses}
+        body = {"Service": self.choose(SERVICES), "ManualVIPs": addresses}
         return _put("internal/service-virtual-ip", body)
 
     def peering(self):
@@ -238,11 +240,15 @@ class Writes:
 
     def transaction(self):
         parts = [self._transaction_part() for _ in range(self.choose((1, 1, 2, 3)))]
-        return _put("txn", [part for part, _ in parts], index_of=parts[0][1])
+        body = [part for part, _ in parts]
+        if self._sometimes(0.05):
+            session = {"Verb": "delete", "Session": {"ID": self._id("session")}}
+            body.append(self.choose(({}, {"Session": session})))
+        return _put("txn", body, index_of=parts[0][1])
 
     def _transaction_part(self):
         """Return an operation of a transaction, and the path of its record."""
-        verb = self.choose(("set", "set", "set", "cas", "delete", "delete-cas", "get"))
+        verb = self.values.text((*["set"] * 3, "cas", "delete", "delete-cas", "get"))
         index = {"ModifyIndex": self.choose((0, "@index@", "@index@"))}
         node = self._node()
         name = node["Node"]
@@ -353,7 +359,7 @@ class Writes:
         return self._crud("token", "acl/token", body, id_field="AccessorID")
 
     def auth_method(self):
-        name = self.values.text(_NAMES)
+        name = self.values.text(_METHOD_NAMES).lower()
         path = f"acl/auth-method/{quote(name)}"
         if self._sometimes(0.2):
             return _delete(path)
@@ -372,7 +378,7 @@ class Writes:
     def binding_rule(self):
         types = ("service", "role", "node", "policy", "templated-policy")
         body = {
-            "AuthMethod": self.values.text(_NAMES),
+            "AuthMethod": self.values.text(_METHOD_NAMES).lower(),
             "BindType": self.values.text(types),
             "BindName": self.values.text(("web", "${value.b}")),
             "Selector": self.values.text(("", "value.b == c")),
