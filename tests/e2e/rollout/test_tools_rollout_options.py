@@ -126,7 +126,8 @@ def test_every_option_takes_effect(tmp_path, agent, tool, has_flags):
         put(agent, app__MODE="two")
         state, hosts = until_statuses(agent, "canary")
         (slot,) = state["Slots"].values()
-        assert (list(hosts), state["Limit"], slot["ReservedS"]) == (["first"], 3, 57)
+        assert (list(hosts), state["Limit"]) == (["first"], 3)
+        assert slot["ReservedS"] == 57 + 3600 + 10  # With the wait for the check.
         until("the probe", (tmp_path / "healthy").exists)
         assert (tmp_path / "cache").exists()
         process.said("the query returned no instant vector or scalar")
