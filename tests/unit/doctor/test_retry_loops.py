@@ -17,12 +17,12 @@ _INPUT = "It reads one connection; an error is about one message or an idle peri
 _HELPER = "It only computes a delay for a loop that reports."
 _REQUEST = "It retries within one request, whose caller gets the error."
 EXEMPT = {
-    "endpoints/authmethod/aws.py:_send": "the login that waits for it gets the error",
     "agent/api/remote_exec.py:write": "It copies the output of one job.",
     "agent/cluster/pools.py:retry_delay_s": _HELPER,
     "agent/dataplane/tokens.py:_call_as_group": _REQUEST,
     "agent/local/anti_entropy.py:_next_full": _HELPER,
     "backup/daemon.py:_release": "It only speeds up the expiry of a lost lock.",
+    "endpoints/authmethod/aws.py:_send": _REQUEST,
     "backup/status.py:failed": _HELPER,
     "calls/query_cache.py:_wait": _REQUEST,
     "calls/watch.py:default_backoff": _HELPER,
