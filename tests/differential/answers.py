@@ -43,7 +43,10 @@ _DERIVED = {
     ("config", "internal"): [f"discovery-chain/{name}" for name in SERVICES],
     ("config", "connect"): ["connect/intentions"],
     ("config", "peering"): ["exported-services"],
-    ("peering",): [f"peering/{name}" for name in PEERS],
+    ("peering",): [
+        *(f"peering/{name}" for name in PEERS),
+        *(f"health/service/{name}?peer={peer}" for name in SERVICES for peer in PEERS),
+    ],
     ("acl",): [
         f"acl/{kind}/{name}"
         for kind in ("policy/name", "auth-method")
@@ -102,6 +105,9 @@ def comparable(status, answer):
     """Reduce an answer to its data. The conformance suite tests the formats."""
     if status != 200:
         return f"status {status}"
+    if isinstance(answer, list):
+        # Only Consul's list of nodes for its UI includes the imported ones.
+        answer = [item for item in answer if not item.get("PeerName")]
     if isinstance(answer, dict) and (chain := answer.get("Chain")):
         # The comparison of Envoy resources covers the rest of a chain.
         kept = {key: chain.get(key) for key in _CHAIN_FIELDS}

@@ -25,9 +25,10 @@ def is_known(read, field, get):
     """
     if read.startswith("discovery-chain/") and "VirtualIPs" not in field:
         return _compiles_differently(get)
-    if read.startswith(("catalog/gateway-services", "health/connect")) and not field:
+    if read.startswith(("catalog/gateway-services", "health/connect")):
         gateways = get("config/terminating-gateway"), get("config/ingress-gateway")
-        return "'Name': '*'" in str(gateways)
+        if "'Name': '*'" in str(gateways) and not (field and "health" in read):
+            return True
     if read == "exported-services":
         exports = str(get("config/exported-services"))
         return re.search(r"'(\*|Web|API|HTTP)'", exports) is not None
@@ -46,6 +47,11 @@ def _compiles_differently(get):
         is not None
         or _ODD_TARGET.search(str(entries)) is not None
     )
+
+
+def is_changed_by_a_restore(field):
+    """Return whether Consul recomputes a field when it restores a snapshot."""
+    return re.search(r"Checks\[\]\.Service(Name|Tags)", field) is not None
 
 
 def can_keep_virtual_ips(operations):

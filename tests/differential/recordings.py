@@ -12,7 +12,7 @@ from pyconsul.net.disk.records import HEADER_BYTES, parse_record
 
 CASES = Path(__file__).with_name("cases.json")
 """The shrunken sequences of the differences that were fixed, by name."""
-_SEEDS = range(9)
+_SEEDS = range(10)
 """Whole sequences that are also recorded, one for each theme."""
 _COMMAND = 0
 _SYNC = re.compile(rb"Key.sync")

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from differential import answers
-from differential.known import can_keep_virtual_ips, is_known
+from differential.known import can_keep_virtual_ips, is_changed_by_a_restore, is_known
 from differential.servers import ROOT, until
 from differential.values import SERVICES
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
@@ -64,8 +64,11 @@ def restore(server, archive):
     until(lambda: server.send("PUT", "snapshot", archive)[0] == 200, "a restore")
 
 
-def perform(server, operation, ids):
+def perform(cluster, operation, ids):
     """Send an operation, and add the ID that it defines to ``ids``."""
+    server = cluster.remote if operation.get("remote") else cluster.leader
+    if operation["path"] == "peering/establish":
+        ids["peering_token"] = cluster.peering_token(operation["body"].get("PeerName"))
     if operation == RELOAD:
         for name in SERVICES:  # Consul loses manual virtual IPs when it restores.
             server.request("PUT", "internal/service-virtual-ip", {"Service": name})
@@ -106,6 +109,8 @@ class Runner:
     def run(self, operations, reads=None):
         """Return the first differences, in the given ``reads`` or else in any."""
         found = self.apply(operations, reads)
+        if RELOAD in operations:
+            found = [item for item in found if not is_changed_by_a_restore(item.field)]
         if not found and (not reads or _SNAPSHOT in reads):
             found = self._compare_snapshots(len(operations))
             # Deletions free virtual IPs, which would only show in a later sequence.
@@ -134,7 +139,7 @@ class Runner:
                 if found := self.compare(count, [*touched]):
                     return found
                 pending = {}
-            self.results.append(perform(self.cluster.leader, operation, self.ids))
+            self.results.append(perform(self.cluster, operation, self.ids))
             pending[record] = answers.touched(operation)
         last = [read for read in reads or self._used if read != _SNAPSHOT]
         return self.compare(len(operations), last)
@@ -205,7 +210,7 @@ class Runner:
         for server in self.cluster.servers.values():
             status, records = server.read(read)
             for record in (records or ()) if status == 200 else ():
-                if record.get("SecretID") != ROOT:
+                if record.get("SecretID") != ROOT and not record.get("PeerName"):
                     names.add(record.get(field, "mesh"))
         names = sorted(name for name in names if not name.startswith(_BUILT_IN))
         if field == "Node":

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+import uuid
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 PROGRAMS = {
@@ -41,7 +42,7 @@ class Server:
             "data_dir": str(self.data_dir),
             "bind_addr": address,
             "client_addr": address,
-            "ports": ports | {"dns": -1, "grpc_tls": -1},
+            "ports": {"dns": -1, "grpc_tls": -1} | ports,
             "disable_update_check": True,
             "disable_coordinates": True,
             "log_level": "warn",
@@ -98,6 +99,7 @@ class MixedCluster:
 
     def __init__(self, leader, directory, network, ports):
         self.servers, self._syncs = {}, 0
+        self._remote, self._remote_names = None, {}
         self._place = directory, network, ports
         self._leader_program = leader
 
@@ -121,8 +123,36 @@ class MixedCluster:
         return self
 
     def __exit__(self, *_):
-        for server in self.servers.values():
+        for server in filter(None, (*self.servers.values(), self._remote)):
             server.stop()
+
+    @property
+    def remote(self):
+        """The only server of another cluster, which exports all its services."""
+        if self._remote is None:
+            directory, network, ports = self._place
+            (directory := directory / "remote").mkdir()
+            ports = ports | {"grpc": -1, "grpc_tls": ports["grpc"]}
+            self._remote = Server(
+                "pyconsul", directory, f"{network}.3", ports, bootstrap=True
+            )
+            until(lambda: self.peering_token("first"), "the other cluster")
+        return self._remote
+
+    def peering_token(self, name):
+        """Return a new token of the other cluster for the local peering ``name``."""
+        remote, names = self.remote, self._remote_names
+        if name in names:
+            remote.request("DELETE", f"peering/{names[name]}")
+        names[name] = f"p{uuid.uuid4().hex}"
+        consumers = [{"Peer": peer} for peer in names.values()]
+        services = [{"Name": "*", "Consumers": consumers}]
+        exports = {"Kind": "exported-services", "Name": "default", "Services": services}
+        remote.request("PUT", "config", exports)
+        status, answer = remote.request(
+            "POST", "peering/token", {"PeerName": names[name]}
+        )
+        return answer["PeeringToken"] if status == 200 else ""
 
     def _is_ready(self):
         status, peers = self.leader.request("GET", "operator/raft/configuration")

@@ -3,7 +3,7 @@
 An operation is a dict with ``method``, ``path`` and optionally ``body``. The servers
 generate IDs, so an operation names the ID in its response with ``defines``, and later
 ones contain ``@name@``. ``@index@`` stands for the ``ModifyIndex`` of the record at the
-path ``index_of``.
+path ``index_of``. An operation with ``remote`` goes to a cluster peer.
 """
 
 from random import Random
@@ -37,6 +37,7 @@ _THEMES = (
     {"register": 3, "deregister": 1, "session": 3, "key": 4, "transaction": 3},
     {"register": 1, "session": 2, "query": 4, "deregister": 0.3},
     {"policy": 2, "role": 2, "token": 3, "auth_method": 1, "binding_rule": 1},
+    {"peering": 1, "imported": 4, "register": 1, "entry": 1},
 )
 """The weights of the methods of ``Writes``. A sequence uses one theme, or all."""
 AREAS = sorted({area for theme in _THEMES for area in theme} | {"operator"})
@@ -72,6 +73,7 @@ class Writes:
         self._defined = {}
         # A few kinds at a time interact more often than all of them.
         others = random.sample(WRITABLE, random.choice((2, 4, len(WRITABLE))))
+        others += ["exported-services"] * (random.random() < 0.4)
         self._kinds = [*others, *others, *_DEFAULTS, *random.sample(_ROUTING, 2)]
 
     def _sometimes(self, share):
@@ -150,7 +152,15 @@ class Writes:
         if self._sometimes(0.3):
             return _delete(f"peering/{quote(name)}")
         meta = self.choose((None, {"a": "b"}, {"a": "c"}))
-        return _post("peering/token", {"PeerName": name, "Meta": meta})
+        body = {"PeerName": name, "Meta": meta}
+        if self._sometimes(0.5):
+            return _post("peering/token", body)
+        return _post("peering/establish", body | {"PeeringToken": "@peering_token@"})
+
+    def imported(self):
+        """Change the catalog of the other cluster, which the leader then imports."""
+        write = self.choose((self.register, self.register, self.deregister))
+        return write() | {"remote": True}
 
     # -- catalog
 

@@ -57,7 +57,9 @@ class Api(Cluster):
             found += [
                 (read, *item)
                 for item in answers.differences(*pair)
-                if not is_known(read, item[0], lambda path: recorded[path][1])
+                if not is_known(read, item[0], lambda p: recorded.get(p, (0, []))[1])
+                # A peering is active only while it has a stream.
+                and not (read.startswith("peering") and item[0].endswith(".State"))
             ]
         return found
 
@@ -114,7 +116,7 @@ def test_a_leader_confirms_the_writes_that_a_consul_follower_kept(name):
 
 
 def test_every_theme_generates_writes_from_the_declarations():
-    paths = {item["path"][:7] for seed in range(9) for item in sequence(seed)}
+    paths = {item["path"][:7] for seed in range(10) for item in sequence(seed)}
     assert paths >= {"config", "txn", "catalog", "session", "acl/rol", "query"}
 
 

@@ -365,8 +365,9 @@ class Importer:
             return batch
 
         while batch := await await_sliced(next_batch()):
+            marked = self._server.older_servers.marked
             results = await asyncio.gather(
-                *(self._server.log.propose(command) for _, command in batch),
+                *(self._server.log.propose(marked(command)) for _, command in batch),
                 return_exceptions=True,
             )
             for (name, _), result in zip(batch, results, strict=True):

@@ -226,6 +226,8 @@ def _identify(record: Record) -> tuple[Name, Plain]:
 def _identify_registration(fields: Plain) -> tuple[Name, Plain]:
     node = _path(fields.get("PeerName"), fields.get("Node"))
     if check := as_map(fields.get("Check")):
+        if check.get("ServiceID"):  # Consul copies these again when it restores.
+            check = check | {"ServiceName": "", "ServiceTags": None}
         return ("check", _path(node, check.get("CheckID"))), check
     if service := as_map(fields.get("Service")):
         stored = service | {"LocallyRegisteredAsSidecar": False}  # Consul resets it.

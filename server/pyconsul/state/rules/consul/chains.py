@@ -120,6 +120,11 @@ class Chain:
         return self._protocol or "tcp"
 
     @property
+    def services(self) -> set[str]:
+        """The services that receive the traffic until it fails over."""
+        return {target.service for target in self._resolved}
+
+    @property
     def is_routed(self) -> bool:
         """Whether the chain starts with a router or a splitter."""
         return self._has_router or bool(self._splitters)

@@ -51,6 +51,9 @@ class Entries:
         # Under another spelling, Consul finds the old version of a changed entry.
         if (changed := self._changed.get((kind, name))) is not None:
             return changed
+        return self._find_stored(kind, name)
+
+    def _find_stored(self, kind: str, name: str) -> Plain:
         entry = self._table.find((kind, name))
         return entry.fields if entry else {}
 
@@ -121,7 +124,20 @@ class Entries:
             if not self._exported.isdisjoint((service, "*")):
                 for resolver in chain.resolvers.values():
                     _check_export(service, resolver)
+                self._check_new_targets(service, chain)
         return self._chains[service]
+
+    def _check_new_targets(self, service: str, chain: Chain) -> None:
+        """Keep an exported TCP service's destinations, whose names peers verify."""
+        if chain.protocol in HTTP_FAMILY:
+            return
+        stored = Chain(self._find_stored, service, self._datacenter)
+        if new := chain.services - stored.services:
+            raise CommandError(
+                f'peer exported service "{service}" uses protocol "{chain.protocol}" '
+                f'and cannot introduce new discovery chain targets like "{min(new)}"'
+                + chain.hint
+            )
 
     @cached_property
     def _exported(self) -> set[str]:
