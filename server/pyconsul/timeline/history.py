@@ -245,6 +245,8 @@ class ChangeHistory:
             record = new or old
             if type(record) is DirEntry:
                 self._key(at, index, old, new)
+                if new is None and record.session:  # That was the end of its lock.
+                    self._key(self._stamp(), index, replace(record, session=""), None)
             elif type(record) is HealthCheck:
                 self._check(at, index, old, new)
             elif type(record) is Node:

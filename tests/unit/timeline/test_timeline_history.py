@@ -78,6 +78,15 @@ def test_only_what_came_after_the_start_has_a_time() -> None:
     assert world.seen() == [("node", "registered", "c")]
 
 
+def test_a_held_key_is_released_and_deleted() -> None:
+    world = World()
+    world.history.on_leader_change("a:8300", 0, 1)
+    held = DirEntry(key="k", session="a1e3c5a2-7d5f-4d2e-9d3c-0a1b2c3d4e5f")
+    world.record(("", held, None))
+    changes = [(one.kind, one.state) for one in world.history.changes("kv")]
+    assert changes == [("lock", "released"), ("key", "deleted")]
+
+
 def test_states_locks_and_ends() -> None:
     world = World()
     world.history.on_leader_change("a:8300", 0, 1)
