@@ -57,6 +57,8 @@ class ClusterClock:
         """A step back while the server was stopped, which was at least this large."""
         self.on_jump: list[Callable[[int], None]] = []
         """Callbacks that receive the size of each jump of this time."""
+        self.on_outvoted_step: list[Callable[[int], None]] = []
+        """Callbacks that receive each step of the system clock that is not a jump."""
         self._started = self._steady_since = system.monotonic_ns()
         self._own = self._offset = self.started_at - self._started
         self._peers: dict[str, _Sample] = {}
@@ -150,6 +152,9 @@ class ClusterClock:
             self._steady_since = now
             for callback in self.on_jump:
                 callback(jump)
+        elif abs(step) > CLOCK_TOLERANCE:
+            for callback in self.on_outvoted_step:
+                callback(step)
         if self._is_confirmed and self._confirmed_shift is None:
             self._confirmed_shift = self.shift
         is_outvoted = abs(self._correction) > CLOCK_TOLERANCE

@@ -323,6 +323,32 @@ def test_a_duration_is_right_or_fails_if_only_the_correction_was_measured(error)
     run(main)
 
 
+def test_a_key_outlives_a_restart_just_after_all_clocks_stepped_forward():
+    def confirm(cluster):
+        clock = cluster.server.clock
+        for peer in ("b", "c"):
+            clock.add_sample(
+                peer, clock.system.wall_ns(), HOUR, clock.system.monotonic_ns()
+            )
+
+    async def main():
+        cluster = History()
+        confirm(cluster)
+        await cluster.put("a/b", ttl=HOUR)
+        set_error(cluster, 7200)
+        assert abs(cluster.server.clock.now_ns() - true_time(cluster)) < SECOND
+        await asyncio.sleep(1)
+        cluster = reboot(cluster, 7200)
+        confirm(cluster)
+        await asyncio.sleep(3590)
+        assert cluster.values()
+        await asyncio.sleep(20)
+        assert not cluster.values()
+        cluster.server.stop()
+
+    run(main)
+
+
 def test_a_key_that_expired_during_an_outage_waits_for_the_clock_to_settle():
     async def main():
         cluster = History()

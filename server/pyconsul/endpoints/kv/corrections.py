@@ -32,9 +32,8 @@ class Corrections:
         self._unsaved: list[_Jump] = []
         self._decoded: tuple[bytes, list[_Jump]] = b"", []
 
-    def add(self, size: int) -> None:
-        """Note a jump that has just happened."""
-        before = self._server.clock.now_ns() - size
+    def add(self, before: int, size: int) -> None:
+        """Note a jump from the time ``before``."""
         jump = _Jump(self._server.log.applied_index, before, size)
         self._unsaved = [*self._unsaved, jump][-_JUMPS_MAX:]
 

@@ -54,10 +54,19 @@ class KeyExpiry:
         self._corrections = Corrections(server)
         server.state.watch_expiring(self._track, self._reload)
         server.clock.on_jump.append(self._on_jump)
+        server.clock.on_outvoted_step.append(self._on_outvoted_step)
 
     def _on_jump(self, size: int) -> None:
+        self._correct(self._server.clock.now_ns() - size, size)
+
+    def _on_outvoted_step(self, size: int) -> None:
+        # If all clocks have stepped, a restart can come before the next poll.
+        if size > 0:
+            self._correct(self._server.clock.now_ns(), size)
+
+    def _correct(self, before: int, size: int) -> None:
         if self._server.log.is_leader and len(self._server.state.expiring_keys):
-            self._corrections.add(size)
+            self._corrections.add(before, size)
             self._changed.set()
 
     def _track(self, entry: DirEntry) -> None:
