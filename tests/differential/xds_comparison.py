@@ -129,6 +129,8 @@ def paths_are_normalized(consul, ours, _):
 def clusters_of_routes_are_validated(consul, ours, _):
     consul.pop("validate_clusters", None)
     ours.pop("validate_clusters", None)
+    # An API gateway ignores the port in the Host header.
+    ours.pop("ignore_port_in_host_matching", None)
 
 
 @intended

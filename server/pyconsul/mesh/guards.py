@@ -14,7 +14,7 @@ from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
 from pyconsul.mesh.envoy.extensions.base import INBOUND, SIDECAR
-from pyconsul.mesh.envoy.extensions.registry import Listed, listed
+from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
 from pyconsul.mesh.envoy.listeners import is_http
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.wire_fields import Plain, decode_block, is_zero
@@ -75,14 +75,23 @@ def unapplied_in(
     shared = entries.get(("proxy-defaults", "global"), {})
     without_sidecar = [(name, f"native service {name}") for name in native_services]
     defaults: dict[str, Plain] = {}
+    gateways: list[str] = []
     for (kind, name), fields in entries.items():
         for guard in unapplied(kind, fields, _default_protocol(shared)):
             yield guard, f"{kind}/{name}"
-        if kind == "service-defaults":
+        if kind == "api-gateway":
+            gateways.append(name)
+        elif kind == "service-defaults":
             defaults[name.lower()] = fields
         elif kind == "terminating-gateway":
             linked = (str(item.get("Name")) for item in maps_in(fields.get("Services")))
             without_sidecar += [(to, f"{to} behind {kind}/{name}") for to in linked]
+    for name in gateways:
+        own, place = defaults.get(name.lower(), {}), f"api-gateway/{name}"
+        given = {"EnvoyExtensions": for_gateway(own.get("EnvoyExtensions"))}
+        yield from ((guard, place) for guard in unapplied("", given))
+        if not is_zero(own.get("RateLimits")):
+            yield Guard("RateLimits without a sidecar", False), place
     for service, place in without_sidecar:
         own = defaults.get(service.lower(), {})
         given = [

@@ -410,6 +410,37 @@ def test_tokens_are_checked_by_listener_and_rule(mesh):
     wait_for_response(mesh.listen(), "/", "jwt", "web /")
 
 
+def test_no_typo_port_or_broader_rule_gets_around_a_jwt_requirement(mesh):
+    def adding(value, prefix):
+        headers = [{"Set": {"x-added": value}}]
+        return to("web", Matches=[path(prefix)], Filters={"Headers": headers})
+
+    rules = adding("%NOPE%", "/bad"), adding("%PROTOCOL%", "/good")
+    mesh.route("typo", *rules, Hostnames=["strict"])
+    writes = to("web", Matches=[path("/") | {"Method": "POST"}], Filters=needs("gone"))
+    mesh.route("strict", to("canary"), writes, Hostnames=["strict"])
+    eventually(lambda: get(mesh.plain, "/", "strict:443", "POST")[0] == 401)
+    assert fetch(mesh.plain, "/", "strict:443") == "canary /"
+    assert fetch(mesh.plain, "/bad", "strict") == "500"
+    assert fetch(mesh.plain, "/good", "strict") == "web /good HTTP/1.1"
+    for name in ("typo", "strict"):
+        delete(mesh, "http-route", name)
+
+
+def test_a_required_authorizer_in_the_entry_of_a_gateway_applies(mesh):
+    config = {"HttpService": {"Target": {"Service": {"Name": "nobody"}}}}
+    guard = {
+        "Name": "builtin/ext-authz",
+        "Required": True,
+        "Arguments": {"Config": config},
+    }
+    mesh.write("service-defaults", "edge", EnvoyExtensions=[guard])
+    wait_for_response(mesh.plain, "/", "localhost", "403")
+    delete(mesh, "service-defaults", "edge")
+    wait_for_response(mesh.plain, "/", "localhost", "web /")
+    wait_for_response(mesh.sql, "/", "localhost", "db /")
+
+
 def test_a_lua_script_runs_on_the_gateway(mesh):
     script = 'function envoy_on_request(h) h:headers():add("x-added", "lua") end'
     arguments = {"ProxyType": "api-gateway", "Listener": "outbound", "Script": script}

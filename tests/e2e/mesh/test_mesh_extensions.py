@@ -10,6 +10,8 @@ import http.client
 import ssl
 import threading
 import time
+import urllib.error
+import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -258,6 +260,17 @@ def test_lua_runs_in_order_and_in_both_directions(mesh):
 def test_a_failing_lua_script_denies_only_if_it_is_required(mesh):
     mesh.extend("api", lua("error('no')"))
     mesh.expect(500)
+    script = "function envoy_on_response(handle) error('no') end"
+    mesh.extend("api", user("between"))
+    mesh.expect("ok between")
+    mesh.extend("api", extension("lua", Listener="inbound", Script=script))
+    mesh.expect(500)
+    with pytest.raises(urllib.error.HTTPError) as failure:
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            f"http://127.0.0.1:{mesh.api}"
+        )
+    with failure.value as response:
+        assert (response.read(), response.headers["x-user"]) == (b"", None)
     mesh.extend("api", user("kept"), lua("this does not compile", False))
     mesh.expect("ok kept")
     mesh.extend("api", lua("this does not compile"))

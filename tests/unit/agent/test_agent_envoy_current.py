@@ -70,7 +70,7 @@ def test_an_api_gateway(node):
     (chain,) = listeners["db:0.0.0.0:5432"]["filter_chains"]
     chain["filters"][0]["typed_config"]["stat_prefix"] = "upstream.db.default.dc1"
     for table in resources["routes"].values():
-        table["validate_clusters"] = True
+        table["validate_clusters"] = table["ignore_port_in_host_matching"] = True
         for host in table["virtual_hosts"]:
             host["routes"] = [new for old in host["routes"] for new in by_segment(old)]
     assert differences_from(scenario, node=node) == []

@@ -20,8 +20,8 @@ from pyconsul.entry_kinds.inline_certificate import InlineCertificate
 from pyconsul.entry_kinds.tcp_route import TCPRoute
 from pyconsul.mesh.api_gateways import invalid_chain_prefix
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
-from pyconsul.mesh.envoy import clusters, endpoints, jwt_authn, routes, tls
-from pyconsul.mesh.envoy.api_routes import Attached, virtual_hosts
+from pyconsul.mesh.envoy import clusters, endpoints, jwt_authn, tls
+from pyconsul.mesh.envoy.api_routes import Attached, route_table, virtual_hosts
 from pyconsul.mesh.envoy.chains import cluster_name, resolvers, targets, upstream_chain
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.gateways import bind_hosts
@@ -256,7 +256,10 @@ def _listeners(
     if port.is_http:
         name, forward = "http", _connection_manager(inputs, port, statistics)
         by_host = virtual_hosts(gateway, port.listener, port.http_routes(), chains)
-        resources.append(routes.table(str(number), by_host))
+        checks_tokens = bool(port.jwt_providers())
+        resources.append(
+            route_table(str(number), [*by_host], checks_tokens=checks_tokens)
+        )
         has_http2 = any(chain.protocol in clusters.HTTP2 for chain in chains.values())
         protocols = ["h2", "http/1.1"] if has_http2 else ["http/1.1"]
     elif chains:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -26,7 +27,7 @@ from pyconsul.entry_kinds.service_router import (
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import jwt_authn, routes
-from pyconsul.mesh.envoy.inputs import Plain
+from pyconsul.mesh.envoy.inputs import Plain, with_fallbacks
 from pyconsul.types.intentions import IntentionJWTProvider
 
 Chains = Mapping[str, CompiledDiscoveryChain]
@@ -35,6 +36,11 @@ Attached = tuple[HTTPRoute, APIGatewayListener]
 _ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _TOTAL_WEIGHT = 10_000
 _MILLION = 1_000_000
+_VARIABLE = re.compile(r"%[A-Z0-9_]+[%(:]")
+_UNUSUAL_VARIABLE = re.compile(
+    r"%(?!(?:REQ|RESP|START_TIME|PROTOCOL|HOSTNAME|(?:DOWN|UP)STREAM_(?:LOCAL|REMOTE)"
+    r"_ADDRESS(?:_WITHOUT_PORT)?)[%(:])[A-Z0-9_]+[%(:]"
+)
 _INVALID_BACKEND: Plain = {"direct_response": {"status": 500}}
 _FORBIDDEN: Plain = {"direct_response": {"status": 403}}
 _UNAUTHORIZED: Plain = {
@@ -43,6 +49,32 @@ _UNAUTHORIZED: Plain = {
         {"header": {"key": "www-authenticate", "value": "Bearer"}}
     ],
 }
+
+
+def route_table(name: str, hosts: list[Plain], *, checks_tokens: bool) -> Plain:
+    """Return a port's routes, with fallbacks in which only the suspect rules fail.
+
+    Only Envoy knows its variables. It rejects the whole table for an unknown one and
+    keeps the previous routes, which might lack a JWT requirement.
+    """
+    versions = [hosts]
+    for pattern in (_UNUSUAL_VARIABLE, _VARIABLE):
+        safer = [
+            host | {"routes": [_unless_it_has(pattern, one) for one in host["routes"]]}
+            for host in hosts
+        ]
+        versions += [safer] * (safer != versions[-1])
+    if checks_tokens:
+        versions.append([])
+    # A port mapping changes the port in the Host header.
+    any_port = {"ignore_port_in_host_matching": True}
+    return with_fallbacks([routes.table(name, one) | any_port for one in versions])
+
+
+def _unless_it_has(pattern: re.Pattern[str], route: Plain) -> Plain:
+    actions = str({key: route[key] for key in route if key != "match"})
+    is_suspect = pattern.search(actions)
+    return {"match": route["match"], **_INVALID_BACKEND} if is_suspect else route
 
 
 def virtual_hosts(
@@ -136,10 +168,16 @@ def _with_tokens(
     return [*allowed, *verified, _UNAUTHORIZED]
 
 
-def _specificity(match: HTTPMatch) -> tuple[int, bool, int, int]:
+def _specificity(match: HTTPMatch) -> tuple[int, bool, bool, int, int]:
     how, value = match.path.match, match.path.value
     length = len(value.rstrip("/") if how == "prefix" else value)
-    return length, how == "exact", len(match.headers or ()), len(match.query or ())
+    return (
+        length,
+        how == "exact",
+        bool(match.method),
+        len(match.headers or ()),
+        len(match.query or ()),
+    )
 
 
 def _match(match: HTTPMatch) -> ServiceRouteHTTPMatch:

@@ -258,7 +258,7 @@ class ConfigBuilder:
         try:
             resource = self._resource(content)
         except ValueError as error:
-            inputs.report(f"an Envoy extension cannot be applied: {error}")
+            inputs.report(f"a setting cannot be applied: {error}")
             return fallback
         # A change of only the fallback must also reach an Envoy that uses it.
         both = hashlib.sha256((resource.version + fallback.version).encode())

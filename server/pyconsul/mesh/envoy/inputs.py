@@ -82,6 +82,12 @@ ROUTED_TO = "@routed-to"
 """The dict key with the clusters of a listener's RDS routes, which it must wait for."""
 
 
+def with_fallbacks(versions: list[Plain]) -> Plain:
+    """Return the first version of a resource, with each later one as a fallback."""
+    first, *others = versions
+    return first | {FALLBACK: with_fallbacks(others)} if others else first
+
+
 def unless_unavailable(read: Callable[[], T]) -> T | None:
     """Return the result of ``read``, or ``None`` if its data could not be fetched."""
     try:

@@ -9,8 +9,10 @@ from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.mesh.envoy.extensions.arguments import check_choice
 from pyconsul.mesh.envoy.extensions.base import (
+    API_GATEWAY,
     DIRECTIONS,
     INBOUND,
+    SIDECAR,
     Callout,
     Extension,
     Site,
@@ -186,6 +188,8 @@ class InsertOptions(Record, frozen=True, kw_only=True):
 
 class ExtAuthz(Extension, frozen=True, kw_only=True):
     """The arguments of ``builtin/ext-authz``."""
+
+    PROXY_TYPES = (SIDECAR, API_GATEWAY)
 
     listener_type: str = ""
     insert_options: InsertOptions = InsertOptions()

@@ -30,6 +30,20 @@ if on_request then
     end
   end
 end
+local on_response = envoy_on_response
+if on_response then
+  function envoy_on_response(handle)
+    local succeeded, problem = pcall(on_response, handle)
+    if not succeeded then
+      handle:logErr(tostring(problem))
+      handle:body(true):setBytes("")
+      local headers, names = handle:headers(), {}
+      for name in pairs(headers) do table.insert(names, name) end
+      for _, name in ipairs(names) do headers:remove(name) end
+      headers:add(":status", "500")
+    end
+  end
+end
 """
 
 

@@ -25,9 +25,16 @@ from pyconsul.mesh.envoy.extensions.base import (
     filter_chains,
 )
 from pyconsul.mesh.envoy.extensions.callouts import local_cluster
-from pyconsul.mesh.envoy.extensions.registry import Listed, listed
+from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import COMPLETENESS, FALLBACK, Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import (
+    COMPLETENESS,
+    FALLBACK,
+    Inputs,
+    Plain,
+    Proxy,
+    with_fallbacks,
+)
 from pyconsul.mesh.envoy.listeners import LISTENER
 from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, Upstream, protocol, seconds
 from pyconsul.types.catalog_keys import ScopedName
@@ -60,6 +67,9 @@ def with_extensions(
         return parts
     if not proxy.has_central_config:
         given = central_extensions(inputs, service) or given
+    if given and kind == API_GATEWAY:
+        own_entry: Plain = inputs.entry(ServiceDefaults, service).stored or {}
+        given = [*given, *for_gateway(own_entry.get("EnvoyExtensions"))]
     if not given:
         return parts
     text = json.dumps(given, sort_keys=True, default=str)
@@ -147,14 +157,21 @@ def _resource_types(item: Listed) -> tuple[str, ...]:
 
 def _with_fallbacks(resource: Plain, items: list[Listed], site: Site) -> Plain:
     """Return a patched resource, with what replaces it if Envoy rejects it."""
-    if (complete := _patched(resource, items, site)) == resource:
+    versions: list[Plain] = []
+    following: Plain | None = resource
+    while following is not None:  # An earlier fallback needs the extensions too.
+        versions.append({key: following[key] for key in following if key != FALLBACK})
+        following = following.get(FALLBACK)
+    patched = [_patched(version, items, site) for version in versions]
+    if patched == versions:
         return resource
-    required = _patched(resource, [item for item in items if item.is_required], site)
-    if required != resource:
-        required = required | {FALLBACK: _denying(resource)}
-    if all(item.is_required for item in items):
-        return required
-    return complete | {FALLBACK: required}
+    needed = [item for item in items if item.is_required]
+    required = [_patched(version, needed, site) for version in versions]
+    if len(needed) < len(items):
+        patched += required
+    if required != versions:
+        patched.append(_denying(versions[-1]))
+    return with_fallbacks(patched)
 
 
 def _patched(resource: Plain, items: list[Listed], site: Site) -> Plain:

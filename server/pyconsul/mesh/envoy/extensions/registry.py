@@ -51,6 +51,22 @@ def listed(extensions: Any) -> list[Listed]:
     return [_item(item) for item in maps_in(extensions)]
 
 
+def for_gateway(extensions: Any) -> list[dict[str, Any]]:
+    """Return the required sidecar filters of a gateway's own entry, as its filters.
+
+    The gateway has no sidecar, so they would otherwise guard nothing.
+    """
+    items: list[dict[str, Any]] = []
+    for item in maps_in(extensions):
+        found = _item(item)
+        is_filter = found.extension is None or found.extension.IS_FILTER
+        if found.is_required and found.proxy_kind == SIDECAR and is_filter:
+            given = as_map(merged_blocks(item.get("Arguments")))
+            kept = {key: given[key] for key in given if plain_key(key) != "proxytype"}
+            items.append(item | {"Arguments": kept | {"ProxyType": API_GATEWAY}})
+    return items
+
+
 def check_write(extensions: Any, stored: Any) -> None:
     """Raise ``BadRequestError`` for an invalid item that ``stored`` does not have."""
     kept = [_identity(item) for item in maps_in(stored)]
