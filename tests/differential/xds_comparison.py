@@ -129,7 +129,10 @@ def paths_are_normalized(consul, ours, _):
 def clusters_of_routes_are_validated(consul, ours, _):
     consul.pop("validate_clusters", None)
     ours.pop("validate_clusters", None)
-    # An API gateway ignores the port in the Host header.
+
+
+@intended
+def an_api_gateway_ignores_the_port_of_a_host(consul, ours, _):
     ours.pop("ignore_port_in_host_matching", None)
 
 
