@@ -65,6 +65,8 @@ def general(resources: Any, trust_domain: str) -> Any:
 
 def without_newer_features(resources: Any) -> Any:
     """Remove what Consul 1.10 lacks; ``make differential`` compares that with 1.20."""
+    if custom := resources["listeners"].get("pub"):  # Extensions need its direction.
+        custom.pop("traffic_direction", None)
     for item in maps(resources):
         for name in _NEWER:
             item.pop(name, None)

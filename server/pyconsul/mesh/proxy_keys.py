@@ -7,6 +7,7 @@ a proxy that runs with defaults is better than no proxy. ``ignored`` reports it.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any, cast
@@ -111,6 +112,13 @@ def _one_of(*choices: str) -> Check:
     return _check(" or ".join(choices), lambda value: str(value).lower() in allowed)
 
 
+def _is_json_object(value: Any) -> bool:
+    try:
+        return isinstance(value, str) and isinstance(json.loads(value), dict)
+    except (ValueError, RecursionError):
+        return False
+
+
 _TEXT = _check("a string", lambda value: isinstance(value, str))
 _FLAG = _check("true or false", lambda value: str(value).lower() in _FLAGS)
 _DURATION = _check("a duration", lambda value: as_duration(value) is not None)
@@ -133,7 +141,7 @@ XDS_KEYS: Keys = {
     "balance_inbound_connections": _BALANCE,
     "max_request_headers_kb": _up_to(HEADERS_KB_MAX),
     "xds_fetch_timeout_ms": _NUMBER,
-    "envoy_listener_tracing_json": _TEXT,
+    "envoy_listener_tracing_json": _check("a JSON object", _is_json_object),
     "envoy_public_listener_json": _TEXT,
     "envoy_local_cluster_json": _TEXT,
     "connect_timeout_ms": _NUMBER,

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import FALLBACK, Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import LISTENER
 from pyconsul.mesh.envoy.settings import nested, table
 from pyconsul.mesh.proxy_keys import text
@@ -63,8 +63,9 @@ def with_access_logs(
 
 
 def _logged(inputs: Inputs, config: AccessLogsConfig, part: Fragment) -> list[Plain]:
+    # If Envoy cannot open the file, it must still get changed intentions.
     return [
-        _logged_listener(resource, config)
+        _logged_listener(resource, config) | {FALLBACK: resource}
         if resource["@type"] == LISTENER
         else resource
         for resource in part.make(inputs, *part.args)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from pyconsul.mesh.envoy.clusters import CLUSTER
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import ADS, Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import ADS, FALLBACK, Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     EXPOSED_PREFIX,
     LISTENER,
@@ -83,18 +83,25 @@ def _applied(inputs: Inputs, options: _Options, part: Fragment) -> list[Plain]:
         fields: Plain = {}
         if options.max_headers_kb and not member(manager, "max_request_headers_kb"):
             fields["max_request_headers_kb"] = options.max_headers_kb
-        # Health checks and metrics scrapes are not traced.
-        is_exposed = text(manager, "stat_prefix").startswith(EXPOSED_PREFIX)
-        is_generated = manager.get("tracing") is NO_TRACING
-        if options.tracing_json and is_generated and not is_exposed:
-            fields["tracing"] = _tracing(options.tracing_json)
-        if is_generated and "rds" in manager:
+        if manager.get("tracing") is NO_TRACING and "rds" in manager:
             fields["rds"] = manager["rds"] | {"config_source": source}
         return fields
 
+    def tracing_fields(manager: Plain) -> Plain:
+        # Health checks and metrics scrapes are not traced.
+        is_exposed = text(manager, "stat_prefix").startswith(EXPOSED_PREFIX)
+        if is_exposed or manager.get("tracing") is not NO_TRACING:
+            return {}
+        return {"tracing": _tracing(options.tracing_json)}
+
     def changed(resource: Plain) -> Plain:
         if resource["@type"] == LISTENER:
-            return with_managers(resource, manager_fields)
+            plain = with_managers(resource, manager_fields)
+            if not options.tracing_json:
+                return plain
+            # If Envoy lacks the collector's cluster, it must still get intentions.
+            traced = with_managers(plain, tracing_fields)
+            return plain if traced == plain else traced | {FALLBACK: plain}
         is_eds = resource.get("eds_cluster_config") == {"eds_config": ADS}
         if resource["@type"] == CLUSTER and is_eds:
             return resource | {"eds_cluster_config": {"eds_config": source}}
