@@ -1,8 +1,11 @@
 """A failed node's old tags never count again before its agent has synced."""
 
+import time
+
 import pytest
 from foreign import eventually
 
+from pyconsul.agent.checks.freezes import FROZEN_S, TICK_S
 from pyconsul.testing import run_cluster
 
 PRIMARIES = "/v1/health/service/db?tag=primary&passing"
@@ -90,5 +93,24 @@ def test_a_node_stays_critical_while_acls_keep_its_old_tags(rules):
             )
             assert server.request("GET", PRIMARIES) == []
         register(client, "replica")
+        [row] = server.wait_for("/v1/health/service/db?passing", seconds=WAIT_S)
+        assert row["Service"]["Tags"] == ["replica"]
+
+
+def test_a_frozen_agent_repeats_its_check_before_it_returns(tmp_path):
+    role = tmp_path / "role"
+    role.write_text("set-tags=primary")
+    check = {"args": ["sh", "-c", f"sleep 1; cat {role}"], "interval": "1s"}
+    check |= {"timeout": "1m", "allowed_tags": ["primary", "replica"]}
+    settings = {"enable_local_script_checks": True}
+    with run_cluster(1, 1, process=True) as cluster:
+        server, client = cluster.agents
+        client.restart(settings=settings | {"service": {"name": "db", "check": check}})
+        server.wait_for(PRIMARIES, seconds=WAIT_S)
+        client.pause()
+        server.wait_for(PRIMARIES, lambda rows: not rows, WAIT_S)
+        time.sleep(FROZEN_S + TICK_S)  # Test clusters detect a failure much sooner.
+        role.write_text("set-tags=replica")
+        client.resume()
         [row] = server.wait_for("/v1/health/service/db?passing", seconds=WAIT_S)
         assert row["Service"]["Tags"] == ["replica"]

@@ -20,6 +20,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.agent.api.exposed_checks import ExposedChecks
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
+from pyconsul.agent.checks.freezes import FreezeWatch
 from pyconsul.agent.checks.runner import ProbeLimiter, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
@@ -129,6 +130,7 @@ class Registrations:
         )
         self.sync = AntiEntropy(self.local, caller, self._random, clock)
         self._check_tags = CheckTags(self.local)
+        self._freezes = FreezeWatch(self.sync.hold_unsynced)
         self._store = Persistence(config.data_dir)
         self._runners: dict[str, Runner | TtlRunner] = {}
         self._definitions: dict[str, CheckDefinition] = {}
@@ -176,8 +178,9 @@ class Registrations:
 
     def stop_checks(self) -> None:
         """Stop all check runners."""
-        for runner in self._runners.values():
+        for check_id, runner in self._runners.items():
             runner.stop()
+            self._freezes.remove(check_id)
         self._runners.clear()
 
     async def _reap(self) -> None:
@@ -502,6 +505,7 @@ class Registrations:
         ``None`` selects the full TTL.
         """
         old = self._runners.pop(check_id, None)
+        self._freezes.remove(check_id)
         if old is not None:
             old.stop()
         if self._definitions.get(check_id) != definition:
@@ -522,6 +526,8 @@ class Registrations:
         if runner is None:
             return
         self._runners[check_id] = runner
+        if definition.changes_service:
+            self._freezes.add(check_id, runner)
         if isinstance(runner, TtlRunner):
             runner.start(remaining)
         else:
@@ -540,6 +546,7 @@ class Registrations:
         self._configured_checks.discard(check_id)
         self.exposed_checks.forget(check_id)
         self.local.remove_check(check_id)
+        self._freezes.remove(check_id)
         self._check_tags.check_removed(check_id)
         self._store.drop_check(check_id)
 

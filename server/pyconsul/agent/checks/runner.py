@@ -120,9 +120,17 @@ class TimedRunner:
         if self._task is not None:
             self._task.cancel()
 
-    def _begin(self) -> None:
+    def restart(self) -> asyncio.Task[None]:
+        """Discard a running probe, and return a new one that starts now."""
+        self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        return self._begin()
+
+    def _begin(self) -> asyncio.Task[None]:
         loop = asyncio.get_running_loop()
         self._task = loop.create_task(self._once(), name=self._name)
+        return self._task
 
     async def _once(self) -> None:
         gate = self._gate

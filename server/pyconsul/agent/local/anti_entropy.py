@@ -100,7 +100,7 @@ class AntiEntropy:
         """Whether only ACLs keep this agent from being synced."""
         self._stall = Timer()
         self._pusher = Pusher(local, caller)
-        self._paused = 0
+        self._paused = self._holds = 0
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
         self._reads = Operation(
             "anti-entropy-read",
@@ -140,6 +140,17 @@ class AntiEntropy:
         if self._early_sync_at is None:
             self._early_sync_at = max(self._clock(), self._compared_at + RESYNC_MIN_S)
             self._wakeup.set()
+
+    def hold_unsynced(self) -> Callable[[], None]:
+        """Count as unsynced until a full sync after the returned function's call."""
+
+        def release() -> None:
+            self._holds -= 1
+            self.request_full_sync()
+
+        self._holds += 1
+        self._set_synced(False)
+        return release
 
     def pause(self) -> None:
         """Suspend syncing to the catalog until ``resume`` is called.
@@ -220,8 +231,10 @@ class AntiEntropy:
         return await self._push_all()
 
     async def _push_all(self) -> bool:
-        self._is_denied = False
+        self._is_denied, was_held = False, self._holds > 0
         ok = await self.push()
+        if was_held or self._holds:
+            return ok
         if not self._is_synced and (ok or not self._pusher.was_unreachable):
             self._is_denied = self._has_outdated_services()
             self._set_synced(not self._is_denied)
