@@ -275,8 +275,7 @@ AGENT_FLAGS = _by_name(
         "retry-join",
         "Address of an agent to join at start time, retrying until it succeeds. Can "
         "be specified multiple times. For cloud auto-join, use a value such as "
-        "'provider=aws tag_key=... tag_value=...'. The providers are aws, srv, file "
-        "and exec.",
+        "'provider=aws tag_key=... tag_value=...'. The manual lists the providers.",
         multiple=True,
     ),
     Setting(

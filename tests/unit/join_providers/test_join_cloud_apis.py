@@ -294,7 +294,13 @@ def cases(url):
             "tag_name=consul region=nyc3 api_token=s3cret",
             {
                 "/v2/droplets": [
-                    {"droplets": [droplet(a), droplet(other, "ams3")]},
+                    {
+                        "droplets": [
+                            droplet(a),
+                            droplet(other, "ams3"),
+                            {"region": None},
+                        ]
+                    },
                     {"droplets": [droplet(b)]},
                 ]
             },

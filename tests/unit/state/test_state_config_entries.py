@@ -198,6 +198,24 @@ def test_which_services_a_wildcard_covers(instances, gateways):
     assert [row.record.service.service for row in rows] == gateways
 
 
+def test_an_ingress_wildcard_covers_only_services_of_its_protocol():
+    log = Log()
+    listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}
+    write(log, "ingress-gateway", "in", Listeners=[listener])
+    log.service("g", "in", kind="ingress-gateway")
+    log.service("n", "web", connect={"Native": True})
+    for kind, name, fields, count in (
+        ("proxy-defaults", "global", {"Config": {"protocol": "http"}}, 1),
+        ("service-defaults", "web", {"Protocol": "tcp"}, 0),
+    ):
+        reads = log.store.gateway_services("in"), log.store.ingress_nodes("web")
+        assert [len(read.value) for read in reads] == [1 - count] * 2
+        waiters = [Counter(read) for read in reads]
+        assert write(log, kind, name, **fields) is True
+        assert [waiter.fired for waiter in waiters] == [1, 1]
+    assert not log.store.gateway_services("in").value
+
+
 def test_a_service_outside_is_connected_to_by_its_terminating_gateway():
     log = Log()
 

@@ -25,8 +25,8 @@ class _Region(msgspec.Struct):
 
 
 class _Droplet(msgspec.Struct):
-    region: _Region
-    networks: _Networks
+    region: _Region | None = None
+    networks: _Networks | None = None
 
 
 class _Page(msgspec.Struct):
@@ -50,7 +50,8 @@ async def find(api: rest.Api, settings: Settings) -> AsyncIterator[str]:
         return (await api.fetch(url, _Page, params=query, headers=headers)).droplets
 
     async for droplet in rest.paged(read):
-        if settings["region"] in ("", droplet.region.slug):
+        region = droplet.region.slug if droplet.region else ""
+        if droplet.networks and settings["region"] in ("", region):
             for address in droplet.networks.v4 or ():
                 if address.type == "private":
                     yield address.ip_address

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from pyconsul.entry_kinds.base import E, Role
 from pyconsul.entry_kinds.ingress_gateway import IngressGateway
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS, decoded, kind_named, kinds_with
 from pyconsul.entry_kinds.sameness_group import (
     DEFAULT_GROUP,
@@ -30,6 +31,7 @@ from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.entry_kinds.terminating_gateway import TerminatingGateway
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.mesh.chain_cache import ChainCache
+from pyconsul.mesh.entries import Entries as MeshEntries
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX, Schema, Table
 from pyconsul.state.memdb.watch import Cell, Read
@@ -56,7 +58,7 @@ from pyconsul.state.tables.chain_validation import (
     failover_services,
     with_failover_callers,
 )
-from pyconsul.types.catalog_keys import ServiceKey, service_key
+from pyconsul.types.catalog_keys import ScopedName, ServiceKey, service_key
 from pyconsul.types.config_entries import (
     ConfigEntry,
     ConfigEntryRequest,
@@ -382,10 +384,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
             named = {(service_key(link.service), link.port) for link in declared}
             for service in declared:
                 if service.service == WILDCARD:
-                    tables.append("services")
+                    tables += ("services", self.schema.name)
                     services.extend(self._expand_wildcard(service, named))
                     if kind == TerminatingGateway.KIND:
-                        tables.append(self.schema.name)
                         services += [
                             replace(service, service=name, from_wildcard=True)
                             for name in self.destinations().value
@@ -427,9 +428,13 @@ class ConfigEntryTable(Table[ConfigEntry]):
         read = self._gateways_read([])
         for entry in self.all():
             if entry.kind == IngressGateway.KIND:
-                keys = {service_key(link.service) for link in _declared_links(entry)}
+                links = [*_declared_links(entry)]
+                keys = {service_key(link.service) for link in links}
+                wanted = [link.protocol for link in links if link.service == WILDCARD]
                 if service in keys - {_ANY_SERVICE} or (
-                    _ANY_SERVICE in keys and read.depend_on(self._is_in_mesh(service))
+                    wanted
+                    and read.depend_on(self._is_in_mesh(service))
+                    and read.depend_on(self._protocol(service)) in wanted
                 ):
                     read.value.append(entry.name)
         return read
@@ -484,6 +489,12 @@ class ConfigEntryTable(Table[ConfigEntry]):
         is_covered = service != _CONSUL and service in self._catalog.connect
         return self._catalog.service_read(is_covered, service, connect=True)
 
+    def _protocol(self, service: ServiceKey) -> Read:
+        """Read a service's protocol, which must equal that of a wildcard listener."""
+        find = partial(_entry_in, self.rows, self._secondary[_DEFAULT_GROUPS])
+        protocol = MeshEntries(find).protocol(ScopedName(service))
+        return self.routing_read(protocol, (service, ProxyDefaults.FIXED_NAME))
+
     def _needs_gateway(self, service: ServiceKey) -> Read:
         """Read whether a terminating gateway's ``*`` covers a registered service."""
         group = self._catalog.groups.get(service) if service != _CONSUL else None
@@ -498,6 +509,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
         groups = self._catalog.connect if is_ingress else self._catalog.groups
         for key, group in groups.items():
             if key == _CONSUL or (key, wildcard.port) in named:
+                continue
+            if is_ingress and self._protocol(key).value != wildcard.protocol:
                 continue
             created = [
                 member.svc.create_index
