@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import signal
 import time
 
 from foreign import eventually
@@ -25,7 +26,7 @@ class Datacenters:
         def start(name, *flags):
             flags += ("-dev", "-log-level=warn", '-hcl=primary_datacenter = "dc1"')
             agent = kind(folder, f"-datacenter={name}", *flags, node=name)
-            stack.callback(agent.stop)
+            stack.callback(agent.stop, signal.SIGKILL)  # A graceful leave is slow.
             return agent
 
         folder.mkdir(exist_ok=True)
