@@ -6,7 +6,7 @@ _IGNORED = re.compile(
     "|".join(
         (
             r"peering.*\.StreamStatus.*",
-            r"(acl/\S+ |catalog/services .*)\(order\)",
+            r"((acl|health/connect)/\S+ |catalog/services .*)\(order\)",
             r".*\.(Conditions|ManualVirtualIPs)\(order\)",
             r"config/\S+ \[\]\.Hash",
             r"catalog/gateway-services/.*\.(ServiceKind|CreateIndex|ModifyIndex)",

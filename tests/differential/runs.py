@@ -61,7 +61,13 @@ def _is_hidden(difference):
 
 def restore(server, archive):
     """Restore a snapshot, which the follower then installs."""
-    until(lambda: server.send("PUT", "snapshot", archive)[0] == 200, "a restore")
+
+    def is_restored():
+        status, answer = server.send("PUT", "snapshot", archive)
+        assert status == 200 or b"leader" in answer, answer
+        return status == 200
+
+    until(is_restored, "a restore")
 
 
 def perform(cluster, operation, ids):

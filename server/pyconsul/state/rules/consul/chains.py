@@ -68,7 +68,7 @@ def onward_services(kind: str, fields: Plain) -> set[str]:
 
 
 def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
-    """Return the splitters and resolvers in a service's reach, by kind and name."""
+    """Return the entries in a service's reach, by kind and referenced spelling."""
     router = find(ROUTER, service)
     names = {router.get("Name", service)} | onward_services(ROUTER, router)
     loaded: dict[str, dict[str, Plain]] = {SPLITTER: {}, RESOLVER: {}}
@@ -80,7 +80,7 @@ def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
                 new = onward_services(kind, fields) - names
                 names |= new
                 todo += sorted(new)
-    return loaded
+    return loaded | {DEFAULTS: {name: find(DEFAULTS, name) for name in names}}
 
 
 class Chain:
@@ -92,7 +92,7 @@ class Chain:
         self._splitters: set[str] = set()
         self._resolved: set[Target] = set()
         loaded = _load(find, service)
-        self._loaded_splitters = loaded[SPLITTER]
+        self._loaded_splitters, self._defaults = loaded[SPLITTER], loaded[DEFAULTS]
         self.resolvers = loaded[RESOLVER]
         """The resolvers that Consul loads for the chain, even if it uses only some."""
         router = find(ROUTER, service)
@@ -135,7 +135,7 @@ class Chain:
         return missing_protocol_hint(self._find, self._first_service)
 
     def _use_protocol(self, service: str) -> None:
-        if defaults := self._find(DEFAULTS, service):
+        if defaults := self._defaults.get(service):
             found = str(defaults.get("Protocol") or "tcp").lower()
         else:
             found = default_protocol(self._find(PROXIES, "global")).lower() or "tcp"
@@ -218,7 +218,7 @@ class Chain:
             raise CommandError(
                 f'service "{service}" does not have a subset named "{subset}"'
             )
-        if self._find(DEFAULTS, service).get("ExternalSNI"):
+        if self._defaults.get(service, {}).get("ExternalSNI"):
             for field in ("Redirect", "Subsets", "Failover"):
                 if resolver.get(field):
                     raise CommandError(
