@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from pyconsul.entry_kinds.malformed import as_map, maps_in
+from pyconsul.state.rules.consul.chains import SPLITTER
 from pyconsul.state.tables.declared import AUTH_METHODS
+from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import CommandError
+from pyconsul.types.gomsgpack import Plain
 
 if TYPE_CHECKING:
     from pyconsul.state.store import StateStore
@@ -25,3 +29,39 @@ def unacceptable_records(state: StateStore, datacenter: str) -> Iterator[str]:
         other = spellings.setdefault(method.name.lower(), method.name)
         if other != method.name:
             yield f'auth method "{method.name}": it differs from "{other}" only by case'
+
+
+def check_nested_headers(state: StateStore, written: ConfigEntry) -> None:
+    """Raise ``CommandError`` if Consul would crash on a splitter's merged headers.
+
+    Consul 1.20 exits if a split and a nested one modify headers with different maps,
+    such as ``Set`` and ``Add`` (observed).
+    """
+    if written.kind != SPLITTER:
+        return
+    entries = [row.record for row in state.config_entries(SPLITTER).value]
+    splits = {e.name.lower(): maps_in(e.fields["Splits"]) for e in (*entries, written)}
+    for name, own in splits.items():
+        for outer in own:
+            nested = str(outer["Service"]).lower()
+            is_affected = nested != name and written.name.lower() in (name, nested)
+            if (
+                is_affected
+                and not outer["ServiceSubset"]
+                and any(
+                    _have_other_maps(outer, inner) for inner in splits.get(nested, ())
+                )
+            ):
+                raise CommandError(
+                    f'the splitters "{name}" and "{nested}" must both use Add, or both '
+                    "use Set, in the headers that they modify"
+                )
+
+
+def _have_other_maps(*splits: Plain) -> bool:
+    for field in ("RequestHeaders", "ResponseHeaders"):
+        pair = [as_map(split.get(field)) for split in splits]
+        used = {(bool(one.get("Add")), bool(one.get("Set"))) for one in pair}
+        if all(any(one.values()) for one in pair) and len(used) > 1:
+            return True
+    return False

@@ -192,3 +192,22 @@ def test_a_transaction_has_the_same_response_while_consul_is_a_member(check_node
     alone = run(response)
     assert alone[0][0] == (200 if check_node == "n1" else 409)
     assert run(lambda: response(CONSUL)) == alone
+
+
+@pytest.mark.parametrize(("inner", "status"), [("Set", 200), ("Add", 400)])
+def test_nested_splitters_cannot_have_headers_that_crash_consul(inner, status):
+    def splitter(name, service, action):
+        headers = {action: {"a": "b"}}
+        split = {"Weight": 100, "Service": service, "ResponseHeaders": headers}
+        return {"Kind": "service-splitter", "Name": name, "Splits": [split]}
+
+    async def main():
+        api = Api(acl=False)
+        api.server.older_servers.on_members(MemberEvent(kind="join", members=[CONSUL]))
+        shared = {"Kind": "proxy-defaults", "Config": {"protocol": "http"}}
+        entries = shared, splitter("db", "web", "Set"), splitter("web", "", inner)
+        statuses = [(await api.request("PUT", "config", one))[0] for one in entries]
+        api.server.stop()
+        return statuses
+
+    assert run(main) == [200, 200, status]

@@ -18,6 +18,7 @@ from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.registry import decoded
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.mesh.envoy.extensions.registry import check_write
+from pyconsul.state.consul_limits import check_nested_headers
 from pyconsul.state.rules.consul.chains import default_protocol
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import BadRequestError, CommandError, ConsulError
@@ -70,6 +71,8 @@ def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> Non
     try:
         entries = server.state.entries_in_consul(server.options.datacenter)
         entries.check_change(entry, gone=gone)
+        if not gone:
+            check_nested_headers(server.state, entry)
     except CommandError as error:
         raise BadRequestError(
             f'server "{consul.name}" runs Consul and would reject this change: {error}'
