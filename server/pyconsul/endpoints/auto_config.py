@@ -55,7 +55,7 @@ def check(options: AutoConfigOptions) -> None:
 
 def _assertion_variables(node: str, segment: str) -> IdentityAttributes:
     """Return the ``${node}`` and ``${segment}`` variables for claim assertions."""
-    return {"node": {"": node}, "segment": {"": segment}}
+    return {"node": node, "segment": segment}
 
 
 def initial_configuration(

@@ -56,7 +56,7 @@ def test_snapshot_findings(run, tmp_path, item, status, text):
     ("settings", "status", "text"),
     [
         ('connect { ca_provider = "aws-pca" }', 2, "AWS Private CA"),
-        ('retry_join = ["provider=linode"]', 3, "would not start"),
+        ('retry_join = ["provider=triton"]', 3, "would not start"),
         ("unknown = 1", 3, "invalid config key unknown"),
         ("server = true bootstrap_expect = 3", 0, "note: bootstrap_expect"),
     ],

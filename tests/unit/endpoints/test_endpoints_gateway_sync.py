@@ -7,6 +7,7 @@ import asyncio
 import jumping_time
 from endpoints_fakes import Cluster
 
+from pyconsul.endpoints.connect.ca_manager import CAManager
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.state.tables.declared import FEDERATION_STATES
 from pyconsul.types.mesh import FederationState, FederationStateRequest
@@ -65,7 +66,10 @@ async def until(condition):
             await asyncio.sleep(0.001)
 
 
-def test_changes_within_the_sync_interval_are_published_together():
+def test_changes_within_the_sync_interval_are_published_together(monkeypatch):
+    # The CA creates its root in a thread, which virtual time cannot wait for.
+    monkeypatch.setattr(CAManager, "start", lambda _: None)
+
     async def main():
         cluster = Cluster(connect=ConnectOptions(enabled=True), federation_sync_s=5)
         cluster.log.lead(True)

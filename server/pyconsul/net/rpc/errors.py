@@ -57,6 +57,8 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("No area with ID ", NotFoundError),
     ("No advice", NotFoundError),
     ("would drop it; upgrade or remove that server", BadRequestError),
+    ('" runs Consul and would reject this change: ', BadRequestError),
+    ('" runs Consul, which ignores case ', BadRequestError),
 )
 # Prefixes of the ``BadRequestError`` messages from endpoints and codecs. The same words
 # later in a message are only the cause of a different error.
@@ -75,6 +77,7 @@ _BAD_REQUEST = (
     "Invalid category: ",
     "Invalid Code: ",
     "Invalid after: ",
+    "Invalid at: ",
     "Invalid ID token: ",
     "Invalid index: ",
     "Invalid limit: ",
@@ -97,6 +100,7 @@ _BAD_REQUEST = (
     'RedirectURI "',
     'The auth method "',
     "The history ",
+    "The point is ambiguous",
     "The time ",
     "Must provide Coord",
     "Node ID or name required ",
