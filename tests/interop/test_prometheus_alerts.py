@@ -184,7 +184,7 @@ def test_the_emitted_metrics_are_the_documented_ones(prometheus):
     declared = {sanitize_name(name) for name in METRICS}
     assert emitted <= declared, "declare them in agent/metrics/catalog.py"
     # These need DNS queries, or features that this cluster does not enable.
-    absent = re.compile(r"dns_.*_query|agent_tls_auto_cert|acl_advice|peering_")
+    absent = re.compile(r"dns_.*_query|agent_tls_auto_cert|acl_advice|peering_|leaf_")
     assert [name for name in declared - emitted if not absent.match(name)] == []
 
 

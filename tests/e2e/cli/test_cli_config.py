@@ -72,7 +72,9 @@ def test_hcl_arrives_as_it_was_meant(
     if kind == "service-router":  # needs a protocol of HTTP
         cli("config", "write", "-", given=PROXIES)
     done = cli("config", "write", "-", given=text)
-    assert (done.stdout, done.stderr) == (f"Config entry written: {name}\n", "")
+    warning = "Warning: Config.envoy has no effect: pyconsul does not read this key\n"
+    assert done.stdout == f"Config entry written: {name}\n"
+    assert done.stderr == (warning if text == PROXIES else "")
     found = json.loads(cli("config", "read", "-kind", kind, "-name", short).stdout)
     for key in path.split():
         found = found[int(key) if key.isdigit() else key]

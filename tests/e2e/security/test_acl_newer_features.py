@@ -394,8 +394,9 @@ def test_an_iam_role_logs_in(agent, tmp_path, program):
                 f"-aws-server-id-header-value=prod -aws-sts-endpoint={aws.url} "
                 f"-http-addr={agent.address}"
             ).split()
+            own = [sys.executable, "-m", "pyconsul.cli.main"]
             return subprocess.run(
-                [consul if program == "consul" else "pyconsul", *arguments],
+                [*([consul] if program == "consul" else own), *arguments],
                 env=os.environ | {"AWS_EC2_METADATA_DISABLED": "true"},
                 capture_output=True,
                 text=True,
