@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import shutil
-import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from running_agent import free_port
-from template_process import until
+from fleet_probes import outcome
 
 from pyconsul_client.records import AgentService
-from pyconsul_toolkit.rollout.fleet_probe import NoResultError, fleet_problem
 from pyconsul_toolkit.rollout.health import AgentCheck, AgentChecks
-from pyconsul_toolkit.workload_settings import FleetProbeBlock, RolloutHealthBlock
+from pyconsul_toolkit.workload_settings import RolloutHealthBlock
 
 SERVICES = {"web-1": AgentService(id="web-1", service="web")}
 
@@ -49,13 +44,6 @@ def test_a_result_is_unknown_until_the_check_has_run_again(check, seconds, statu
 def test_a_recovery_and_the_tools_own_check_count_immediately():
     assert verdicts([(1, "critical"), (2, "passing")], interval="1h") == [None, True]
     assert verdicts([(1, "passing")], own_check="c") == [True]
-
-
-def outcome(**keys):
-    try:
-        return asyncio.run(fleet_problem(FleetProbeBlock(keys))) or "passed"
-    except NoResultError as error:
-        return f"holds: {error}"
 
 
 @pytest.mark.parametrize(
@@ -106,27 +94,3 @@ def test_responses_to_the_query(status, body, expected):
         assert outcome(prometheus=url, query='a{b="&"} + 1', max=0.5) == expected
     assert targets[0].path == "/thanos/api/v1/query"
     assert parse_qs(targets[0].query) == {"query": ['a{b="&"} + 1']}
-
-
-@pytest.mark.skipif(
-    not shutil.which("prometheus"), reason="prometheus is not installed"
-)
-def test_a_real_prometheus(tmp_path):
-    address = f"127.0.0.1:{free_port()}"
-
-    def ask(query):
-        return outcome(prometheus=f"http://{address}", query=query, max=0.5)
-
-    assert ask("1") == "holds: Prometheus is unreachable"
-    (tmp_path / "prometheus.yml").write_text("{}")
-    argv = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
-    argv.append(f"--web.listen-address={address}")
-    with subprocess.Popen(argv, cwd=tmp_path, stderr=subprocess.DEVNULL) as server:
-        try:
-            until("Prometheus", lambda: ask("vector(0.5)") == "passed", 90)
-            assert ask("1") == "the fleet-wide query returned 1, above 0.5"
-            assert ask("no_such_metric") == "holds: the query returned no data, or NaN"
-            assert ask("vector(0) / 0") == "holds: the query returned no data, or NaN"
-            assert ask("sum(") == "holds: Prometheus returned status 400"
-        finally:
-            server.kill()
