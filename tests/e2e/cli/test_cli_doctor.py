@@ -262,7 +262,7 @@ def test_old_failing_and_recent_backups(plain, tmp_path):
     with running(tmp_path / "backup.log", sys.executable, *words.split()):
         eventually(lambda: doctor(address, only("backup"))["Status"], "ok".__eq__)
         output = doctor(address, only("backup"), "-max-backup-age=1ms")
-    assert finding(output, "backup", "seconds old") == ("warning", [])
+    assert finding(output, "backup", " second") == ("warning", [])
 
 
 def test_a_limit_that_is_nearly_reached(plain):

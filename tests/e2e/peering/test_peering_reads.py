@@ -1,6 +1,7 @@
 """Two peered clusters, as the tools, the CLI and the UI see them."""
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -268,13 +269,13 @@ def test_a_failing_peering_shows_its_cause_and_the_age_of_its_data(east, west):
     assert shown[3].startswith("Last Error:")
     assert "refused" in shown[3]
     assert shown[4].startswith("Data Age:")
-    assert shown[4].endswith("seconds")
+    assert shown[4].endswith((" second", " seconds"))
     listing = west.run("peering", "list")
     assert listing.stdout.splitlines()[1].split()[:3] == ["east", "FAILING", "1"]
     assert listing.stderr.startswith("east has sent no data for")
     report = json.loads(west.run("doctor", "-format=json").stdout)
     [finding] = report["Checks"]["peerings"]["Findings"]
-    assert "seconds old" in finding["Message"]
+    assert re.search(r"\d seconds? old", finding["Message"])
     assert "refused" in finding["Message"]
     until("the age in the metrics", lambda: gauges().get("data_age_seconds"))
     assert gauges()["imported_services"] == 1

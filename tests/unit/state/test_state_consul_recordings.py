@@ -1,7 +1,10 @@
 """The cases of ``make differential`` give the answers that Consul 1.20 gave."""
 
 import json
+import re
+import time
 from asyncio import Future
+from datetime import datetime
 from functools import cache
 
 import pytest
@@ -18,6 +21,7 @@ from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.errors import CommandError
 
@@ -27,11 +31,11 @@ CONSUL = Member(name="c", host="127.0.0.1", port=1, tags=TAGS, status=Status.ALI
 
 
 class Api(Cluster):
-    def __init__(self, *, acl):
+    def __init__(self, *, acl, clock=None):
         settings = AclOptions(
             enabled=acl, default_allow=not acl, initial_management=ROOT
         )
-        super().__init__(acl=settings, connect=ConnectOptions(enabled=True))
+        super().__init__(clock, acl=settings, connect=ConnectOptions(enabled=True))
         options = HttpOptions(datacenter="dc1", acl_enabled=acl)
         self.app = HttpApp(self.server, build_routes(options), options)
 
@@ -69,8 +73,13 @@ def replayed(leader, consul_rules_since=1):
     """Apply a recorded log, and return the differences after each case."""
     log, results = recordings.load(leader)
 
+    # The recorded tokens expire an hour after the recording.
+    created = max(re.findall(r'"CreateTime": "([^"]+)"', json.dumps(results)))
+    clock = SystemClock()
+    clock.step(datetime.fromisoformat(created).timestamp() - time.time())
+
     async def main():
-        api, found = Api(acl=True), {}
+        api, found = Api(acl=True, clock=clock), {}
         api.state.consul_rules_since = consul_rules_since
         log.reverse()
         for name, result in results.items():

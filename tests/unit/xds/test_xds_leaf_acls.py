@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from foreign import eventually
 
 from pyconsul.testing import run_agent
 from pyconsul_client.errors import ApiError
@@ -49,5 +50,12 @@ def test_a_leaf_of_another_datacenter_needs_the_permission_there():
         path = f"/v1/agent/connect/ca/leaf/web?token={token['SecretID']}"
         assert "/dc/dc1/" in other.wait_for(f"{path}&dc=dc1", seconds=60)["ServiceURI"]
         primary.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
-        with pytest.raises(TimeoutError, match="ACL not found"):
-            other.wait_for(f"{path}&dc=dc1", lambda _: False, seconds=1)
+
+        def is_denied():
+            try:
+                other.request("GET", f"{path}&dc=dc1")
+            except ApiError as error:
+                return "ACL not found" in str(error)
+
+        # The secondary replicates the deletion, and its cached token expires.
+        eventually(is_denied)
