@@ -81,7 +81,8 @@ INNER = {
         ".": "",
         "formats": ".",
         "filter": "formats",
-        "system": ". formats",
+        "platform": ".",
+        "system": ". formats platform",
         "http2": ".",
     },
     "pyconsul_toolkit": {

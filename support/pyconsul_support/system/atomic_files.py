@@ -14,6 +14,10 @@ import os
 from collections.abc import Generator
 from typing import BinaryIO
 
+from ..platform.files import open_descriptor, replace
+from ..platform.files import sync_directory as sync_directory
+from ..platform.permissions import set_mode
+
 TEMP_SUFFIX = ".tmp"
 """The file name suffix of temporary files that have not been renamed yet."""
 
@@ -23,8 +27,8 @@ def open_temp_file(path: str) -> tuple[int, str]:
     directory, name = os.path.split(path)
     # The name is hidden and unique, because there can be concurrent writers.
     temp_path = os.path.join(directory, f".{name}.{os.urandom(6).hex()}{TEMP_SUFFIX}")
-    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    return os.open(temp_path, flags, 0o600), temp_path
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+    return open_descriptor(temp_path, flags, 0o600, follow_symlinks=False), temp_path
 
 
 @contextlib.contextmanager
@@ -43,9 +47,9 @@ def replacing(
         with open(descriptor, "w+b") as file:
             yield file
             file.flush()
-            os.fchmod(descriptor, mode)
+            set_mode(descriptor, mode)
             os.fsync(descriptor)
-        os.replace(temp_path, final)
+        replace(temp_path, final)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(temp_path)
@@ -68,12 +72,3 @@ def replace_file(
     """
     with replacing(path, mode, lasting=lasting) as file:
         file.write(data)
-
-
-def sync_directory(path: str | os.PathLike[str]) -> None:
-    """Sync a directory to disk, so that new and renamed entries are durable."""
-    descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -10,6 +10,11 @@ import stat
 from binascii import a2b_base64, b2a_base64
 
 from ..errors import reason_of
+from ..platform.permissions import (
+    is_world_readable,
+    is_writable_by_others,
+    restrict_command,
+)
 
 KEY_FILE_BYTES = 4096
 KEY_BYTES = 32
@@ -34,13 +39,10 @@ def read_key(path: str) -> bytes:
 
 def exposure_warning(path: str) -> str:
     """Return a warning if every user can read the secret file ``path``, else ``""``."""
-    try:
-        mode = os.stat(path).st_mode
-    except (OSError, ValueError):
-        return ""  # The code that reads the file reports the error.
-    if not (stat.S_ISREG(mode) and mode & stat.S_IROTH):
+    if not is_world_readable(path):
         return ""
-    return f"{path} contains secrets and is world-readable; run: chmod o= {path}"
+    fix = restrict_command(path)
+    return f"{path} contains secrets and is world-readable; run: {fix}"
 
 
 def read_trusted(path: str, bytes_max: int) -> bytes | None:
@@ -54,7 +56,7 @@ def read_trusted(path: str, bytes_max: int) -> bytes | None:
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
                 raise ValueError("not a regular file")
-            if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
+            if is_writable_by_others(file.fileno()):
                 raise ValueError("writable by other users")
             return file.read(bytes_max + 1)
     except FileNotFoundError:

@@ -1,0 +1,147 @@
+"""Open, replace, lock and sync files in the same way on every system.
+
+On Windows, descriptors translate newlines by default, and a file that another program
+holds open, such as a virus scanner, cannot be replaced or removed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from _thread import allocate_lock
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    Path = str | os.PathLike[str]
+
+HELD_OPEN_TIMEOUT_S = 2.0
+"""Seconds to retry an operation on a file that another program holds open."""
+_ERROR_ACCESS_DENIED = 5  # Also the error for replacing an open file.
+_HELD_OPEN_ERRORS = (_ERROR_ACCESS_DENIED, 32, 33)  # Sharing and lock violations.
+_LOCK_OFFSET = 1 << 30
+_position_lock = allocate_lock()
+
+if sys.platform == "win32":
+    WRITE_THROUGH = NON_BLOCKING = 0
+else:
+    WRITE_THROUGH = os.O_DSYNC
+    """The flag that syncs every write. Windows has none, and runs no durable server."""
+    NON_BLOCKING = os.O_NONBLOCK
+    """The flag that keeps a FIFO from blocking. Windows has no FIFOs."""
+
+
+def open_descriptor(
+    path: Path, flags: int, mode: int = 0o666, *, follow_symlinks: bool = True
+) -> int:
+    """Open a file like ``os.open``, in binary mode and not inherited by children.
+
+    On Windows, a new file whose ``mode`` denies others read access is private from the
+    start (see ``permissions``), and the file can be renamed while it is open.
+    """
+    if sys.platform == "win32":
+        from .windows_files import open_descriptor
+
+        return open_descriptor(os.fspath(path), flags, mode, follow_symlinks)
+    else:
+        return os.open(path, flags if follow_symlinks else flags | os.O_NOFOLLOW, mode)
+
+
+def replace(source: Path, destination: Path) -> None:
+    """Rename like ``os.replace``. On Windows, this can wait, so call it in a thread."""
+    retry_while_held_open(lambda: os.replace(source, destination))
+
+
+def remove(path: Path) -> None:
+    """Remove like ``os.unlink``. On Windows, this can wait, so call it in a thread."""
+    retry_while_held_open(lambda: os.unlink(path))
+
+
+def retry_while_held_open(operation: Callable[[], object]) -> None:
+    """Run a file operation, and retry it while Windows reports the file as in use."""
+    deadline = time.monotonic() + HELD_OPEN_TIMEOUT_S
+    delay = 0.005
+    while True:
+        try:
+            operation()
+        except OSError as error:
+            if getattr(error, "winerror", None) not in _HELD_OPEN_ERRORS:
+                raise
+            if time.monotonic() >= deadline:
+                error.strerror = f"{error.strerror} (is it open in another program?)"
+                raise
+            time.sleep(delay)
+            delay = min(delay * 2, 0.1)
+        else:
+            return
+
+
+def open_directory(path: Path) -> int:
+    """Open a directory to sync it repeatedly. This fails on Windows."""
+    return os.open(path, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0))
+
+
+def sync_directory(path: Path) -> None:
+    """Sync a directory to disk, so that new and renamed entries are durable.
+
+    Windows has no such operation, so this function does nothing there.
+    """
+    if sys.platform != "win32":
+        descriptor = open_directory(path or ".")
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def lock(descriptor: int) -> None:
+    """Lock a file exclusively until the descriptor is closed or the process exits.
+
+    Raises ``BlockingIOError`` if the file is locked. Others can still read the file.
+    """
+    if sys.platform == "win32":
+        import errno
+        import msvcrt
+
+        def lock_byte() -> int:
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+            return 0
+
+        try:
+            # Windows denies reads of a locked range, so the range is past the end.
+            _at_offset(descriptor, _LOCK_OFFSET, lock_byte)
+        except PermissionError:
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
+    else:
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+if sys.platform == "win32":
+    from typing import TypeVar
+
+    _T = TypeVar("_T")
+
+    def _at_offset(descriptor: int, offset: int, operation: Callable[[], _T]) -> _T:
+        with _position_lock:
+            position = os.lseek(descriptor, 0, os.SEEK_CUR)
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            try:
+                return operation()
+            finally:
+                os.lseek(descriptor, position, os.SEEK_SET)
+
+    def pread(descriptor: int, size: int, offset: int, /) -> bytes:
+        """Read at an offset, and leave the file position unchanged."""
+        return _at_offset(descriptor, offset, lambda: os.read(descriptor, size))
+
+    def pwrite(descriptor: int, data: bytes | bytearray | memoryview, at: int) -> int:
+        """Write at an offset, and leave the file position unchanged."""
+        return _at_offset(descriptor, at, lambda: os.write(descriptor, data))
+
+else:
+    pread = os.pread
+    pwrite = os.pwrite
