@@ -66,6 +66,20 @@ def pinned(core: str, command: list[str]) -> list[str]:
     return ["taskset", "-c", core, *command] if shutil.which("taskset") else command
 
 
+def unprivileged(command: list[str]) -> list[str]:
+    """Return the command without the permission to raise its scheduling priority.
+
+    A default container lacks that permission, and root has it. ``BENCH_PRIVILEGED=1``
+    leaves the command unchanged. The wrappers call exec, so the process ID is the same.
+    """
+    if sys.platform != "linux" or os.environ.get("BENCH_PRIVILEGED") == "1":
+        return command
+    wrapper = ["prlimit", "--rtprio=0", "--nice=0"]
+    if os.geteuid() == 0:
+        wrapper += ["setpriv", "--bounding-set=-sys_nice", "--inh-caps=-sys_nice"]
+    return [*wrapper, *command]
+
+
 class Http:
     """A kept-alive connection for setting things up."""
 
@@ -166,7 +180,7 @@ def agent(
     ]  # fmt: skip
     command = pinned(SERVER_CORE, command) if pin else command
     with tempfile.TemporaryFile() as output:
-        process = subprocess.Popen(command, stdout=output, stderr=output)
+        process = subprocess.Popen(unprivileged(command), stdout=output, stderr=output)
         try:
             if settle:
                 wait_for(http_port)

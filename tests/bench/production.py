@@ -1,12 +1,17 @@
 """Measures requests through a client agent, with ACLs and TLS, compared with Consul.
 
     make bench-production
-    make bench-production ARGS='--rows health --against OTHER/.venv/bin/pyconsul'
+    make bench-production ARGS='--rows "health|put" --against OTHER/.venv/bin/pyconsul'
 
 Each program runs one durable server and one client agent. The benchmark alternates
 between the programs and prints medians. The warm-up of a read workload fills the caches
 and lets the client agent subscribe. HTTP/2 rows use one connection with 32 streams. The
-CPU time of the churn is included. The benchmark requires wrk, h2load and dnsperf.
+CPU time of the churn is included. A busy neighbour is an endless loop on each core, at
+the agents' priority. The agents cannot raise their priority unless
+``BENCH_PRIVILEGED=1`` is set.
+
+The output is the Markdown table of ``docs/performance.md``. The benchmark requires wrk,
+h2load and dnsperf.
 """
 
 from __future__ import annotations
@@ -16,6 +21,8 @@ import contextlib
 import math
 import re
 import statistics
+import subprocess
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -30,6 +37,7 @@ from production_loads import (
     dns,
     h2load,
     locks,
+    with_busy_neighbours,
     with_churn,
     wrk,
 )
@@ -78,7 +86,10 @@ ROWS = [
     Row("KV GET, HTTPS", wrk(KV, tls=True), "server", warm_up=KEYS),
     Row("KV GET, HTTP/2", h2load(KV_PATH, KEYS), "server", warm_up=2 * KEYS),
     Row(
-        "KV GET, HTTPS, at a server", wrk(KV, tls=True, at_server=True), "server", True
+        "KV GET, HTTPS, at a server",
+        wrk(KV, tls=True, at_server=True),
+        "server",
+        warm_up=3 * KEYS,
     ),
     Row(
         "KV GET, HTTP/2, at a server",
@@ -96,6 +107,7 @@ ROWS = [
     ),
     Row("Health under churn", with_churn(wrk(HEALTH)), "server"),
     Row("KV PUT", wrk(KV, "PUT", VALUE)),
+    Row("KV PUT, busy neighbours", with_busy_neighbours(wrk(KV, "PUT", VALUE))),
     Row("KV PUT, 1 connection", wrk(KV, "PUT", VALUE, connections=1), optional=True),
     *(
         Row(
@@ -103,6 +115,16 @@ ROWS = [
             wrk(KV, "PUT", VALUE, connections=count, at_server=True),
         )
         for count in (1, 16, 64)
+    ),
+    *(
+        Row(
+            f"KV PUT, {connections}, at a server, busy neighbours",
+            with_busy_neighbours(
+                wrk(KV, "PUT", VALUE, connections=count, at_server=True)
+            ),
+            optional=True,
+        )
+        for count, connections in ((1, "1 connection"), (16, "16 connections"))
     ),
     Row("Transaction of 8 sets", wrk('"/v1/txn"', "PUT", TXN)),
     Row("Session create, acquire, release, destroy", locks, optional=True),
@@ -157,18 +179,40 @@ def compare(
     ]
 
 
-def cells_of(ours: Result, others: list[Result]) -> list[str]:
-    """Return the table cells of one row. A ratio above 1 means that we are faster."""
+def name_of(program: str) -> str:
+    """Return a column title for a program that pyconsul is compared with."""
+    if "pyconsul" in Path(program).name:
+        return program
+    output = subprocess.check_output([program, "version"], text=True)
+    version = re.match(r"Consul v(\d+\.\d+)", output)
+    return f"Consul {version[1]}" if version else program
 
-    def cells(result: Result) -> list[str]:
-        cpu = f"{result.client_us:.0f} + {result.server_us:.0f}"
-        return [f"{result.rate:,.0f}/s", cpu]
 
-    found = cells(ours)
-    for other in others:
-        by_cpu = (other.client_us + other.server_us) / (ours.client_us + ours.server_us)
-        found += [*cells(other), f"{ours.rate / other.rate:.2f}×", f"{by_cpu:.2f}×"]
-    return found
+def table_head(others: list[str]) -> str:
+    """Return the first two lines of the table."""
+    titles = [
+        "pyconsul",
+        *others,
+        *(f"Rate relative to {name}" for name in others),
+        "CPU µs per request, pyconsul (agent + server)",
+        *(f"CPU µs per request, {name}" for name in others),
+    ]
+    alignments = "|---|---|" + "--:|" * len(titles)
+    return f"| Workload | Cache hit in | {' | '.join(titles)} |\n{alignments}"
+
+
+def table_row(row: Row, results: list[Result]) -> str:
+    """Return one line of the table. A ratio above 1 means that pyconsul is faster."""
+    ours, *others = results
+    ratios = [ours.rate / other.rate for other in others]
+    cells = [
+        row.name,
+        row.cache,
+        *(f"{result.rate:,.0f}/s" for result in results),
+        *(f"{ratio:.{2 if ratio < 2 else 1}f}×" for ratio in ratios),
+        *(f"{one.client_us:,.0f} + {one.server_us:,.0f}" for one in results),
+    ]
+    return f"| {' | '.join(cells)} |"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -178,18 +222,19 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=9, help="default: 9")
     parser.add_argument("--seconds", type=int, default=1, help="per round; default: 1")
     arguments = parse_with_programs(parser, "wrk", "h2load", "dnsperf")
+    if arguments.rows:
+        selected = [row for row in ROWS if re.search(arguments.rows, row.name, re.I)]
+        if not selected:
+            names = "".join(f"\n  {row.name}" for row in ROWS)
+            parser.error(f"--rows matches none of these rows:{names}")
+    else:
+        selected = [row for row in ROWS if arguments.all or not row.optional]
+    arguments.rows = selected
     return arguments
 
 
 def main() -> None:
     arguments = parse_arguments()
-    if arguments.rows:
-        rows = [row for row in ROWS if re.search(arguments.rows, row.name, re.I)]
-    else:
-        rows = [row for row in ROWS if arguments.all or not row.optional]
-    columns = ["Workload", "Cache hit in", "pyconsul", "CPU µs (agent + server)"]
-    for program in arguments.against:
-        columns += [program, "CPU µs", "Speed by rate", "Speed by CPU"]
     exit_on_sigterm()
     with certificates() as tls, contextlib.ExitStack() as stack:
         programs = [str(BIN / "pyconsul"), *arguments.against]
@@ -197,13 +242,12 @@ def main() -> None:
             Cluster(stack, program, 2 * number, tls)
             for number, program in enumerate(programs)
         ]
-        print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|", flush=True)
-        for row in rows:
-            ours, *others = compare(
+        print(table_head([name_of(one) for one in arguments.against]), flush=True)
+        for row in arguments.rows:
+            results = compare(
                 clusters, row.load, arguments.rounds, arguments.seconds, row.warm_up
             )
-            cells = [row.name, row.cache, *cells_of(ours, others)]
-            print(f"| {' | '.join(cells)} |", flush=True)
+            print(table_row(row, results), flush=True)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import asyncio
 import base64
 import contextlib
 import json
+import os
 import random
 import re
 import subprocess
@@ -20,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from harness import pinned
 from secured_cluster import ROOT_TOKEN, Request, SecuredAgent, put, secret
 
 KEYS, SERVICES, INSTANCES, NODES, TOKENS = 10_000, 1_000, 5, 500, 1_000
@@ -231,6 +233,21 @@ def locks(cluster: Cluster, seconds: int) -> Completed:
         return Completed(sum(counts), time.monotonic() - started)
 
     return asyncio.run(run_workers())
+
+
+def with_busy_neighbours(load: Load) -> Load:
+    """Return the same load while another process keeps each core busy."""
+
+    def combined(cluster: Cluster, seconds: int) -> Completed:
+        # The timeout ends a neighbour even if the benchmark is killed.
+        spin = ["timeout", str(seconds + 60), "sh", "-c", "while :; do :; done"]
+        with contextlib.ExitStack() as stack:
+            for core in os.sched_getaffinity(0):
+                process = stack.enter_context(subprocess.Popen(pinned(str(core), spin)))
+                stack.callback(process.terminate)
+            return load(cluster, seconds)
+
+    return combined
 
 
 def with_churn(load: Load) -> Load:

@@ -28,6 +28,7 @@ from typing import Any, Self
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from harness import unprivileged
 
 BASE_PORT = 26000
 """Agent ``n`` uses the ten ports from ``BASE_PORT + 10 * n``."""
@@ -190,7 +191,9 @@ class SecuredAgent:
         """Start the process, or restart it with the same data after ``kill``."""
         command = [self.program, "agent", "-config-file", str(self.config_file)]
         with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                unprivileged(command), stdout=log, stderr=log
+            )
         if wait:
             self.wait_until_ready()
         return self
