@@ -492,14 +492,15 @@ class Command(click.Command):
         ]
 
 
-def did_you_mean(word: str, known: Mapping[str, str]) -> str:
+def did_you_mean(word: str, known: Mapping[str, str], cutoff: float = 0.6) -> str:
     """Return a "Did you mean" hint for a mistyped ``word``, or ``""``.
 
-    ``known`` maps each valid word to the text that the hint shows for it.
+    ``known`` maps each valid word to the text that the hint shows for it. ``cutoff``
+    is the similarity, from 0 to 1, that a word needs to be suggested.
     """
     from difflib import get_close_matches
 
-    near = get_close_matches(word, known, 1)
+    near = get_close_matches(word, known, 1, cutoff)
     return "".join(f". Did you mean {known[match]}?" for match in near)
 
 

@@ -130,9 +130,16 @@ class AddressResolver:
         text = str(self._raw.get("bind_addr", "0.0.0.0"))
         try:
             words = evaluate(text, self._host.interfaces).split()
-        except TemplateError:
+        except TemplateError as error:
             # As in Consul, a template that cannot be evaluated yields no address.
-            words = []
+            raise ConfigError(
+                f"bind_addr cannot be empty. Its template is invalid: {error}"
+            ) from None
+        if not words and "{{" in text:
+            raise ConfigError(
+                "bind_addr cannot be empty. Its template matches no address of this "
+                "host. Change the template, or set an IP address."
+            )
         if len(words) > 1:
             raise ConfigError(
                 "bind_addr cannot contain multiple addresses. "
@@ -143,16 +150,19 @@ class AddressResolver:
         try:
             return str(ipaddress.ip_address(words[0].strip("[]") if words else ""))
         except ValueError:
-            raise ConfigError("bind_addr cannot be empty") from None
+            raise ConfigError(
+                "bind_addr cannot be empty. It must be an IP address, not the name of "
+                "a host or an interface."
+            ) from None
 
     def _advertise(self, bind: str) -> str:
         given = self.single_address("advertise_addr")
         if given:
             return given
         if bind == "0.0.0.0":
-            return _detect_single(self._host.private_ipv4, "private IPv4")
+            return _detect_single(self._host.private_ipv4, "private IPv4", "127.0.0.1")
         if bind == "::":
-            return _detect_single(self._host.public_ipv6, "public IPv6")
+            return _detect_single(self._host.public_ipv6, "public IPv6", "::1")
         return bind
 
     def single_address(self, name: str) -> str:
@@ -165,7 +175,10 @@ class AddressResolver:
     def _single(self, name: str, text: str) -> str:
         words = self.parse_addresses(name, text)
         if len(words) > 1:
-            raise ConfigError(f"{name}: multiple addresses found: {' '.join(words)}")
+            raise ConfigError(
+                f"{name}: multiple addresses found: {' '.join(words)}. "
+                "Set one of them, or add `limit 1` to the template."
+            )
         if words and words[0].startswith(UNIX):
             raise ConfigError(f"{name} cannot be a unix socket")
         return str(ipaddress.ip_address(words[0].strip("[]"))) if words else ""
@@ -228,17 +241,30 @@ class AddressResolver:
         return tagged
 
 
-def _detect_single(find: Callable[[], Sequence[str]], what: str) -> str:
+def _detect_single(find: Callable[[], Sequence[str]], what: str, loopback: str) -> str:
+    # Each message starts with Consul's text, which users search for.
     try:
         addresses = find()
     except OSError as error:
         reason = error.strerror or str(error)
-        raise ConfigError(f"Error detecting {what} address: {reason}") from None
+        raise ConfigError(
+            f"Error detecting {what} address: {reason}. {_set_address(loopback)}"
+        ) from None
     if not addresses:
-        raise ConfigError(f"No {what} address found")
+        raise ConfigError(f"No {what} address found. {_set_address(loopback)}")
     if len(addresses) > 1:
         raise ConfigError(
             f"Multiple {what} addresses found. "
-            "Please configure one with 'bind' and/or 'advertise'."
+            "Please configure one with 'bind' and/or 'advertise'. "
+            f"This host has {', '.join(addresses)}. Choose the address that other "
+            f"agents can reach, for example with -bind={addresses[0]}"
         )
     return addresses[0]
+
+
+def _set_address(loopback: str) -> str:
+    return (
+        "Set -bind (bind_addr) or -advertise (advertise_addr) to the address at which "
+        "other agents can reach this host. For a cluster on one machine, use "
+        f"-bind={loopback}"
+    )

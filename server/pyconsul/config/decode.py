@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from pyconsul.config.key_hints import suggest_key
 from pyconsul.config.key_types import (
     SUPPORTED,
     ListOf,
@@ -24,6 +25,9 @@ from pyconsul_support.system.secret_sources import (
     find_reference,
     is_path_setting,
 )
+
+_MAX_HINTS = 10
+"""The number of unknown keys that get a suggestion. Each takes milliseconds."""
 
 
 def decode(
@@ -100,11 +104,15 @@ class _Decoder:
             name = spec.aliases.get(lower, lower)
             inner = spec.fields.get(name)
             if inner is None:
-                self.unknown.append(f"{path}.{key}" if path else key)
+                self._reject_key(key, spec, path)
             elif item is not None:
                 here = f"{path}.{name}" if path else name
                 result[name] = self.value(item, inner, here)
         return result
+
+    def _reject_key(self, key: str, spec: Obj, path: str) -> None:
+        hint = suggest_key(key, spec) if len(self.unknown) < _MAX_HINTS else ""
+        self.unknown.append((f"{path}.{key}" if path else key) + hint)
 
     def _block(self, raw: Any, path: str) -> dict[str, Any]:
         """Return a free-form configuration object, merging repeated HCL blocks."""

@@ -152,7 +152,8 @@ def test_other_extensions_are_skipped_with_a_warning(tmp_path: Path) -> None:
         ('{"nope": 1}', "1 error occurred:\n\t* invalid config key nope"),
         (
             '{"service": {"enableTagOverride": true}}',
-            "1 error occurred:\n\t* invalid config key service.enableTagOverride",
+            "1 error occurred:\n\t* invalid config key service.enableTagOverride. "
+            "Did you mean enable_tag_override?",
         ),
         (
             '{"service": {"port": "x"}}',
@@ -197,7 +198,11 @@ def test_keys_match_without_case(tmp_path: Path) -> None:
             ["-data-dir=d", "-server", "-bootstrap-expect=-1"],
             "bootstrap_expect cannot be -1. Must be greater than or equal to zero",
         ),
-        (["-dev", "-bind=nonsense"], "bind_addr cannot be empty"),
+        (
+            ["-dev", "-bind=nonsense"],
+            "bind_addr cannot be empty. It must be an IP address, not the name of "
+            "a host or an interface.",
+        ),
         (
             ["-dev", "-client=300.1.1.1"],
             "1 error occurred:\n\t* client_addr: invalid ip address: 300.1.1.1",
@@ -281,11 +286,40 @@ def test_refusals(argv: list[str], text: str) -> None:
 def test_the_address_to_advertise_is_found_or_asked_for() -> None:
     assert config("-data-dir=d").advertise_addr == "10.0.0.7"
     none = HostFacts("box", list)
-    with pytest.raises(ConfigError, match="No private IPv4 address found"):
+    with pytest.raises(ConfigError, match=r"^No private IPv4 address found\. .*=127"):
         config("-data-dir=d", host=none)
     several = HostFacts("box", lambda: ["10.0.0.1", "10.0.0.2"])
-    with pytest.raises(ConfigError, match="Multiple private IPv4"):
+    with pytest.raises(ConfigError, match=r"^Multiple private IPv4.*1, 10.0.0.2"):
         config("-data-dir=d", host=several)
+
+
+@pytest.mark.parametrize("addresses", [[], ["10.0.0.1", "10.0.0.2"]])
+def test_the_flag_in_an_address_error_fixes_it(addresses: list[str]) -> None:
+    host = HostFacts("box", lambda: addresses)
+    with pytest.raises(ConfigError) as caught:
+        config("-data-dir=d", host=host)
+    flag = str(caught.value).split()[-1]
+    assert flag == f"-bind={config('-data-dir=d', flag, host=host).advertise_addr}"
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("datacentre = 1", "datacenter"),
+        ("Retry-Join = 1", "retry_join"),
+        ("bind = 1", "bind_addr"),
+        ("ports { htp = 1 }", "http"),
+        ("acl { tokens { agnet = 1 } }", "agent"),
+        ("services = [{ check { intervall = 1 } }]", "interval"),
+        ("enable_token_persistence = 1", "acl.enable_token_persistence"),
+        ("acl { retry_join = 1 }", "retry_join"),
+        ("colour = 1", ""),
+    ],
+)
+def test_a_misspelt_or_misplaced_key_gets_a_suggestion(text: str, meant: str) -> None:
+    with pytest.raises(ConfigError, match="invalid config key") as caught:
+        config("-dev", f"-hcl={text}")
+    assert str(caught.value).partition("Did you mean ")[2].strip("?\n") == meant
 
 
 def test_expecting_one_server_is_bootstrap() -> None:

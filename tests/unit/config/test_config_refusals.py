@@ -47,7 +47,16 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
             "Advertise WAN address cannot be 0.0.0.0, :: or [::]",
         ),
         (("-dev", "-bind=unix:///x"), "bind_addr cannot be a unix socket"),
-        (("-dev", "-bind={{ Bogus }}"), "bind_addr cannot be empty"),
+        (
+            ("-dev", "-bind={{ Bogus }}"),
+            "bind_addr cannot be empty. Its template is invalid: "
+            'function "Bogus" not defined',
+        ),
+        (
+            ("-dev", '-bind={{ GetInterfaceIP "none" }}'),
+            "bind_addr cannot be empty. Its template matches no address of this "
+            "host. Change the template, or set an IP address.",
+        ),
         (
             ("-dev", "-bind=1.1.1.1 2.2.2.2"),
             "bind_addr cannot contain multiple addresses. "
@@ -55,7 +64,8 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
         ),
         (
             ("-dev", "-advertise={{ GetPrivateIPs }}"),
-            "advertise_addr: multiple addresses found: 10.0.0.7 10.0.1.7",
+            "advertise_addr: multiple addresses found: 10.0.0.7 10.0.1.7. "
+            "Set one of them, or add `limit 1` to the template.",
         ),
         (
             ("-dev", "-client={{ Bogus }}"),
