@@ -1,7 +1,9 @@
 """The identities and DNS names that the mesh CA puts into a leaf certificate.
 
 Proxies compare identities as text. A second spelling of an identity would not match the
-intention that denies it, so the CA signs only the spelling that agents request.
+intention that denies it, so the CA signs only the spelling that agents request: the
+namespace ``default``, a lower-case trust domain and no needless percent escapes. DNS
+names must be host names, which can have a wildcard or a port for ingress gateways.
 """
 
 from __future__ import annotations

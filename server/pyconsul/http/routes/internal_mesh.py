@@ -106,7 +106,9 @@ def add_routes(routes: Routes) -> None:
     )
     """
     PUT /v1/internal/service-virtual-ip
-    Replaces the manual virtual IPs of a service, of which there can be eight.
+    Replaces the manual virtual IPs of a service, of which there can be eight. The
+    discovery chain shows them as `ManualVirtualIPs`, and the assigned address as
+    `AutoVirtualIPs`.
     Shared: dc
     Example: /v1/internal/service-virtual-ip {"Service": "orders", "ManualVIPs":
         ["127.0.9.1"]}

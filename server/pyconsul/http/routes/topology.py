@@ -31,7 +31,10 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/internal/ui/service-topology/{service}
     Returns a service's upstreams and downstreams, and whether intentions allow each
-    connection.
+    connection. `Source` gives the reason for each: a declared upstream or gateway
+    (`proxy-registration`), config entries (`routing-config`), or what lets a
+    transparent proxy connect (`specific-intention`, `wildcard-intention`,
+    `default-allow`).
     ?kind: Required. Empty for a service, or `ingress-gateway`.
     Shared: blocking, consistency, dc
     Example: /v1/internal/ui/service-topology/orders?kind=

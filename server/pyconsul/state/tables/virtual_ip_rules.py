@@ -2,6 +2,10 @@
 
 No Raft command of Consul contains an address, so servers of both kinds agree only if
 they follow the same rules. See ``docs/design/log-rules.md``.
+
+Unlike the leader's allocator, they also give an address to ``service-intentions``
+entries, tag terminating gateways with ``consul-virtual:NAME``, reuse freed addresses,
+and do not skip the addresses that users chose.
 """
 
 from __future__ import annotations

@@ -73,7 +73,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """
     GET /v1/agent/connect/ca/leaf/{service}
     Returns a service's leaf certificate and private key. A blocking query returns when
-    the agent renews the certificate.
+    the agent renews the certificate. The agent caches one certificate for each service
+    and token, and drops it within 30 seconds after the token loses its permission.
     Shared: blocking, dc
     Example: /v1/agent/connect/ca/leaf/orders
     """
