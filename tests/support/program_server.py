@@ -44,7 +44,8 @@ def modules() -> Iterator[str]:
         yield name
         package = importlib.import_module(name)
         for found in pkgutil.walk_packages(package.__path__, f"{name}."):
-            yield found.name
+            if not found.name.rpartition(".")[2].startswith("windows_"):
+                yield found.name
 
 
 def run(orders: socket.socket) -> None:
