@@ -22,6 +22,7 @@ def unacceptable_records(state: StateStore, datacenter: str) -> Iterator[str]:
     for row in state.config_entries().value:
         try:
             entries.check(row.record)
+            check_nested_headers(state, row.record)
         except CommandError as error:
             yield f'{row.record.kind} "{row.record.name}": {error}'
     spellings: dict[str, str] = {}

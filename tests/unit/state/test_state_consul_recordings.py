@@ -23,6 +23,7 @@ from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.types.errors import CommandError
 
 CASES = recordings.cases()
@@ -204,7 +205,12 @@ def test_a_transaction_has_the_same_response_while_consul_is_a_member(check_node
 
 
 @pytest.mark.parametrize(("inner", "status"), [("Set", 200), ("Add", 400)])
-def test_nested_splitters_cannot_have_headers_that_crash_consul(inner, status):
+@pytest.mark.parametrize("has_consul", [True, False])
+def test_nested_splitters_cannot_have_headers_that_crash_consul(
+    inner, status, has_consul
+):
+    """Without a Consul server, they are stored, and the rollback check names them."""
+
     def splitter(name, service, action):
         headers = {action: {"a": "b"}}
         split = {"Weight": 100, "Service": service, "ResponseHeaders": headers}
@@ -212,11 +218,13 @@ def test_nested_splitters_cannot_have_headers_that_crash_consul(inner, status):
 
     async def main():
         api = Api(acl=False)
-        api.server.older_servers.on_members(MemberEvent(kind="join", members=[CONSUL]))
+        members = [CONSUL] * has_consul
+        api.server.older_servers.on_members(MemberEvent(kind="join", members=members))
         shared = {"Kind": "proxy-defaults", "Config": {"protocol": "http"}}
         entries = shared, splitter("db", "web", "Set"), splitter("web", "", inner)
         statuses = [(await api.request("PUT", "config", one))[0] for one in entries]
         api.server.stop()
-        return statuses
+        return statuses, any(unacceptable_records(api.state, "dc1"))
 
-    assert run(main) == [200, 200, status]
+    expected = [200, 200, status if has_consul else 200]
+    assert run(main) == (expected, status == 400 and not has_consul)

@@ -7,7 +7,7 @@ import asyncio
 from pyconsul.acl import aws_iam
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import fetch
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import PERMISSION_DENIED, ConsulError, PermissionDeniedError
 
 _RETRIES_MAX = 3
 """Anyone can attempt a login, so a large ``MaxRetries`` must not multiply the load."""
@@ -35,7 +35,9 @@ async def _send(request: aws_iam.SignedRequest, retries: int) -> bytes:
             if status == 200:
                 return body
             if is_last or (status < 500 and status != 429):
-                code = aws_iam.error_code(body)
-                raise ConsulError(f"{url} returned status {status}: {code}")
+                text = f"{url} returned status {status}: {aws_iam.error_code(body)}"
+                if status == 403:
+                    raise PermissionDeniedError(f"{PERMISSION_DENIED}: {text}")
+                raise ConsulError(text)
         await asyncio.sleep(_BACKOFF_S * 2**attempt)
         attempt += 1
