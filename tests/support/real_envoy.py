@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -49,7 +49,10 @@ class Application:
 
 @contextlib.contextmanager
 def envoys(
-    directory: Path, http_address: str, drain_s: int = 1
+    directory: Path,
+    http_address: str,
+    drain_s: int = 1,
+    envoy_flags: Sequence[str] = (),
 ) -> Generator[Callable[..., None]]:
     """Yield a function that runs ``connect envoy`` with flags; kill all at the end."""
     running: list[subprocess.Popen[bytes]] = []
@@ -59,7 +62,7 @@ def envoys(
         argv += [f"-admin-bind=127.0.0.1:{free_port()}", f"-envoy-binary={ENVOY}"]
         # Existing connections keep the old intentions until they are drained.
         argv += [*flags, "--", "--concurrency", "1", "--drain-time-s", str(drain_s)]
-        argv += ["--file-flush-interval-msec", "50"]
+        argv += ["--file-flush-interval-msec", "50", *envoy_flags]
         with open(directory / f"envoy{len(running)}.log", "wb") as log:
             running.append(subprocess.Popen(argv, stdout=log, stderr=log))
 

@@ -27,13 +27,9 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         by_key |= {(kind, str(entry.get("Name"))): entry for entry in entries}
     for guard, place in guards.unapplied_in(by_key):
         places[guard].add(place)
-    for (name, denies), where in sorted(places.items()):
-        effect = "the traffic is denied" if denies else "the traffic passes without it"
-        yield Finding(
-            "critical" if denies else "warning",
-            f"pyconsul cannot apply {name}, so {effect}: {name_list(where)}.",
-            _FIX,
-        )
+    for guard, where in sorted(places.items()):
+        severity = "critical" if guard.denies else "warning"
+        yield Finding(severity, f"{guard}: {name_list(where)}.", _FIX)
     if hidden:
         raise UnavailableError(f"the token cannot read all {name_list(hidden)} entries")
     # An anonymous caller is not told that entries were hidden.

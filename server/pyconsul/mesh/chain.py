@@ -42,6 +42,7 @@ from pyconsul.entry_kinds.service_router import (
 )
 from pyconsul.entry_kinds.service_splitter import ServiceSplit, ServiceSplitter
 from pyconsul.mesh.chain_records import (
+    LAMBDA,
     CompiledDiscoveryChain,
     DiscoveryFailover,
     DiscoveryGraphNode,
@@ -183,10 +184,12 @@ class _Compiler:
             self._overridden["protocol"] = wanted
         is_routed = self._entries.find(ServiceResolver, name) is not None
         defaults = self._entries.find(ServiceDefaults, name)
+        extensions = defaults and defaults.envoy_extensions
         return CompiledDiscoveryChain(
             service_name=name,
             default=not (is_routed or self._has_router_or_splitter(name)),
             service_meta=defaults.meta if defaults else None,
+            envoy_extensions=[e for e in extensions or () if e.name == LAMBDA] or None,
             namespace=NAMESPACE,
             partition=request.partition,
             datacenter=request.datacenter,

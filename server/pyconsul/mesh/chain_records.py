@@ -11,7 +11,7 @@ from typing import Annotated
 
 from msgspec.structs import force_setattr
 
-from pyconsul.entry_kinds.proxies import Prioritization
+from pyconsul.entry_kinds.proxies import EnvoyExtension, Prioritization
 from pyconsul.entry_kinds.service_resolver import LoadBalancer, ServiceResolverSubset
 from pyconsul.entry_kinds.service_router import ServiceRoute
 from pyconsul.entry_kinds.service_splitter import ServiceSplit
@@ -21,6 +21,9 @@ from pyconsul.types.messages import QueryOptions
 from pyconsul.types.proxy_config import MeshGatewayConfig
 from pyconsul.types.records import Duration, Record
 from pyconsul.types.wire_fields import Newer, Shown, wire_name
+
+LAMBDA = "builtin/aws/lambda"
+"""The only Envoy extension that changes the callers of its service."""
 
 
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
@@ -135,6 +138,7 @@ class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
     customization_hash: str = ""
     default: Newer[bool] = False
     service_meta: Newer[dict[str, str] | None] = None
+    envoy_extensions: Newer[list[EnvoyExtension] | None] = None
     protocol: Shown[str] = ""
     start_node: Shown[str] = ""
     nodes: dict[str, DiscoveryGraphNode] | None = None

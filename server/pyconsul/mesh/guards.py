@@ -13,6 +13,7 @@ from pyconsul.entry_kinds.api_gateway import APIGateway
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
+from pyconsul.mesh.chain_records import LAMBDA
 from pyconsul.mesh.envoy.extensions.base import INBOUND, SIDECAR
 from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
 from pyconsul.mesh.envoy.listeners import is_http
@@ -27,6 +28,7 @@ _FIELDS: dict[str, tuple[str, ...]] = {
     "jwt-provider": ("CaCertificateProviderInstance",),
     "api-gateway": (),
     "http-route": (),
+    "ingress-gateway": (),
     "terminating-gateway": (),
 }
 """The unsupported restrictions of each kind, whose traffic is denied."""
@@ -40,6 +42,10 @@ class Guard(NamedTuple):
     name: str
     denies: bool
     """Whether the traffic is denied. Otherwise, it passes without the restriction."""
+
+    def __str__(self) -> str:
+        effect = "is denied" if self.denies else "passes without it"
+        return f"pyconsul cannot apply {self.name}, so the traffic {effect}"
 
 
 def inbound_denial(extensions: Any, *, runs_extensions: bool) -> str:
@@ -63,7 +69,7 @@ def inbound_denial(extensions: Any, *, runs_extensions: bool) -> str:
     return ""
 
 
-def _default_protocol(proxy_defaults: Plain) -> str:
+def default_protocol(proxy_defaults: Plain) -> str:
     """Return the protocol that a ``proxy-defaults`` entry gives to services."""
     return str(as_map(proxy_defaults.get("Config")).get("protocol") or "tcp")
 
@@ -75,21 +81,25 @@ def unapplied_in(
     shared = entries.get(("proxy-defaults", "global"), {})
     without_sidecar = [(name, f"native service {name}") for name in native_services]
     defaults: dict[str, Plain] = {}
-    gateways: list[str] = []
+    gateways: list[tuple[str, str]] = []
     for (kind, name), fields in entries.items():
-        for guard in unapplied(kind, fields, _default_protocol(shared)):
+        for guard in unapplied(kind, fields, default_protocol(shared)):
             yield guard, f"{kind}/{name}"
-        if kind == "api-gateway":
-            gateways.append(name)
-        elif kind == "service-defaults":
+        if kind.endswith("-gateway"):
+            gateways.append((kind, name))
+        if kind == "service-defaults":
             defaults[name.lower()] = fields
         elif kind == "terminating-gateway":
             linked = (str(item.get("Name")) for item in maps_in(fields.get("Services")))
             without_sidecar += [(to, f"{to} behind {kind}/{name}") for to in linked]
-    for name in gateways:
-        own, place = defaults.get(name.lower(), {}), f"api-gateway/{name}"
-        given = {"EnvoyExtensions": for_gateway(own.get("EnvoyExtensions"))}
-        yield from ((guard, place) for guard in unapplied("", given))
+    for kind, name in gateways:
+        own, place = defaults.get(name.lower(), {}), f"{kind}/{name}"
+        filters = for_gateway(own.get("EnvoyExtensions"))
+        if kind != "terminating-gateway":
+            given = {"EnvoyExtensions": filters}
+            yield from ((guard, place) for guard in unapplied("", given))
+        elif filters:
+            yield Guard("an Envoy extension to a terminating gateway", False), place
         if not is_zero(own.get("RateLimits")):
             yield Guard("RateLimits without a sidecar", False), place
     for service, place in without_sidecar:
@@ -110,13 +120,17 @@ def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
     ``protocol`` is that of ``proxy-defaults``, if it is known.
     """
     if kind == "proxy-defaults":
-        protocol = _default_protocol(fields)
+        protocol = default_protocol(fields)
     has_http = is_http(str(fields.get("Protocol") or protocol).lower())
     guards: list[Guard] = []
     for item in listed(fields.get("EnvoyExtensions")):
         name = f"the Envoy extension {item.name}"
         if item.extension is None:
             guards.append(Guard(name, item.is_required and bool(item.directions)))
+        elif item.name == LAMBDA and kind == "proxy-defaults":
+            guards.append(Guard(f"{name} to all services", False))
+        elif item.name == LAMBDA and not has_http:
+            guards.append(Guard(f"{name} to TCP", False))
         elif not has_http and _needs_http(item):
             guards.append(Guard(f"{name} to TCP", item.is_required))
     limits = as_map(fields.get("RateLimits"))

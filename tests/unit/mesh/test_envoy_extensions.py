@@ -23,6 +23,7 @@ from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import NodeService
 
+ARN = "arn:aws:lambda:eu-west-1:111122223333:function:f"
 LOCAL = {"Target": {"URI": "localhost:9191"}}
 SCRIPT = {"Script": "-- nothing", "Listener": "inbound"}
 FILE = {"VmConfig": {"Code": {"Local": {"Filename": "a.wasm"}}}}
@@ -47,7 +48,10 @@ def entry(kind, name, **fields):
 @pytest.mark.parametrize(
     ("name", "arguments", "error"),
     [
-        ("aws/lambda", {"ARN": "a"}, "supports only builtin/ext-authz"),
+        ("new", {}, "supports only builtin/aws/lambda, builtin/ext-authz"),
+        ("aws/lambda", {"ARN": "a"}, "ARN must have the form"),
+        ("aws/lambda", {"ARN": ARN.replace("eu-", "a.example/")}, "ARN must have"),
+        ("aws/lambda", {"ARN": ARN, "InvocationMode": "a"}, "InvocationMode must"),
         ("lua", {"Listener": "inbound"}, "Script is required"),
         ("lua", SCRIPT | {"Listener": "in"}, 'Listener must be "inbound" or'),
         ("lua", SCRIPT | {"Scrip": "a"}, "unknown argument Scrip"),
@@ -298,6 +302,12 @@ def test_a_terminating_gateway_denies_instead_of_skipping_a_filter(required):
             item("aws/lambda", {}),
             "http",
             [("the Envoy extension builtin/aws/lambda", False)],
+        ),
+        (item("aws/lambda", {"ARN": ARN}), "http", []),
+        (
+            item("aws/lambda", {"ARN": ARN}),
+            "tcp",
+            [("the Envoy extension builtin/aws/lambda to TCP", False)],
         ),
     ],
 )

@@ -6,6 +6,7 @@ before they are sent, so that errors can show the invalid key.
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import TYPE_CHECKING, cast
 
@@ -56,14 +57,23 @@ def _write(flags: Flags) -> int:
     if response.body.strip() != b"true":
         raise CommandError(f"Config entry not updated: {name}")
     line(f"Config entry written: {name}")
-    _warn_of_unused_settings(entry)
+    _warn_of_unused_settings(entry, AgentClient(flags))
     return 0
 
 
-def _warn_of_unused_settings(entry: ConfigEntry) -> None:
+def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
     from pyconsul.mesh.unused_settings import warnings
 
-    for text in warnings(entry.kind, entry.fields):
+    texts = [*warnings(entry.kind, entry.fields)]
+    if entry.fields.get("EnvoyExtensions") or entry.fields.get("RateLimits"):
+        from pyconsul.mesh import guards
+
+        protocol = "http"  # The entry is written, so a failed read is not an error.
+        with contextlib.suppress(CommandError):
+            shared = client.get("/v1/config/proxy-defaults", failing="").records()
+            protocol = guards.default_protocol(shared[0] if shared else {})
+        texts += map(str, guards.unapplied(entry.kind, entry.fields, protocol))
+    for text in texts:
         print(f"Warning: {text}", file=sys.stderr)
 
 

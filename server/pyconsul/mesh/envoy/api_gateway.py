@@ -23,6 +23,7 @@ from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import clusters, endpoints, jwt_authn, tls
 from pyconsul.mesh.envoy.api_routes import Attached, route_table, virtual_hosts
 from pyconsul.mesh.envoy.chains import cluster_name, resolvers, targets, upstream_chain
+from pyconsul.mesh.envoy.extensions.aws_lambda import upstream_clusters
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.gateways import bind_hosts
 from pyconsul.mesh.envoy.inputs import (
@@ -121,7 +122,7 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
         for service in port.services():
             if _might_be_valid(inputs, port, service):
                 fragments.append(
-                    Fragment(clusters.of_chain, (gateway, upstreams[service]))
+                    Fragment(upstream_clusters, (gateway, upstreams[service]))
                 )
                 fragments.append(Fragment(endpoints.of_chain, (_plain(service),)))
         if providers := port.jwt_providers():

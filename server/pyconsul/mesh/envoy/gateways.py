@@ -37,6 +37,7 @@ from pyconsul.mesh.envoy import (
 )
 from pyconsul.mesh.envoy.addresses import is_host_name
 from pyconsul.mesh.envoy.chains import upstream_chain
+from pyconsul.mesh.envoy.extensions.aws_lambda import function_of
 from pyconsul.mesh.envoy.extensions.pipeline import central_extensions
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.imports import imported_service
@@ -344,9 +345,13 @@ def _external_clusters(
     inputs: Inputs, link: GatewayService, dialing: _Dialing
 ) -> list[Plain]:
     """Return a terminating gateway's clusters and endpoints for one linked service."""
-    socket = tls.external_socket(link)
+    socket, chain = tls.external_socket(link), inputs.chain(link.service)
+    if link.service_kind != _DESTINATION and (function := function_of(inputs, chain)):
+        timeout = {"connect_timeout": seconds(dialing.timeout)}
+        groups = _groups(inputs, link.service)
+        return [function.cluster(inputs, group.name, timeout) for group in groups]
     more: Plain = {"transport_socket": socket} if socket else {}
-    more |= clusters.protocol_options(inputs.chain(link.service).protocol)
+    more |= clusters.protocol_options(chain.protocol)
     if link.service_kind == _DESTINATION:
         return destinations.external_clusters(
             inputs, link, dialing.timeout, more, is_strict=dialing.is_strict_dns

@@ -33,6 +33,7 @@ from pyconsul.mesh.envoy.chains import (
     upstream_chain,
 )
 from pyconsul.mesh.envoy.clusters import HTTP2
+from pyconsul.mesh.envoy.extensions.aws_lambda import upstream_clusters
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import ROUTED_TO, Exposed, Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
@@ -342,7 +343,7 @@ def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     """
     reach = _reach(to)
     return [
-        Fragment(clusters.of_chain, (caller, reach)),
+        Fragment(upstream_clusters, (caller, reach)),
         Fragment(endpoints.of_chain, (reach,)),
     ]
 

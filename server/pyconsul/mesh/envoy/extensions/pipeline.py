@@ -40,6 +40,8 @@ from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, Upstream, protocol, se
 from pyconsul.types.catalog_keys import ScopedName
 from pyconsul_support.bounded import memoize
 
+_INGRESS = "ingress-gateway"
+
 
 class _Plan(NamedTuple):
     """The extensions of a proxy, in a form that proxies with equal ones share."""
@@ -63,17 +65,18 @@ def with_extensions(
     """Return a proxy's ``parts`` with its extensions, and with their clusters."""
     kind, given = proxy.service.kind, proxy.settings.envoy_extensions
     service = proxy.settings.destination_service_name or proxy.service.service
-    if kind not in (SIDECAR, API_GATEWAY):
+    if kind not in (SIDECAR, API_GATEWAY, _INGRESS):
         return parts
     if not proxy.has_central_config:
         given = central_extensions(inputs, service) or given
-    if given and kind == API_GATEWAY:
+    if given and kind != SIDECAR:
         own_entry: Plain = inputs.entry(ServiceDefaults, service).stored or {}
-        given = [*given, *for_gateway(own_entry.get("EnvoyExtensions"))]
+        own_filters = for_gateway(own_entry.get("EnvoyExtensions"))
+        given = own_filters if kind == _INGRESS else [*given, *own_filters]
     if not given:
         return parts
     text = json.dumps(given, sort_keys=True, default=str)
-    plan = _Plan(text, kind == API_GATEWAY, protocol(proxy.config), ())
+    plan = _Plan(text, kind != SIDECAR, protocol(proxy.config), ())
     own = [to for to in map(_upstream_of, parts) if to and not to.is_query]
     callouts: dict[Callout, Upstream] = {}
     added: list[Fragment] = []

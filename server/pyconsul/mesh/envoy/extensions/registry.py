@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from pyconsul.entry_kinds.malformed import as_map, maps_in
+from pyconsul.mesh.chain_records import LAMBDA
 from pyconsul.mesh.envoy.extensions.arguments import (
     check_choice,
     decode,
@@ -22,14 +23,13 @@ from pyconsul.mesh.envoy.extensions.base import (
 from pyconsul.types.errors import BadRequestError
 
 _CLASSES = {
+    LAMBDA: "aws_lambda.AwsLambda",
     "builtin/ext-authz": "ext_authz.ExtAuthz",
     "builtin/lua": "lua.Lua",
     "builtin/otel-access-logging": "otel_access_logging.OtelAccessLogging",
     "builtin/property-override": "property_override.PropertyOverride",
     "builtin/wasm": "wasm.Wasm",
 }
-_LAMBDA = "builtin/aws/lambda"
-"""This extension replaces a service's instances, and guards none of its traffic."""
 
 
 class Listed(NamedTuple):
@@ -60,6 +60,7 @@ def for_gateway(extensions: Any) -> list[dict[str, Any]]:
     for item in maps_in(extensions):
         found = _item(item)
         is_filter = found.extension is None or found.extension.IS_FILTER
+        is_filter = is_filter and found.name != LAMBDA
         if found.is_required and found.proxy_kind == SIDECAR and is_filter:
             given = as_map(merged_blocks(item.get("Arguments")))
             kept = {key: given[key] for key in given if plain_key(key) != "proxytype"}
@@ -113,7 +114,7 @@ def _class(name: str) -> type[Extension]:
 
 def _guessed_scope(name: str, arguments: Any) -> tuple[str, tuple[str, ...]]:
     """Return the proxies and directions that an invalid item might have protected."""
-    if name == _LAMBDA:
+    if name == LAMBDA:  # It replaces a service's instances, and guards nothing.
         return SIDECAR, ()
     given = {plain_key(k): v for k, v in as_map(merged_blocks(arguments)).items()}
     direction = given.get("listenertype") or given.get("listener")
