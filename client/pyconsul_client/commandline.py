@@ -540,11 +540,9 @@ def _group_rank(title: str) -> int:
 
 def _die_of_sigpipe() -> None:
     """Terminate with SIGPIPE, as Unix programs do when their output is closed."""
-    import signal
+    from pyconsul_support.platform.signals import die_of_sigpipe
 
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGPIPE,))
-    os.kill(os.getpid(), signal.SIGPIPE)
+    die_of_sigpipe()
 
 
 def exit_process(status: int) -> NoReturn:
@@ -578,4 +576,8 @@ def run(command: click.Command, name: str, argv: Sequence[str] | None = None) ->
     try:
         command.main(argv, name)
     except SystemExit as end:
-        return cast("int", end.code)
+        status = cast("int", end.code)
+        # A child's exit status has 32 bits on Windows, and Python exits with a C int.
+        return (
+            status - (1 << 32) if type(status) is int and status >= 1 << 31 else status
+        )

@@ -20,7 +20,7 @@ from typing import IO
 import anyio
 import msgspec
 
-from pyconsul_support.system.signals import send_signal
+from pyconsul_support.platform import child_io, processes, shell, signals
 
 GRACE = 2.0
 """Seconds between SIGTERM and SIGKILL."""
@@ -28,8 +28,7 @@ OUTPUT_LINGER_S = 0.5
 """Seconds to keep reading after a command exits, if its descendants hold the pipe."""
 KILL_WAIT_S = 1.0
 """Seconds to wait for a killed child to exit; after that, a thread reaps it."""
-POLL_S = 0.05
-"""Seconds between checks of a child's status, on systems without pidfd."""
+POLL_S = child_io.POLL_S
 OUTPUT_MAX = 4096
 CHUNK = 65536
 SLOW_AFTER = 1 << 20
@@ -66,9 +65,7 @@ class Outcome(msgspec.Struct, frozen=True):
         if self.code is None:
             return self.reason
         if self.code < 0:
-            # Go uses the same signal descriptions, in lowercase.
-            words = (signal.strsignal(-self.code) or str(-self.code)).lower()
-            return f"signal: {words}"
+            return f"signal: {signals.describe(-self.code)}"
         return f"exit status {self.code}"
 
 
@@ -128,21 +125,21 @@ class Child:
         if not argv:
             raise StartError("no command given")
         try:
-            self._popen = subprocess.Popen(
-                list(argv),
+            self._popen = processes.popen(
+                argv,
                 stdin=stdin,
                 stdout=stdout,
                 stderr=stderr,
                 env=dict(env or {}) if pristine else os.environ | dict(env or {}),
                 cwd=cwd,
-                start_new_session=group,
+                group=group,
                 bufsize=0,
             )
         except (OSError, ValueError) as error:
             raise StartError(start_failure(argv[0], error)) from error
         self._has_group = group
         for pipe in self._pipes():
-            os.set_blocking(pipe.fileno(), False)
+            child_io.prepare(pipe)
 
     @classmethod
     async def start(
@@ -183,23 +180,12 @@ class Child:
 
         This does nothing once the child has been reaped.
         """
-        if self._popen.returncode is None:  # A reaped PID can be reused.
-            send_signal(self.pid, number, group=whole and self._has_group)
+        processes.signal_child(self._popen, number, group=whole and self._has_group)
 
     async def feed(self, data: bytes) -> None:
         """Write ``data`` to the child's stdin and close it, ignoring a broken pipe."""
-        pipe = self._popen.stdin
-        if pipe is None:
-            return
-        left = memoryview(data)
-        try:
-            while left:
-                await anyio.wait_writable(pipe)
-                left = left[os.write(pipe.fileno(), left[:CHUNK]) :]
-        except BrokenPipeError:
-            pass
-        finally:
-            pipe.close()
+        if self._popen.stdin is not None:
+            await child_io.write_and_close(self._popen.stdin, data)
 
     async def read(self, size: int = CHUNK, *, errors: bool = False) -> bytes:
         """Read up to ``size`` bytes from the child's stdout; return ``b""`` at EOF.
@@ -208,8 +194,7 @@ class Child:
         """
         pipe = self._popen.stderr if errors else self._popen.stdout
         assert pipe is not None
-        await anyio.wait_readable(pipe)
-        return os.read(pipe.fileno(), size)
+        return await child_io.read(pipe, size)
 
     async def wait(self) -> int:
         """Wait for the child to exit and return its exit status.
@@ -217,28 +202,12 @@ class Child:
         The status is -N if signal N killed the child.
         """
         while (status := self._status()) is None:
-            try:
-                watched = os.pidfd_open(self.pid)
-            except (AttributeError, OSError):
-                await anyio.sleep(POLL_S)
-                continue
-            try:
-                await anyio.wait_readable(watched)
-            finally:
-                os.close(watched)
+            await child_io.wait_for_exit(self.pid, lambda: not self.running)
         return status
 
     def _status(self) -> int | None:
         """Return the exit status (``None`` if running) without reaping the child."""
-        if self._popen.returncode is not None:
-            return self._popen.returncode
-        try:
-            info = os.waitid(os.P_PID, self.pid, _PEEK_FLAGS)
-        except ChildProcessError:
-            return self._popen.poll()  # Another waiter has reaped it.
-        if info is None:
-            return None
-        return info.si_status * (1 if info.si_code == os.CLD_EXITED else -1)
+        return processes.peek_status(self._popen)
 
     async def finish(
         self,
@@ -286,7 +255,7 @@ class Child:
         exited or ``grace`` seconds have passed. This method completes even if the task
         is cancelled, so that no child is left running.
         """
-        status = -signal.SIGKILL
+        status = -signals.SIGKILL
         try:
             with anyio.CancelScope(shield=True):
                 if grace > 0 and self.running:
@@ -294,11 +263,11 @@ class Child:
                     with anyio.move_on_after(grace):
                         await self.wait()
                 # Other processes in the group might have outlived the child.
-                self.send_signal(signal.SIGKILL)
+                self.send_signal(signals.SIGKILL)
                 with anyio.move_on_after(KILL_WAIT_S):
                     status = await self.wait()
         finally:
-            self.send_signal(signal.SIGKILL)
+            self.send_signal(signals.SIGKILL)
             self._release()
         return status
 
@@ -311,6 +280,7 @@ class Child:
             pipe.close()
         if self._popen.poll() is None:
             threading.Thread(target=self._popen.wait, daemon=True).start()
+        processes.release(self.pid)
 
     async def __aenter__(self) -> Child:
         return self
@@ -324,9 +294,6 @@ class Child:
     def __del__(self) -> None:
         if (popen := getattr(self, "_popen", None)) is not None:
             popen.poll()  # Reap a child that was waited for but never closed.
-
-
-_PEEK_FLAGS = os.WEXITED | os.WNOWAIT | os.WNOHANG
 
 
 async def run(
@@ -373,7 +340,7 @@ async def run(
         else:
             await child.close()
     if code is None:
-        return Outcome(-signal.SIGKILL, timed_out=True)
+        return Outcome(-signals.SIGKILL, timed_out=True)
     return Outcome(code)
 
 
@@ -454,12 +421,13 @@ class Runner:
 
 def shell_argv(command: str) -> list[str]:
     """Return the argument list that runs ``command`` in the user's shell."""
-    return [os.environ.get("SHELL") or "/bin/sh", "-c", command]
+    return shell.user_argv(command)
 
 
 def start_failure(program: str, error: OSError | ValueError) -> str:
     """Return the message that Go gives when a program cannot be started."""
-    if "/" not in program and isinstance(error, FileNotFoundError | PermissionError):
+    is_name = not os.path.dirname(program)
+    if is_name and isinstance(error, FileNotFoundError | PermissionError):
         return f'exec: "{program}": executable file not found in $PATH'
     reason = getattr(error, "strerror", None) or str(error)
     return f"fork/exec {program}: {reason.lower()}"

@@ -28,6 +28,7 @@ from pyconsul.lib.operations import Registry
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
+from pyconsul_support.platform import signals
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_toolkit.notify import Notifier, for_this_process
 
@@ -196,11 +197,13 @@ class Lifecycle:
                 log.error('Caught: signal=hangup error="%s"', early)
 
         stop = self._stop
-        loop.add_signal_handler(signal.SIGINT, stop, starting, "interrupt", interrupted)
-        loop.add_signal_handler(
-            signal.SIGTERM, stop, starting, "terminated", terminated
+        signals.add_handler(
+            loop, signal.SIGINT, stop, starting, "interrupt", interrupted
         )
-        loop.add_signal_handler(signal.SIGHUP, reload)
+        signals.add_handler(
+            loop, signal.SIGTERM, stop, starting, "terminated", terminated
+        )
+        signals.add_handler(loop, signals.SIGHUP, reload)
 
     def _stop(
         self, starting: asyncio.Task[Components], name: str, graceful: bool

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError, reason_of
+from pyconsul_support.platform.service import run_program
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit import exits
 from pyconsul_toolkit.commandline import Tool, ToolArguments
@@ -43,7 +44,7 @@ COMMON = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with ``argv`` (``sys.argv``); return the exit status."""
-    return run(ENVCONSUL, "envconsul", argv)
+    return run_program(lambda: run(ENVCONSUL, "envconsul", argv))
 
 
 def _run(call: ToolArguments) -> int:

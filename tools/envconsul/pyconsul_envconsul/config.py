@@ -10,7 +10,6 @@ import signal
 
 from pyconsul_client.commandline import BOOL, FILE, KEY, PAIR, SERVICE, Flag, Kind
 from pyconsul_client.errors import ClientError, FlagError
-from pyconsul_support.system.signals import parse_signal
 from pyconsul_toolkit import common, exits, schema
 from pyconsul_toolkit.commandline import setting_flags
 from pyconsul_toolkit.exits import ToolError
@@ -30,6 +29,7 @@ from pyconsul_toolkit.schema import (
 )
 from pyconsul_toolkit.supervisor import Program
 from pyconsul_toolkit.supervisor_rules import ChildRules
+from pyconsul_toolkit.values import child_reload_signal
 from pyconsul_toolkit.vault_settings import (
     interval,
 )
@@ -538,7 +538,7 @@ def _on_change(given: str) -> tuple[str, Any]:
     if kind in ("restart", "exit", "none") and not value:
         return kind, ""
     if kind == "signal" and value:
-        return kind, parse_signal(value)
+        return kind, child_reload_signal(value)
     if kind == "command" and value:
         return kind, value
     raise ValueError(f'invalid on_change "{given}"')

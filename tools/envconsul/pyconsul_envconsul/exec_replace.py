@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Mapping
 
 from pyconsul_client.errors import reason_of
+from pyconsul_support.platform import processes
 from pyconsul_toolkit import exits
 from pyconsul_toolkit.exits import ToolError
 
@@ -20,23 +19,14 @@ def exec_command(
     status 14) if the program cannot be executed.
     """
     # Search envconsul's own PATH, as for a child; the new environment might have none.
-    path = _find_executable(argv[0], os.get_exec_path())
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
+    try:
+        path = processes.find_program(argv[0])
+    except FileNotFoundError as error:
+        text = f'exec: "{argv[0]}": executable file not found in $PATH'
+        raise ToolError(exits.FAILED, text) from error
     ready()
     try:
-        os.execve(path, argv, environment)
-    except OSError as error:
-        text = f'exec: "{argv[0]}": {reason_of(error)}'
-        raise ToolError(exits.FAILED, text) from error
-
-
-def _find_executable(name: str, directories: list[str]) -> str:
-    if "/" in name:
-        return name
-    for directory in directories:
-        path = os.path.join(directory, name)
-        if os.path.isfile(path) and os.access(path, os.X_OK):
-            return path
-    text = f'exec: "{name}": executable file not found in $PATH'
-    raise ToolError(exits.FAILED, text)
+        processes.become(path, argv, environment)
+    except (OSError, ValueError) as error:
+        reason = reason_of(error) if isinstance(error, OSError) else error
+        raise ToolError(exits.FAILED, f'exec: "{argv[0]}": {reason}') from error

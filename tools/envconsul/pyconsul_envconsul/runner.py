@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import reason_of
+from pyconsul_support.platform.signals import set_handler
 from pyconsul_toolkit import exits
 from pyconsul_toolkit.environ import inherited_environment
 from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.lifecycle import Lifecycle
 from pyconsul_toolkit.notify import NAMES, Notifier
-from pyconsul_toolkit.supervisor import SHELL, Program, Supervisor
+from pyconsul_toolkit.supervisor import Program, Supervisor
 
 from .environment import collect, drop_oversized, encoded, filtered
 from .fetch import fetch_all
@@ -247,9 +248,9 @@ class Runner:
 
         stops = {int(signal.SIGINT), int(signal.SIGTERM), self.config.kill_signal}
         for number in stops - {0}:
-            signal.signal(number, stop)
+            set_handler(number, stop)
         if self.config.reload_signal:
-            signal.signal(self.config.reload_signal, reload)
+            set_handler(self.config.reload_signal, reload)
 
     def _fetch_once(self) -> None:
         try:
@@ -654,8 +655,7 @@ class Runner:
             config.logger.info("the environment changed")
             supervisor.restart(force=force)
         elif config.on_change == "command":
-            command = [SHELL, "-c", config.on_change_value]
-            supervisor.helper(Program(command, shell=True))
+            supervisor.helper(Program.of(config.on_change_value))
         elif config.on_change == "exit":
             supervisor.stop(exits.OK)
 

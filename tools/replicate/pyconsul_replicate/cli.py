@@ -8,6 +8,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from pyconsul_client.commandline import run
+from pyconsul_support.platform.service import run_program
 from pyconsul_toolkit import common, exits
 from pyconsul_toolkit.commandline import Tool
 from pyconsul_toolkit.daemon import serve
@@ -48,7 +49,7 @@ COMMON = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return its exit status."""
-    return run(REPLICATE, NAME, argv)
+    return run_program(lambda: run(REPLICATE, NAME, argv))
 
 
 def _run(call: ToolArguments) -> int:

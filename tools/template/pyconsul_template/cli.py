@@ -18,6 +18,8 @@ from typing import Any
 
 from pyconsul_client.commandline import exit_process
 from pyconsul_client.commandline import run as run_command
+from pyconsul_support.platform.event_loop import new_event_loop
+from pyconsul_support.platform.service import run_program
 from pyconsul_support.system.terminal import printable
 from pyconsul_template import logs
 from pyconsul_template.data.source import NoData, Source, ViewsLike
@@ -64,10 +66,10 @@ def main() -> None:
     # tenth of the startup time.
     gc.set_threshold(GC_OBJECTS, 10, 10)
     if should_reap(sys.argv[1:], is_first=os.getpid() == 1):
-        from pyconsul_template.pid1 import fork_under_init
+        from pyconsul_support.platform.init_process import fork_under_init
 
         fork_under_init()
-    exit_process(run(sys.argv[1:]))
+    exit_process(run_program(lambda: run(sys.argv[1:])))
 
 
 def should_reap(argv: Sequence[str], *, is_first: bool) -> bool:
@@ -150,10 +152,6 @@ def _status(call: ToolArguments) -> int:
 
 
 def _run_loop(work: Coroutine[Any, Any, int]) -> int:
-    try:
-        from uvloop import new_event_loop
-    except ImportError:  # No uvloop on this platform.
-        new_event_loop = None
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
 

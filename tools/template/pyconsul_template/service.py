@@ -21,8 +21,8 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.queries import Query
 from pyconsul_client.view import Views
+from pyconsul_support.platform.signals import forwarded
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_support.system.signals import forwarded
 from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.commands import server_environment
 from pyconsul_template.actions.rolling import RollingReloader

@@ -15,7 +15,7 @@ from pyconsul_client.advice import TOOL_SETTINGS, advice_for
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import OptionsError, SettingsError
 from pyconsul_client.options import Options, resolve
-from pyconsul_support.system.signals import SIGNALS
+from pyconsul_support.platform.signals import HAS_RELOAD_SIGNALS, SIGNALS
 
 from . import schema
 from .environ import EnvironmentFilter
@@ -36,7 +36,7 @@ from .schema import (
     text,
     words,
 )
-from .values import string_map
+from .values import child_reload_signal, string_map, tool_reload_signal
 
 DEFAULT_ATTEMPTS = 12
 BACKOFF_MAX_S = 24 * 3600.0
@@ -241,7 +241,7 @@ class Child(Block):
         duration, "30s", "Time to wait for the child to exit before sending SIGKILL."
     )
     reload_signal = field(
-        signal_name,
+        child_reload_signal,
         "",
         "Signal to send to the child on a change, instead of restarting it.",
         flag="",
@@ -294,8 +294,8 @@ class Common(Block, group="General Options"):
     )
     pid_file = field(text, "", "File to write the process ID to.", offers="files")
     reload_signal = field(
-        catchable_signal,
-        "SIGHUP",
+        tool_reload_signal,
+        "SIGHUP" if HAS_RELOAD_SIGNALS else "",
         "Signal that reloads the configuration.",
         offers=SIGNALS,
     )

@@ -16,6 +16,7 @@ from collections.abc import (
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_client.errors import ClientError
+from pyconsul_support.platform import signals
 
 from .common import Common
 from .exits import STOPPED
@@ -75,16 +76,17 @@ class Daemon(Lifecycle):
 
         ``others`` maps additional signals to handlers, which get the signal's number.
         """
+        stops = (*stops, *signals.ALWAYS_STOP)
         for number, handler in (others or {}).items():
             with contextlib.suppress(OSError, ValueError, RuntimeError):
-                self._loop.add_signal_handler(number, handler, number)
+                signals.add_handler(self._loop, number, handler, number)
         for number in filter(None, stops):
-            self._loop.add_signal_handler(number, self.stop, number)
+            signals.add_handler(self._loop, number, self.stop, number)
         if reload:
-            self._loop.add_signal_handler(reload, self.reload_requested.set)
+            signals.add_handler(self._loop, reload, self.reload_requested.set)
         previous, self._signals = self._signals, {*stops, reload} - {0}
         for number in previous - self._signals:
-            self._loop.remove_signal_handler(number)
+            signals.remove_handler(self._loop, number)
 
     def stop(self, number: int) -> None:
         """Stop the tool because of the signal ``number``."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import os
-from fnmatch import fnmatchcase
+from fnmatch import fnmatch
 from typing import TYPE_CHECKING, NamedTuple
+
+from pyconsul_support.platform.processes import environment_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +19,7 @@ def inherited_environment() -> dict[bytes, bytes]:
 
     In the C locale, Python sets it before any application code runs (PEP 538).
     """
-    variables = dict(os.environb)
+    variables = environment_bytes()
     if variables.get(_NAME) not in _COERCED or variables.get(b"LC_ALL"):
         return variables
     try:
@@ -59,4 +60,5 @@ class EnvironmentFilter(NamedTuple):
 
 
 def _matches(name: str, patterns: tuple[str, ...]) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
+    # This ignores case on Windows, as the names of variables do.
+    return any(fnmatch(name, pattern) for pattern in patterns)

@@ -13,6 +13,8 @@ import threading
 import time
 from pathlib import Path
 
+from pyconsul_support.platform import processes
+
 PERIOD_S = 5.0
 
 
@@ -34,8 +36,7 @@ class OrphanReaper:
         reaped = sorted(zombies & self._seen)
         self._seen = zombies
         for child in reaped:
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(child, os.WNOHANG)
+            processes.reap(child)
         return reaped
 
     def _zombies(self) -> set[int]:

@@ -6,19 +6,19 @@ synchronous loop in ``supervisor`` and the asyncio loop of pyconsul-template use
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from pyconsul_support.system.signals import send_signal, with_shell_traps
+from pyconsul_support.platform import signals
+from pyconsul_support.platform.processes import is_in_foreground, send_signal
+from pyconsul_support.platform.shell import PREFIX, system_argv, with_shell_traps
 
 from .supervisor_rules import DRAIN, EXIT, KILL_GROUP, RUN, SEND, SPAWN, Supervision
 
 if TYPE_CHECKING:
     from .supervisor_rules import Action, ChildRules
 
-SHELL = "/bin/sh"
+SHELL = PREFIX[0]
 
 
 class Program:
@@ -37,9 +37,9 @@ class Program:
         A string, or a one-element list that contains a space, is run by the shell.
         """
         if isinstance(command, str):
-            return cls([SHELL, "-c", command], shell=True)
+            return cls(system_argv(command), shell=True)
         if len(command) == 1 and " " in command[0]:
-            return cls([SHELL, "-c", command[0]], shell=True)
+            return cls(system_argv(command[0]), shell=True)
         return cls(command)
 
 
@@ -67,7 +67,7 @@ class Supervised:
         self._last_signal = 0
         """The last signal that was sent to the child."""
         # In a terminal's foreground, the child must stay in our process group.
-        self._group = not _in_foreground()
+        self._group = not is_in_foreground()
 
     def _do(self, actions: Iterable[Action]) -> None:
         for kind, number in actions:
@@ -77,10 +77,10 @@ class Supervised:
             elif kind == DRAIN:
                 self.on_drain()
             elif kind == SEND:
-                self._say(f"sending the child {signal.Signals(number).name}")
+                self._say(f"sending the child {signals.name_of(number)}")
                 self._signal(number)
             elif kind == KILL_GROUP and self._group:
-                send_signal(self._ended, signal.SIGKILL, group=True)
+                send_signal(self._ended, signals.SIGKILL, group=True)
             elif kind == RUN:
                 self._tell()
             elif kind == EXIT:
@@ -89,7 +89,7 @@ class Supervised:
     def _signal(self, number: int) -> None:
         if self.pid:
             self._last_signal = number
-            whole = self.program.shell or number == signal.SIGKILL
+            whole = self.program.shell or number == signals.SIGKILL
             send_signal(self.pid, number, group=whole and self._group)
 
     def _argv(self) -> list[str]:
@@ -123,10 +123,3 @@ class Supervised:
     def _leave(self, status: int) -> None:
         """Make the supervisor exit with this status."""
         raise NotImplementedError
-
-
-def _in_foreground() -> bool:
-    try:
-        return os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False

@@ -8,16 +8,14 @@ supervisor also reaps orphans.
 from __future__ import annotations
 
 import os
-import select
 import signal
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from pyconsul_support.system.signals import forwarded
+from pyconsul_support.platform import processes, signals
 
 from .exits import FAILED, ToolError
 from .supervised_child import SHELL, Program, Supervised
@@ -27,23 +25,24 @@ if TYPE_CHECKING:
     from .supervisor_rules import ChildRules
 
 __all__ = ["SHELL", "Program", "Supervisor", "spawn"]
-CHUNK = 4096
 MAX_WAIT = 3600.0
 
 
-def spawn(argv: list[str], env: Mapping[bytes, bytes], *, group: bool = True) -> int:
+def spawn(
+    argv: list[str],
+    env: Mapping[bytes, bytes],
+    *,
+    group: bool = True,
+    exited: Callable[[], None] = lambda: None,
+) -> int:
     """Start a program, looked up in this process's PATH; return its process ID.
 
     The program inherits the standard streams. ``group`` gives it its own process group.
+    ``exited`` is called on systems without SIGCHLD.
     Raises ToolError (exit status 14), whose message omits the arguments.
     """
-    reset = (signal.SIGPIPE, signal.SIGXFSZ)
     try:
-        if group:
-            return os.posix_spawnp(
-                argv[0], argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
-            )
-        return os.posix_spawnp(argv[0], argv, env, setsigmask=(), setsigdef=reset)
+        return processes.spawn(argv, env, group=group, exited=exited)
     except FileNotFoundError as error:
         text = f'exec: "{argv[0]}": executable file not found in $PATH'
         raise ToolError(FAILED, text) from error
@@ -77,20 +76,18 @@ class Supervisor(Supervised):
         self._environment = environment
         self._journal = journal
         self._handlers = dict(handlers or {})
-        self._stops = stops
+        self._stops = stops.union(signals.ALWAYS_STOP)
         self._reap = os.getpid() == 1 if reap is None else reap
         self._calls: list[Callable[[], None]] = []
         self._timers: dict[str, tuple[float, Callable[[], None]]] = {}
         self._helpers: set[int] = set()
-        self._wake_r, self._wake_w = os.pipe()
-        os.set_blocking(self._wake_r, False)
-        os.set_blocking(self._wake_w, False)
+        self._wakeup = signals.Wakeup()
         self._status: int | None = None
 
     def call(self, function: Callable[[], None]) -> None:
         """Schedule a function to run in the supervisor's loop; this is thread-safe."""
         self._calls.append(function)
-        self._wake()
+        self._wakeup.wake()
 
     def later(self, name: str, when: float, function: Callable[[], None]) -> None:
         """Run a function at monotonic time ``when``; replace any timer of that name."""
@@ -140,7 +137,8 @@ class Supervisor(Supervised):
         If that program fails, the failure is logged.
         """
         try:
-            self._helpers.add(spawn(program.argv, self._environment()))
+            pid = spawn(program.argv, self._environment(), exited=self._wakeup.wake)
+            self._helpers.add(pid)
         except ToolError as error:
             self._journal.error(str(error))
 
@@ -151,23 +149,22 @@ class Supervisor(Supervised):
         restored afterwards.
         """
         previous: dict[int, object] = {}
-        wanted = {*forwarded(), *self._handlers, *self._stops, int(signal.SIGCHLD)}
-        wakeup = signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
+        wanted = {*signals.forwarded(), *self._handlers, *self._stops, signals.SIGCHLD}
+        wakeup = signal.set_wakeup_fd(self._wakeup.fileno(), warn_on_full_buffer=False)
         try:
             for number in wanted:
-                previous[number] = signal.signal(number, _ignore_signal)
+                previous[number] = signals.set_handler(number, _ignore_signal)
             self._do(self.core.start())
             while self._status is None:
                 self._iterate()
             return self._status
         finally:
             if self.pid:
-                self._signal(signal.SIGKILL)
+                self._signal(signals.SIGKILL)
             signal.set_wakeup_fd(wakeup)
             for number, handler in previous.items():
-                signal.signal(number, handler)  # pyright: ignore[reportArgumentType]
-            os.close(self._wake_r)
-            os.close(self._wake_w)
+                signals.set_handler(number, handler)
+            self._wakeup.close()
 
     def _iterate(self) -> None:
         times = [when for when, _ in self._timers.values()]
@@ -177,11 +174,7 @@ class Supervisor(Supervised):
         if times:
             # select() rejects very long timeouts, such as years.
             within = min(max(min(times) - time.monotonic(), 0.0), MAX_WAIT)
-        select.select([self._wake_r], [], [], within)
-        try:
-            numbers = os.read(self._wake_r, CHUNK)
-        except BlockingIOError:
-            numbers = b""
+        numbers = self._wakeup.wait(within)
         for number in numbers:
             self._signalled(number)
         if numbers:
@@ -202,20 +195,14 @@ class Supervisor(Supervised):
             self._do(self.core.quit(time.monotonic()))
         elif number in self._handlers:
             self._handlers[number]()
-        elif number not in (0, signal.SIGCHLD):
+        elif number not in (0, signals.SIGCHLD):
             self._do(self.core.forward_signal(number, time.monotonic()))
 
     def _reap_children(self) -> None:
         targets = [-1] if self._reap else [self.pid, *self._helpers]
         for target in targets:
-            while target:
-                try:
-                    pid, raw = os.waitpid(target, os.WNOHANG)
-                except ChildProcessError:
-                    break
-                if not pid:
-                    break
-                status = os.waitstatus_to_exitcode(raw)
+            while target and (ended := processes.reap(target)):
+                pid, status = ended
                 if pid == self.pid:
                     self._ended, self.pid = pid, 0
                     self.on_running(False)
@@ -231,18 +218,18 @@ class Supervisor(Supervised):
 
     def _spawn(self) -> int:
         sys.stdout.flush()
-        pid = spawn(self._argv(), self._environment(), group=self._group)
+        pid = spawn(
+            self._argv(),
+            self._environment(),
+            group=self._group,
+            exited=self._wakeup.wake,
+        )
         self._journal.debug(f"started the child, process {pid}")
         return pid
 
     def _leave(self, status: int) -> None:
         if self._status is None:
             self._status = status
-
-    def _wake(self) -> None:
-        # If the pipe is full, the loop wakes up anyway; if closed, the loop has ended.
-        with suppress(OSError):
-            os.write(self._wake_w, b"\0")
 
 
 def _ignore_signal(number: int, frame: FrameType | None) -> None:

@@ -14,6 +14,7 @@ import signal
 from typing import NamedTuple
 
 from pyconsul_client.backoff import backoff_delay
+from pyconsul_support.platform.signals import SIGKILL
 
 from .exits import KILLED, STOPPED
 
@@ -229,7 +230,7 @@ class Supervision:
             self._splaying = False
             return self._act(now, restart=False)
         if self._stopping:
-            return [(SEND, signal.SIGKILL)]
+            return [(SEND, SIGKILL)]
         return []
 
     def _act(self, now: float, *, restart: bool) -> list[Action]:

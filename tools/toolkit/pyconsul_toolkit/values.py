@@ -9,7 +9,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_support.formats.durations import parse_flag_seconds
-from pyconsul_support.system.signals import UNCATCHABLE, parse_signal
+from pyconsul_support.platform.signals import (
+    HAS_RELOAD_SIGNALS,
+    UNCATCHABLE,
+    parse_signal,
+)
 
 if TYPE_CHECKING:
     S = TypeVar("S", bound=str)
@@ -117,6 +121,27 @@ def catchable_signal(value: object) -> int:
     if number in map(parse_signal, UNCATCHABLE):
         raise ValueError(f"{value} cannot be caught")
     return number
+
+
+def tool_reload_signal(value: object) -> int:
+    """Parse the name of the signal that reloads the tool's configuration."""
+    _require_reload_signals(value, "remove the setting, and restart the tool instead")
+    return catchable_signal(value)
+
+
+def child_reload_signal(value: object) -> int:
+    """Parse the name of the signal that makes a child reload."""
+    _require_reload_signals(
+        value,
+        "remove the setting to restart the child, or run a command instead "
+        "(reload_command in pyconsul-template, on_change in envconsul)",
+    )
+    return signal_name(value)
+
+
+def _require_reload_signals(value: object, alternative: str) -> None:
+    if not HAS_RELOAD_SIGNALS and text(value).upper() not in ("", "NULL", "SIGNULL"):
+        raise ValueError(f"Windows has no reload signals; {alternative}")
 
 
 def strings(value: object) -> list[str]:

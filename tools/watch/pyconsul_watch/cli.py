@@ -111,14 +111,11 @@ def _run_single(
 
 
 def _run_files(flags: Flags) -> int:
-    import signal
+    from pyconsul_support.platform import signals
 
     # Block SIGHUP during startup, so that it is delivered once a handler exists.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-    try:
+    with signals.blocked({signals.SIGHUP}):
         return _start_from_files(flags)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _start_from_files(flags: Flags) -> int:
@@ -157,8 +154,8 @@ def _params(flags: Flags) -> dict[str, str | Sequence[str]]:
 
 
 def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> WatchPlan:
-    from pyconsul_client.process import shell_argv
     from pyconsul_client.watches.plans import HttpHandler, WatchPlan
+    from pyconsul_support.platform import shell
 
     from .command import joining_splits_arguments
 
@@ -167,7 +164,7 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
     if joined and "shell" not in flags.given:
         joined = not joining_splits_arguments(argv)
     if argv and joined:
-        argv = tuple(shell_argv(" ".join(argv)))
+        argv = tuple(shell.user_argv(shell.join_operands(argv)))
     if url := flags.text("http-handler"):
         chosen = "handler-timeout" in flags.given
         within = flags.seconds("handler-timeout") if chosen else POST_TIMEOUT

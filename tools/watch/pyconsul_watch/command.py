@@ -6,8 +6,9 @@ Consul joins them with spaces, which splits quoted arguments (observed: Consul 1
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
+
+from pyconsul_support.platform import shell
 
 
 def joining_splits_arguments(words: Sequence[str]) -> bool:
@@ -27,6 +28,6 @@ def joining_splits_arguments(words: Sequence[str]) -> bool:
 
 def _split(text: str) -> list[str] | None:
     try:
-        return shlex.split(text)
+        return shell.split(text)
     except ValueError:
         return None

@@ -37,6 +37,7 @@ from pyconsul_client.errors import (
 )
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.formats.goregex import Regex, RegexError, compile_regex
+from pyconsul_support.platform.signals import set_handler
 from pyconsul_support.system.terminal import hint, write
 
 from .exec_job import EVENT, Agent, Session, Updates, make_job
@@ -150,7 +151,7 @@ class _Execution:
             return fail_to_query(error, read_permission("/v1/agent/self"))
         session = Session(self._agent, self._flags.text("prefix"))
         previous_handlers = {
-            number: signal.signal(number, _stop)
+            number: set_handler(number, _stop)
             for number in (signal.SIGINT, signal.SIGTERM)
         }
         try:
@@ -159,7 +160,7 @@ class _Execution:
             finally:
                 # A second Ctrl-C must not leave keys behind.
                 for number in previous_handlers:
-                    signal.signal(number, signal.SIG_IGN)
+                    set_handler(number, signal.SIG_IGN)
                 session.clean()
         except ClientError as error:
             return fail_with_advice(str(error), error, self._permission)
@@ -167,7 +168,7 @@ class _Execution:
             return fail("Interrupted")
         finally:
             for number, handler in previous_handlers.items():
-                signal.signal(number, handler)
+                set_handler(number, handler)
 
     def _run(
         self, job: dict[str, object], session: Session, datacenter: str, node: str

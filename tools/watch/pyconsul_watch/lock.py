@@ -58,15 +58,16 @@ class Settings:
     """The settings parsed from the ``pyconsul lock`` command line."""
 
     def __init__(self, flags: Flags, options: Options) -> None:
-        from pyconsul_client.process import shell_argv
-        from pyconsul_support.system.signals import with_shell_traps
+        from pyconsul_support.platform import shell
 
         prefix, *words = flags.operands
         self.options = options
         self.prefix = prefix.removeprefix("/").rstrip("/")
-        command = " ".join(words)
+        command = shell.join_operands(words)
         self.argv = (
-            with_shell_traps(shell_argv(command)) if flags.switch("shell") else words
+            shell.with_shell_traps(shell.user_argv(command))
+            if flags.switch("shell")
+            else words
         )
         self.name = (
             flags.text("name") or f"Consul lock for '{command}' at '{self.prefix}'"

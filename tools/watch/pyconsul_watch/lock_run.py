@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -14,11 +14,12 @@ import anyio
 from pyconsul_client import Client, ClientError, LockRules
 from pyconsul_client.locks import now
 from pyconsul_client.process import Child, Outcome, StartError
+from pyconsul_support.platform import signals, watchdog
 
 from .messages import fail, fail_with_advice
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Generator
 
     from pyconsul_client import Lock
 
@@ -28,13 +29,13 @@ GRACE_S = 5.0
 """Seconds the child has between SIGTERM and SIGKILL."""
 TICK_S = 1.0
 CHILD_FAILED = 2
-GUARD = os.path.join(os.path.dirname(__file__), "guard.py")
+GUARD = watchdog.__file__
 
 
 async def run(settings: Settings) -> int:
     """Acquire the lock, run the child command under it, and return the exit status."""
     rules = LockRules(retries=settings.retries)
-    with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    with _stop_signals() as received:
         async with (
             Client(options=settings.options) as client,
             anyio.create_task_group() as group,
@@ -53,8 +54,8 @@ async def run(settings: Settings) -> int:
             holder.say(f"Setting up {what}")
 
             async def listen() -> None:
-                async for number in signals:
-                    holder.on_stop_signal(number)
+                while True:
+                    holder.on_stop_signal(await received.get())
 
             group.start_soon(listen)
             status = await holder.run()
@@ -63,6 +64,19 @@ async def run(settings: Settings) -> int:
     raise AssertionError(
         "unreachable: the task group is never cancelled before it returns"
     )
+
+
+@contextlib.contextmanager
+def _stop_signals() -> Generator[asyncio.Queue[int]]:
+    loop, received = asyncio.get_running_loop(), asyncio.Queue[int]()
+    numbers = (signal.SIGINT, signal.SIGTERM)
+    for number in numbers:
+        signals.add_handler(loop, number, received.put_nowait, number)
+    try:
+        yield received
+    finally:
+        for number in numbers:
+            signals.remove_handler(loop, number)
 
 
 class LockHolder:
@@ -198,13 +212,13 @@ class LockHolder:
         self.say(f"Terminating child pid {child.pid}")
         child.send_signal(signal.SIGTERM)
         # A stopped child must be continued to handle SIGTERM.
-        child.send_signal(signal.SIGCONT)
+        child.send_signal(signals.SIGCONT)
         with anyio.move_on_after(GRACE_S) as grace:
             await child.wait()
         if grace.cancelled_caught:
             self.say(f"Child did not exit after grace period of {GRACE_S:g}s")
             self.say(f"Killing child pid {child.pid}")
-            child.send_signal(signal.SIGKILL)
+            child.send_signal(signals.SIGKILL)
             await child.wait()
 
 
@@ -214,8 +228,10 @@ async def guarded(child: Child, lock: Lock) -> AsyncGenerator[None]:
 
     The watchdog kills ``child`` if this process, which holds ``lock``, dies or stalls.
     """
+    argv, flags = watchdog.command(child.pid, GRACE_S)
     guard = await anyio.open_process(
-        [sys.executable, "-I", "-S", GUARD, str(child.pid), str(GRACE_S)],
+        argv,
+        creationflags=flags,
         stdin=subprocess.PIPE,
         stdout=None,
         stderr=None,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import signal
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -19,6 +18,7 @@ from pyconsul_client.watches.http_handler import RequestHandler
 from pyconsul_client.watches.payload import dumps
 from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
+from pyconsul_support.platform import signals
 from pyconsul_support.system.standard_streams import StreamWriter
 from pyconsul_toolkit.daemon import STOP_SIGNALS, Daemon
 
@@ -184,10 +184,10 @@ async def run_watches(
 
     command = _Command(setup, group, say)
     with Daemon() as daemon:
-        daemon.handle_signals(reload=0 if reload is None else signal.SIGHUP)
+        daemon.handle_signals(reload=0 if reload is None else signals.SIGHUP)
         # SIGHUP might still be blocked, and children would inherit the signal mask.
-        blocked = () if reload is None else (signal.SIGHUP,)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *blocked))
+        blocked = () if reload is None else (signals.SIGHUP,)
+        signals.unblock((*STOP_SIGNALS, *blocked))
 
         async def stop_on_signal() -> None:
             # A cancelled waiter must not cancel the daemon's future.

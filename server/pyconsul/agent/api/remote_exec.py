@@ -30,6 +30,7 @@ from pyconsul.types.messages import Caller, KeyRequest, KVSRequest
 from pyconsul.types.records import DirEntry, UserEvent
 from pyconsul_client.process import Child, StartError
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform import permissions, shell
 
 EVENT = "_rexec"
 CHUNK = 4096
@@ -227,16 +228,15 @@ async def _execute(job: Job, results: _ResultWriter) -> int:
 
     ``results`` writes the command's output to the KV store.
     """
-    shell = os.environ.get("SHELL") or "/bin/sh"
     script = ""
     try:
         if job.script:
             script = await asyncio.to_thread(_save, job.script)
-            argv = [shell, "-c", script]
+            argv = shell.script_argv(script)
         elif job.args:
             argv = job.args
         else:
-            argv = [shell, "-c", job.command]
+            argv = shell.user_argv(job.command)
         return await _run(argv, max(job.wait / 1e9, MIN_WAIT_S), results)
     except (OSError, StartError) as error:
         log.error("failed to start remote exec: error=%s", error)
@@ -248,10 +248,10 @@ async def _execute(job: Job, results: _ResultWriter) -> int:
 
 
 def _save(script: bytes) -> str:
-    handle, path = tempfile.mkstemp(prefix="rexec")
+    handle, path = tempfile.mkstemp(prefix="rexec", suffix=shell.SCRIPT_SUFFIX)
     with os.fdopen(handle, "wb") as file:
         file.write(script)
-        os.fchmod(file.fileno(), 0o750)
+        permissions.set_mode(file.fileno(), 0o750)
     return path
 
 

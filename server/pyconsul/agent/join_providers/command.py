@@ -6,8 +6,6 @@ group is killed after ``timeout`` (default 10 seconds).
 
 from __future__ import annotations
 
-import shlex
-
 from pyconsul.agent.join_providers import (
     DiscoverError,
     Settings,
@@ -16,6 +14,7 @@ from pyconsul.agent.join_providers import (
 )
 from pyconsul.agent.join_providers.file import addresses
 from pyconsul_client.process import Tail, run
+from pyconsul_support.platform import shell
 
 MAX_BYTES = 64 << 10
 STDERR_MAX = 200
@@ -26,7 +25,7 @@ async def find(settings: Settings) -> list[str]:
     """Run the command and return the addresses it prints; raises ``DiscoverError``."""
     reject_unknown_settings("exec", settings, "command", "timeout")
     try:
-        argv = shlex.split(settings.get("command", ""))
+        argv = shell.split(settings.get("command", ""))
     except ValueError as error:
         raise DiscoverError(f"discover-exec: command: {error}") from None
     if not argv:

@@ -304,6 +304,8 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
     from posixpath import normpath
     from tempfile import TemporaryDirectory
 
+    from pyconsul_support.platform.signals import add_handler
+
     from .directory import Directory
     from .remote import Remote
 
@@ -311,7 +313,7 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
     if _is_remote(flags):
         # Stop Git and delete the clone, also if a CI job is cancelled.
         if task := asyncio.current_task():
-            task.get_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+            add_handler(task.get_loop(), signal.SIGTERM, task.cancel)
         return Remote(
             flags.operands[0],
             selection,

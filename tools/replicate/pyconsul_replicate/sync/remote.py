@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import signal
 import subprocess
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
+
+from pyconsul_support.platform import processes, signals
 
 from . import git
 from .directory import Directory, is_inside
@@ -135,13 +135,13 @@ class Remote:
         settings = [word for setting in _CONFIGURATION for word in ("-c", setting)]
         try:
             # Unlike asyncio's subprocesses, this start cannot be cancelled halfway.
-            process = subprocess.Popen(  # noqa: ASYNC220
+            process = processes.popen(
                 ["git", "-C", self._clone, *settings, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env=git.environment() | {"GIT_TERMINAL_PROMPT": "0"},
-                start_new_session=True,  # So that SSH cannot wait for a password.
+                group=True,  # So that SSH cannot wait for a password.
             )
         except FileNotFoundError:
             raise SourceError(f"{self._name}: install git to sync a URL") from None
@@ -152,10 +152,10 @@ class Remote:
             raise SourceError(f"{self._name}: git {arguments[0]} timed out") from None
         finally:
             if process.returncode is None:
-                with suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
+                processes.signal_child(process, signals.SIGKILL, group=True)
                 process.wait()
                 self._remove_locks()
+            processes.release(process.pid)
         if process.returncode:
             reason = _CREDENTIALS.sub("", " ".join(os.fsdecode(errors).split()))
             if "remote ref" in reason:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import Callable
 from contextlib import suppress
 
 from pyconsul_client.errors import ClientError
+from pyconsul_support.platform.signals import SIGHUP
 from pyconsul_toolkit.daemon import Daemon, background
 from pyconsul_toolkit.logger import ToolLogger
 
@@ -40,7 +40,7 @@ class SyncWatch:
         A stop signal lets a run finish its writes, and a second signal interrupts it.
         """
         with Daemon() as daemon:
-            reread = {int(signal.SIGHUP): self._source_changed}
+            reread = {int(SIGHUP): self._source_changed}
             daemon.handle_signals(others=reread if reads_on_sighup else None)
             heartbeats = daemon.systemd.send_heartbeats(
                 lambda: self._last_error or "watching"

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_client.process import Child as Running
 from pyconsul_client.process import StartError
+from pyconsul_support.platform.shell import command_of
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import (
@@ -54,7 +55,7 @@ class Child(Supervised):
             runs_command=plan.reload_command is not None,
         )
         argv = list(plan.command.argv)
-        program = Program(argv, shell=argv[:2] == ["/bin/sh", "-c"])
+        program = Program(argv, shell=command_of(argv) is not None)
         super().__init__(program, rules, log.info)
         self._consul = consul
         self._configured = plan.command.environment({**os.environ, **consul})

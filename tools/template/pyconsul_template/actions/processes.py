@@ -10,10 +10,10 @@ group. Daemons that a successful command starts (``haproxy -D``) keep running.
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Mapping
 
 from pyconsul_client.process import Child, StartError
+from pyconsul_support.platform.signals import name_of
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import Command
 
@@ -36,6 +36,6 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
             text = f"{command}: timed out after {command.timeout_s:g}s, killed"
             raise CommandError(text)
     if status < 0:
-        raise CommandError(f"{command}: terminated by {signal.Signals(-status).name}")
+        raise CommandError(f"{command}: terminated by {name_of(-status)}")
     if status:
         raise CommandError(f"{command}: exit status {status}")

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import shlex
 import signal
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from pyconsul_support.platform import shell
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
@@ -26,15 +25,6 @@ from pyconsul_template.settings.schema import (
 )
 from pyconsul_toolkit.common import Child
 from pyconsul_toolkit.environ import EnvironmentFilter
-
-_SHELL_SYNTAX = frozenset("|&;<>()$`*?[]#~{}!\n")
-"""Characters whose presence requires a shell; quotes alone do not."""
-_SHELL_WORDS = frozenset((
-    *(".", ":", "cd", "command", "eval", "exec", "exit", "export", "read", "set"),
-    *("source", "trap", "type", "ulimit", "umask", "unset", "wait"),
-    *("if", "for", "case", "while", "until"),
-))  # fmt: skip
-"""Shell builtins and keywords, which require a shell as the first word."""
 
 
 def children(file: FileConfig) -> tuple[ChildPlan, ...]:
@@ -153,13 +143,7 @@ def parse_command(
         return None
     if len(words) > 1:
         return Command(tuple(words), timeout_s)
-    text = words[0].strip()
-    if _SHELL_SYNTAX.isdisjoint(text):
-        with contextlib.suppress(ValueError):
-            argv = tuple(shlex.split(text))
-            if "=" not in argv[0] and argv[0] not in _SHELL_WORDS:
-                return Command(argv, timeout_s)
-    return Command(("/bin/sh", "-c", text), timeout_s)
+    return Command(tuple(shell.command_argv(words[0].strip())), timeout_s)
 
 
 def parse_check(value: str | list[str], timeout_s: float) -> Command | None:
@@ -175,11 +159,12 @@ def parse_check(value: str | list[str], timeout_s: float) -> Command | None:
         )
     text = value if isinstance(value, str) else "".join(value)
     command = parse_command(_replace_placeholders(text, _MARK), timeout_s)
-    if command is None or command.argv[:2] == ("/bin/sh", "-c"):
+    if command is None or shell.command_of(command.argv) is not None:
         for quote in "'\"":
             for mark in _MARKS:
                 text = text.replace(f"{quote}{mark}{quote}", mark)
-        return parse_command(_replace_placeholders(text, '"$CHECK_FILE"'), timeout_s)
+        variable = shell.quoted_variable("CHECK_FILE")
+        return parse_command(_replace_placeholders(text, variable), timeout_s)
     return Command(
         tuple(word.replace(_MARK, CHECK_FILE) for word in command.argv), timeout_s
     )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection
 from pathlib import Path
 
 from msgspec import Struct
 
 from pyconsul_client.options import Options
+from pyconsul_support.platform import shell
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import DedupBlock, FileConfig
 from pyconsul_toolkit.environ import EnvironmentFilter
@@ -137,9 +137,7 @@ class Command(Struct, frozen=True):
     environment: EnvironmentFilter = EnvironmentFilter()
 
     def __str__(self) -> str:
-        if self.argv[:2] == ("/bin/sh", "-c"):
-            return self.argv[2]
-        return shlex.join(self.argv)
+        return shell.command_of(self.argv) or shell.join(self.argv)
 
 
 class Wait(Struct, frozen=True):

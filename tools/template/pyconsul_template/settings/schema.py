@@ -11,7 +11,7 @@ import pwd
 import re
 from collections.abc import Callable
 
-from pyconsul_support.system.signals import SIGNALS
+from pyconsul_support.platform.signals import SIGNALS
 from pyconsul_template.settings.nomad import NOMAD_GROUP, NomadSettings
 from pyconsul_toolkit import common
 from pyconsul_toolkit.schema import (
@@ -32,6 +32,7 @@ from pyconsul_toolkit.schema import (
     text,
     words,
 )
+from pyconsul_toolkit.values import child_reload_signal
 from pyconsul_toolkit.workload_settings import ROLLOUT_GROUP, WorkloadSettings
 
 _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
@@ -134,7 +135,7 @@ class ChildBlock(common.Child):
     """A top-level ``exec`` block, which defines a supervised child process."""
 
     reload_signal = field(
-        signal_name,
+        child_reload_signal,
         "",
         "Signal to send to the child on a change, instead of restarting it.",
         flag="exec-reload-signal",

@@ -14,6 +14,7 @@ import re
 from typing import NamedTuple
 
 from pyconsul_client.errors import reason_of
+from pyconsul_support.platform.shell import system_argv
 
 from ..vault_settings import VaultSettings
 from .errors import RejectedError, UnavailableError
@@ -87,7 +88,7 @@ def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
         setting = "vault.vault_agent_token_file"
         return _token(settings, setting, read_file(setting, path))
     if command := settings.token_command:
-        argv = ["/bin/sh", "-c", command] if isinstance(command, str) else command
+        argv = system_argv(command) if isinstance(command, str) else command
         return Credential("vault.token_command", command=tuple(argv))
     if approle := settings.approle:
         if not (approle.role_id or approle.role_id_file):

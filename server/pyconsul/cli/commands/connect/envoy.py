@@ -394,6 +394,13 @@ def _run(binary: str, bootstrap_json: str, operands: list[str]) -> NoReturn:
     import shutil
     import tempfile
 
+    from pyconsul_support.platform import processes
+
+    if not processes.CAN_EXEC:
+        raise CommandError(
+            "Directly running Envoy is not supported on Windows",
+            "Save the output of -bootstrap in a file, and start Envoy with that file.",
+        )
     if shutil.which(binary) is None:
         raise CommandError(
             f"Failed to exec {binary}: no such file or directory",
@@ -401,33 +408,8 @@ def _run(binary: str, bootstrap_json: str, operands: list[str]) -> NoReturn:
         )
     directory = tempfile.mkdtemp(prefix="envoy-")
     path = os.path.join(directory, "bootstrap.json")
-    os.mkfifo(path, 0o600)
-    _write_later(path, directory, bootstrap_json)
+    processes.fill_fifo_later(path, bootstrap_json, _READ_S)
     arguments = [binary, "--config-path", path, "--disable-hot-restart", *operands]
     if not any(operand.split("=")[0] == _DRAIN for operand in operands):
         arguments += [_DRAIN, str(_DRAIN_S)]
     os.execvp(binary, arguments)
-
-
-def _write_later(path: str, directory: str, bootstrap_json: str) -> None:
-    """Fork a detached process that sends the bootstrap configuration to Envoy.
-
-    The process writes to the named pipe ``path`` once Envoy opens it.
-    """
-    import signal
-
-    child = os.fork()
-    if child:
-        os.waitpid(child, 0)
-        return
-    if os.fork():
-        os._exit(0)
-    try:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(_READ_S)
-        with open(path, "w", encoding="utf-8") as pipe:
-            pipe.write(bootstrap_json)
-    finally:
-        os.unlink(path)
-        os.rmdir(directory)
-        os._exit(0)

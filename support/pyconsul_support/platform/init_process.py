@@ -1,0 +1,61 @@
+"""A minimal init process that reaps orphaned processes and forwards signals.
+
+It is used when the tool is PID 1, which inherits all orphans, or when ``-reap`` is
+given. The tool runs as a child of the init process, so that reaping does not interfere
+with the subprocesses that asyncio waits for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+
+from .signals import forwarded
+
+_PR_SET_CHILD_SUBREAPER = 36
+"""Source: prctl(2)."""
+
+
+def fork_under_init() -> None:
+    """Fork and return in the child; the parent becomes the init process.
+
+    The parent reaps orphans until the child exits. It then exits with the child's
+    status, or 128 plus the number of the signal that killed the child. Windows has no
+    zombies, so this function does nothing there.
+    """
+    if sys.platform == "win32":
+        return
+    if os.getpid() != 1:
+        _become_subreaper()
+    numbers = {*forwarded(), signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+    # Block signals so that none arrives between the fork and the handler setup.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    child = os.fork()
+    if not child:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        return
+
+    def forward(number: int, _: object) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(child, number)
+
+    for number in numbers:
+        with contextlib.suppress(OSError, ValueError):
+            signal.signal(number, forward)
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    while True:
+        pid, raw = os.waitpid(-1, 0)
+        if pid == child:
+            status = os.waitstatus_to_exitcode(raw)
+            os._exit(status if status >= 0 else 128 - status)
+
+
+def _become_subreaper() -> None:
+    """Become a subreaper, which inherits orphaned descendants as PID 1 does."""
+    import ctypes
+
+    # Without ``prctl``, the system's init process reaps the orphans.
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

@@ -1,0 +1,223 @@
+"""Start, signal and reap child processes, without an event loop.
+
+A child's *group* is its process group on Unix, and its job object on Windows. There,
+SIGKILL terminates the group, and every other signal is sent as Ctrl+Break.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from subprocess import Popen
+    from typing import Any, NoReturn
+
+CAN_EXEC = sys.platform != "win32"
+"""Whether another program can replace this process."""
+
+
+def environment_bytes() -> dict[bytes, bytes]:
+    """Return a copy of this process's environment."""
+    if sys.platform == "win32":
+        return {os.fsencode(k): os.fsencode(v) for k, v in os.environ.items()}
+    else:
+        return dict(os.environb)
+
+
+def is_in_foreground() -> bool:
+    """Return whether only this process's group can read the terminal at stdin."""
+    if sys.platform == "win32":
+        return False  # Every process of a console can read it.
+    else:
+        try:
+            return os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
+        except OSError:
+            return False
+
+
+def popen(argv: Sequence[str], *, group: bool = True, **options: Any) -> Popen[bytes]:
+    """Start a child like ``subprocess.Popen``; call ``release`` once it has exited.
+
+    ``group`` gives it its own session. On Windows, it always gets a job object, which
+    the system terminates if this process dies.
+    """
+    if sys.platform == "win32":
+        from . import windows_jobs
+
+        return windows_jobs.start(argv, **options).process
+    else:
+        from subprocess import Popen
+
+        return Popen(list(argv), start_new_session=group, text=False, **options)
+
+
+def peek_status(child: Popen[bytes]) -> int | None:
+    """Return a child's exit status, or -N after signal N, or ``None`` if it runs.
+
+    The child is not reaped, so its group can still be signalled.
+    """
+    if sys.platform == "win32":
+        from .windows_jobs import status_of
+
+        return status_of(child)
+    else:
+        if child.returncode is not None:
+            return child.returncode
+        try:
+            flags = os.WEXITED | os.WNOWAIT | os.WNOHANG
+            info = os.waitid(os.P_PID, child.pid, flags)
+        except ChildProcessError:
+            return child.poll()  # Another waiter has reaped it.
+        if info is None:
+            return None
+        return info.si_status * (1 if info.si_code == os.CLD_EXITED else -1)
+
+
+def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
+    """Send a signal to a child from ``popen``, unless its PID might be reused."""
+    if sys.platform == "win32":
+        from .windows_jobs import job_of
+
+        if (job := job_of(child.pid)) is not None and job.process is child:
+            job.send(number)
+    elif child.returncode is None:
+        send_signal(child.pid, number, group=group)
+
+
+def send_signal(pid: int, number: int, *, group: bool) -> None:
+    """Send a signal to a child or its group; do nothing if it no longer exists."""
+    if sys.platform == "win32":
+        from .windows_jobs import job_of
+
+        if (job := job_of(pid)) is not None:
+            job.send(number)
+    else:
+        try:
+            (os.killpg if group else os.kill)(pid, number)
+        except (ProcessLookupError, PermissionError):
+            pass  # The process has exited, or (on macOS) is a zombie.
+
+
+def release(pid: int) -> None:
+    """Let the processes that an exited child has left behind outlive this process."""
+    if sys.platform == "win32":
+        from .windows_jobs import job_of
+
+        if (job := job_of(pid)) is not None:
+            job.release()
+
+
+def spawn(
+    argv: list[str],
+    env: Mapping[bytes, bytes],
+    *,
+    group: bool,
+    exited: Callable[[], None] = lambda: None,
+) -> int:
+    """Start a child that inherits the standard streams; return its PID for ``reap``.
+
+    Unix reports its exit with SIGCHLD, and Windows by calling ``exited`` in a thread.
+    Raises OSError or ValueError.
+    """
+    if sys.platform == "win32":
+        from . import windows_jobs
+
+        job = windows_jobs.start(argv, env=env)
+        job.notify(exited)
+        return job.process.pid
+    else:
+        reset = (signal.SIGPIPE, signal.SIGXFSZ)
+        if group:
+            return os.posix_spawnp(
+                argv[0], argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
+            )
+        return os.posix_spawnp(argv[0], argv, env, setsigmask=(), setsigdef=reset)
+
+
+def reap(pid: int) -> tuple[int, int] | None:
+    """Return the PID and status of a child that has exited, or else ``None``.
+
+    On Unix, the ``pid`` -1 selects any child.
+    """
+    if sys.platform == "win32":
+        from .windows_jobs import job_of, status_of
+
+        if (job := job_of(pid)) is None or (status := status_of(job.process)) is None:
+            return None
+        job.release()
+        return pid, status
+    else:
+        try:
+            pid, raw = os.waitpid(pid, os.WNOHANG)
+        except ChildProcessError:
+            return None
+        return (pid, os.waitstatus_to_exitcode(raw)) if pid else None
+
+
+def find_program(name: str) -> str:
+    """Return a program's path, looked up in PATH; raise FileNotFoundError."""
+    if sys.platform == "win32":
+        from .windows_command_lines import find_program
+
+        return find_program(name)
+    else:
+        if "/" in name:
+            return name
+        for directory in os.get_exec_path():
+            path = os.path.join(directory, name)
+            if os.path.isfile(path) and os.access(path, os.X_OK):
+                return path
+        raise FileNotFoundError(name)
+
+
+def become(path: str, argv: list[str], env: Mapping[bytes, bytes]) -> NoReturn:
+    """Replace this process with a program; raise OSError or ValueError.
+
+    On Windows, this process waits for the program, forwards stop requests to it, and
+    raises SystemExit with its status.
+    """
+    if sys.platform == "win32":
+        from . import signals
+
+        wakeup = signals.Wakeup()
+        signal.set_wakeup_fd(wakeup.fileno())
+        for number in signals.forwarded():
+            signals.set_handler(number, lambda *_: None)  # pyright: ignore[reportUnknownLambdaType]
+        pid = spawn([path, *argv[1:]], env, group=True, exited=wakeup.wake)
+        while (ended := reap(pid)) is None:
+            for number in filter(None, wakeup.wait(None)):
+                send_signal(pid, number, group=True)
+        raise SystemExit(ended[1] if ended[1] >= 0 else 128 - ended[1])
+    else:
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):
+            signal.signal(number, signal.SIG_DFL)
+        os.execve(path, argv, env)
+
+
+def fill_fifo_later(path: str, text: str, timeout_s: int) -> None:
+    """Create a named pipe, and fork a detached process that writes ``text`` to it.
+
+    That process then removes the pipe and its directory. This requires ``CAN_EXEC``.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+    else:
+        os.mkfifo(path, 0o600)
+        if child := os.fork():
+            os.waitpid(child, 0)
+            return
+        if os.fork():
+            os._exit(0)
+        try:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(timeout_s)
+            with open(path, "w", encoding="utf-8") as pipe:
+                pipe.write(text)
+        finally:
+            os.unlink(path)
+            os.rmdir(os.path.dirname(path))
+            os._exit(0)
