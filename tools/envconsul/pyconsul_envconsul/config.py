@@ -175,7 +175,8 @@ class Settings(WorkloadSettings, group="Command Options"):
         text,
         "",
         "KV path of a semaphore that allows only -restart-limit instances to restart "
-        "concurrently.",
+        "concurrently. The slot of a crashed host is released after 15 to 45 "
+        "seconds. A shutdown or reload takes no slot.",
         offers="keys",
     )
     sanitize = field(
@@ -188,12 +189,17 @@ class Settings(WorkloadSettings, group="Command Options"):
     service = many(ServiceBlock)
     start_without_consul = field(
         boolean, False,
-        "Start with the cached variables if Consul is unreachable.",
+        "Start with the cached variables if Consul is unreachable. envconsul first "
+        "tries once, or -consul-retry-attempts times. The default cache is in "
+        "$STATE_DIRECTORY, or in envconsul/ below $XDG_STATE_HOME or ~/.local/state. "
+        "Runs share it only if they have the same agent and sources. A file that "
+        "other users can write to is ignored.",
     )  # fmt: skip
     tree = maybe(
         TREE,
         "Set to json to create one variable per leaf of each JSON object or array "
-        "value.",
+        "value. Numbers are copied as written, null and empty collections produce no "
+        "variable, and values that are not JSON are unchanged.",
         group=OPTIONS,
     )
     upcase = field(
@@ -461,7 +467,12 @@ FLAGS = [
         BOOL,
         True,
     ),
-    Flag("diff", "Print which variables a run would set or change.", BOOL),
+    Flag(
+        "diff",
+        "Print which variables a run would set or change. It prints only names, "
+        "compared with the cache or else the inherited environment.",
+        BOOL,
+    ),
     Flag(
         "format",
         "Print the variables: docker, dotenv, export, json, systemd.",

@@ -1,4 +1,9 @@
-"""Format variables for ``-format`` and ``-diff``, and write them to private files."""
+"""Format variables for ``-format`` and ``-diff``, and write them to private files.
+
+``dotenv`` uses single quotes, or double quotes with backslash escapes if a value
+contains a single quote or two backslashes, or ends with a backslash. Compose keeps the
+backslash before a backtick, so escaping one causes a warning.
+"""
 
 from __future__ import annotations
 

@@ -131,7 +131,9 @@ class Keys(VaultKeys, group=GROUP):
     allow_loop = field(
         boolean,
         False,
-        "Replicate even if the source is itself replicated from the destination.",
+        "Replicate even if the source is itself replicated from the destination. The "
+        "check reads the source's status keys at startup, after the first pass and "
+        "during every full comparison.",
         group=SAFETY,
     )
     allow_mass_delete = field(
@@ -152,7 +154,8 @@ class Keys(VaultKeys, group=GROUP):
     delete_after = field(
         duration,
         "0s",
-        "How long a key must be missing from the source before it is deleted.",
+        "How long a key must be missing from the source before it is deleted. A "
+        "restart resets the timer.",
         group=SAFETY,
     )
     destination = many(DestinationBlock)
@@ -199,7 +202,9 @@ class Keys(VaultKeys, group=GROUP):
         boolean, False,
         "Read from the agent at -consul-addr and write to the agents at -dest-addr.",
     )  # fmt: skip
-    reconcile_interval = field(duration, "60s", "Time between full comparisons.")
+    reconcile_interval = field(
+        duration, "60s", "Time between full comparisons. Use 0 to disable them."
+    )
     rewrite = many(RewriteBlock)
     source = maybe_nested(SourceBlock)
     status_addr = field(

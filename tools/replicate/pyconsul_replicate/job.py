@@ -4,6 +4,11 @@ A full pass reads the source and the destination and compares their content. Aft
 blocking queries watch sub-prefixes of the source tree, and only the changed keys are
 written. Every write uses check-and-set. A failed check or another inconsistency
 triggers a new full pass.
+
+A pass writes up to three concurrent transactions, and values that do not fit into one
+individually. The last transaction updates the status key, which has consul-replicate's
+``LastReplicated``, ``Source`` and ``Destination``, plus ``Datacenter``, ``Into`` and
+``SourceIndex``.
 """
 
 from __future__ import annotations

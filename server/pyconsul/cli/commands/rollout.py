@@ -76,6 +76,8 @@ _FAILING = "Error reading the rollout"
     "  the lock of the tools' rollout block; without it, the command lists all\n"
     "  rollouts that have hosts. It exits with status 2 if the rollout at PREFIX has\n"
     "  failed or was aborted. In a pipeline, use 'pyconsul rollout wait'.\n\n"
+    "  Processes with the same host name share one line, which shows the least\n"
+    "  advanced of them.\n\n"
     "      $ pyconsul rollout status -watch rollouts/web",
     Flag("watch", "Show the progress until the rollout completes or halts.", BOOL),
     operand=KEY,
@@ -114,6 +116,9 @@ def _rollout_status(flags: Flags) -> int:
     "  KEY that ends with a slash is a prefix. The default is all keys that the hosts\n"
     "  read. The exit status is 0 for success, 1 for an error, 2 for a halt, 3 for a\n"
     "  timeout, 4 if no host reads the keys, and 5 if they are changed again.\n\n"
+    "  Once the wait has begun, an outage of the cluster is retried until the\n"
+    "  timeout. A killed host counts until its session expires, and a host with an\n"
+    "  older release is expected to read all keys.\n\n"
     "      $ pyconsul kv put config/web/mode fast\n"
     "      $ pyconsul rollout wait rollouts/web config/web/mode",
     Flag(
@@ -190,7 +195,9 @@ def _rollout_promote(flags: Flags) -> int:
     "Usage: pyconsul rollout revert [options] PREFIX\n\n"
     "  Restores the keys of the last released version with check-and-set, which ends\n"
     "  a trial or a halt. The values come from KV history, or from the undo record\n"
-    "  that 'pyconsul kv sync' has left on this machine.",
+    "  that 'pyconsul kv sync' has left on this machine.\n\n"
+    "  If neither has exactly that version, the command changes nothing and exits\n"
+    "  with status 1. Keys get their earlier flags and a new TTL period.",
     Flag("dry-run", "Print the keys without changing them.", BOOL),
     Flag("previous", "Undo the last released change, with a new rollout.", BOOL),
     Flag("undo-file", "The -undo-file of 'kv sync', if it was not the default.", FILE),

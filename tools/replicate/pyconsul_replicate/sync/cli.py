@@ -64,8 +64,10 @@ _FLAGS = (
     Flag("diff", "Show the changed lines of each value in the plan.", BOOL),
     Flag(
         "exclude",
-        "Glob, or re: and a regular expression, of the files and keys to leave alone, "
-        "relative to DIR and PREFIX.",
+        "Glob, or re: and a regular expression, of the files and keys to leave "
+        "alone, relative to DIR and PREFIX. In a glob, * also matches /, **/ matches "
+        "any number of directories or none, and {a,b} matches either word. A regular "
+        "expression matches from the start of the path.",
         multiple=True,
         placeholder="pattern",
     ),
@@ -77,8 +79,9 @@ _FLAGS = (
     ),
     Flag(
         "expand-properties",
-        "Store each property of a Java .properties file as a key. The property db.host "
-        "of web.properties becomes PREFIX/web/db.host.",
+        "Store each property of a Java .properties file as a key. The property "
+        "db.host of web.properties becomes PREFIX/web/db.host. Java's escapes apply, "
+        "and quotes are part of the value.",
         BOOL,
     ),
     Flag("include-backups", "Also sync files such as *.bak, *.orig and *.rej.", BOOL),
@@ -104,7 +107,8 @@ _FLAGS = (
     Flag(
         "undo",
         "Restore the values from before the last run that changed PREFIX. DIR is "
-        "optional.",
+        "optional. Keys get their earlier flags and a new TTL period, and created "
+        "keys are deleted. Keys that match -exclude are skipped.",
         BOOL,
     ),
     Flag(
@@ -126,11 +130,17 @@ _FLAGS = (
         DURATION,
         WAIT_TIMEOUT_S,
     ),
-    Flag("watch", "Keep running, and sync whenever a file or a key changes.", BOOL),
+    Flag(
+        "watch",
+        "Keep running, and sync whenever a file or a key changes. SIGINT or SIGTERM "
+        "lets a run finish its writes, and a second signal interrupts it.",
+        BOOL,
+    ),
     Flag(
         "commit-key",
         "Key in which to record the synced commit, or an empty string for none. The "
-        "default is service/kv-sync/PREFIX/commit for a URL, and none for a directory.",
+        "default is service/kv-sync/PREFIX/commit for a URL, and none for a "
+        "directory. Uncommitted changes add -dirty. -check ignores this key.",
         KEY,
     ),
     Flag(
@@ -146,7 +156,8 @@ _FLAGS = (
     Flag(
         "ref",
         "Branch or tag of the URL. With this flag, the URL can also be the path of a "
-        "repository. The default is the repository's default branch.",
+        "repository. The default is the repository's default branch. If a branch and "
+        "a tag share a name, write refs/heads/NAME or refs/tags/NAME.",
     ),
     *CLIENT_FLAGS,
     *SERVER_FLAGS,
