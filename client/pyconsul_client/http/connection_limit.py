@@ -1,4 +1,10 @@
-"""Compute how many HTTP/1.1 connections one client's blocking queries can occupy."""
+"""Compute how many HTTP/1.1 connections one client's blocking queries can occupy.
+
+A client that needs more than 80 connections reads the agent's limit, or assumes 200. It
+leaves 20 connections to others, but always takes at least 40 % of the limit. While
+views poll, it reads the limit again after 15 s, and then at doubling intervals of up to
+an hour.
+"""
 
 from __future__ import annotations
 

@@ -107,12 +107,16 @@ class S3Settings(Block):
     s3_static_snapshot_name = field(
         text,
         "",
-        "Fixed S3 object name, which every backup overwrites. Disables -retain.",
+        "Fixed S3 object name, which every backup overwrites. Disables -retain. Each "
+        "backup first verifies a temporary copy under the usual name. Enable bucket "
+        "versioning to keep earlier archives.",
     )
     s3_force_path_style = field(
         boolean,
         False,
-        "Put the bucket name in the URL's path instead of its host name.",
+        "Put the bucket name in the URL's path instead of its host name. This is "
+        "automatic for an endpoint that is an IP address or has no dot, and for a "
+        "bucket name with a dot.",
     )
     s3_enable_kms = field(boolean, False, "Request server-side encryption with KMS.")
     s3_kms_key = field(text, "", "KMS key for -aws-s3-enable-kms.")
@@ -232,15 +236,25 @@ class _Log(Block):
 
 class _Snapshot(Block):
     interval = field(
-        duration, "1h", "Time between backups; 0 takes one backup and exits."
+        duration,
+        "1h",
+        "Time between backups; 0 takes one backup and exits. Other values must "
+        "be at least 1s.",
     )
     retain = field(number, 30, "Archives to keep in each destination; 0 keeps all.")
     stale = field(boolean, False)
     service = field(_name, "consul-snapshot", "Service name to register.")
     deregister_after = field(
-        duration, "72h", "Time until a dead instance is deregistered; 0 keeps it."
+        duration,
+        "72h",
+        "Time until a dead instance is deregistered; 0 keeps it. Other values "
+        "must be at least 1m.",
     )
-    lock_key = field(_name, "consul-snapshot/lock", "KV key for leader election.")
+    lock_key = field(
+        _name,
+        "consul-snapshot/lock",
+        "KV key for leader election. It must be the same on all instances.",
+    )
     max_failures = field(
         _positive,
         3,
@@ -251,7 +265,7 @@ class _Snapshot(Block):
         text,
         "",
         "Directory for temporary files. The default is the system's temporary "
-        "directory.",
+        "directory. It needs space for two archives and the uncompressed state.",
         offers="folders",
     )
     encryption_key_file = field(text, "")

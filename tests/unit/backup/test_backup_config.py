@@ -138,7 +138,11 @@ def test_the_reference_lists_every_key_and_flag():
     named = set(re.findall(r"[\w-]+", " ".join(re.findall("`([^`\n]+)`", page))))
     keys = {name for _, path, *_ in flagged(Config.keys) for name in path.split(".")}
     keys |= Config.keys.keys()
-    assert (keys | {f"-{flag.label}" for flag in AGENT.flags()}) - named == set()
+    assert keys - named == set()
+    flags = (ROOT / "docs/reference/cli/snapshot.md").read_text()
+    flags += (ROOT / "docs/reference/cli/README.md").read_text()
+    named = set(re.findall(r"\| `(-[\w-]+)", flags))
+    assert {f"-{flag.label}" for flag in AGENT.flags()} - named == set()
 
 
 def test_the_documented_configuration_is_valid(tmp_path):

@@ -231,7 +231,9 @@ class VaultSettings(Block):
         offers="files",
     )
     renew_token = maybe(
-        boolean, "Renew the token. The default is true, except with a token file."
+        boolean,
+        "Renew the token. The default is true, except with a token file. If you "
+        "set it explicitly, the token is renewed even if no secret is read.",
     )
     unwrap_token = field(
         boolean, False, "Treat the Vault token as a response-wrapping token."
@@ -268,7 +270,11 @@ class VaultSettings(Block):
     cert = maybe_nested(CertLogin)
     aws = maybe_nested(Aws)
     token_command = field(
-        words, "", "Command that prints a Vault token; it runs when one is needed."
+        words,
+        "",
+        "Command that prints a Vault token; it runs when one is needed. It can "
+        "also print JSON with token or auth.client_token. It must finish within "
+        "60 seconds, and its error output is not logged.",
     )
     state_file = field(
         text, "", "Encrypted file that keeps leases across restarts.", offers="files"

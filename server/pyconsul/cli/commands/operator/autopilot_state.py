@@ -158,7 +158,10 @@ def _show_server(server: Record, *, with_version: bool) -> None:
     "  Prints the servers' versions, what an upgrade is waiting for, and the changes\n"
     "  that autopilot would make next. The command changes nothing.\n\n"
     "  The exit status is 0 if you can stop one server now, 2 if that is not safe,\n"
-    "  and 1 if the request fails.",
+    "  and 1 if the request fails.\n\n"
+    "  With -format=json, it prints Status, TargetVersion, Message, PlannedChanges,\n"
+    "  Warnings and Blockers. If the leader is Consul or pyconsul 0.1, the status is\n"
+    "  unsupported.",
     server=True,
     listing=True,
 )
