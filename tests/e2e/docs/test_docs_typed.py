@@ -108,6 +108,7 @@ def test_the_service_definitions(tmp_path: Path) -> None:
     assert sorted(found) == [default, canary, canary, canary, metrics, heavy]
     assert '"shop": [\n        "canary"\n    ]' in done.stdout
     assert '"Output": "7 jobs done"' in done.stdout
+    assert "mail-1 is passing\n" in done.stdout
     assert done.stdout.endswith("Deregistered service: shop-2\n")
 
 
