@@ -1,5 +1,6 @@
 """The base exceptions and error texts; ``pyconsul_client.errors`` exports them."""
 
+import errno
 import os
 
 
@@ -17,6 +18,33 @@ class SettingsError(ClientError):
 _REMEDIES = {
     "certificate required": " (set CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY)",
 }
+# Windows numbers socket errors separately, and its C library has no text for them.
+_SOCKET_REASONS = {
+    errno.EADDRINUSE: "address already in use",
+    errno.EADDRNOTAVAIL: "cannot assign requested address",
+    errno.ECONNABORTED: "software caused connection abort",
+    errno.ECONNREFUSED: "connection refused",
+    errno.ECONNRESET: "connection reset by peer",
+    errno.EHOSTUNREACH: "no route to host",
+    errno.ENETUNREACH: "network is unreachable",
+    errno.ETIMEDOUT: "connection timed out",
+}
+
+
+def system_reason(error: OSError) -> str:
+    """Return the system's message for an error's number, in lower case.
+
+    Some libraries put their own message in ``strerror``, so that is only the fallback.
+    """
+    number = error.errno or 0
+    if number in _SOCKET_REASONS:
+        return _SOCKET_REASONS[number]
+    # A Windows error, such as a sharing violation, is more exact than its ``errno``.
+    if number > 0 and not getattr(error, "winerror", None):
+        reason = os.strerror(number)
+        if not reason.startswith("Unknown error"):
+            return reason.lower()
+    return (error.strerror or str(error)).lower()
 
 
 def reason_of(error: OSError) -> str:
@@ -27,7 +55,7 @@ def reason_of(error: OSError) -> str:
     # their own numbers; they are detected by attribute because importing ``ssl`` is
     # slow.
     if (error.errno or 0) > 0 and not hasattr(error, "library"):
-        return os.strerror(error.errno or 0).lower()
+        return system_reason(error)
     _, alert, description = str(getattr(error, "reason", "")).partition("_ALERT_")
     if alert:  # The peer sent a TLS alert.
         description = description.lower().replace("_", " ")

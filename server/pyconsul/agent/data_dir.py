@@ -13,11 +13,8 @@ import logging
 import os
 
 from pyconsul.types.errors import StartError, format_os_error
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None
+from pyconsul_support.platform.files import lock, open_descriptor, pread, pwrite
+from pyconsul_support.platform.permissions import make_directories
 
 log = logging.getLogger("agent")
 FILE = "agent.lock"
@@ -35,19 +32,19 @@ async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None
 
     Raises ``StartError`` if another agent uses the directory.
     """
-    if not folder or fcntl is None:
+    if not folder:
         return
     path = os.path.join(folder, FILE)
     try:
-        os.makedirs(folder, mode=0o700, exist_ok=True)
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        make_directories(folder, 0o700)
+        file = open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
     closing.callback(os.close, file)
     deadline = asyncio.get_running_loop().time() + LOCK_WAIT_S
     warned = False
     while not _try_lock(file):
-        holder = os.pread(file, 20, 0).decode("ascii", "replace").strip() or "unknown"
+        holder = pread(file, 20, 0).decode("ascii", "replace").strip() or "unknown"
         if asyncio.get_running_loop().time() > deadline:
             raise StartError(
                 f'data_dir "{folder}" is used by another agent, process {holder}: '
@@ -58,13 +55,12 @@ async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None
             log.warning("Waiting for data_dir: path=%s used_by=%s", folder, holder)
         await asyncio.sleep(_RETRY_S)
     os.ftruncate(file, 0)
-    os.pwrite(file, b"%d\n" % os.getpid(), 0)
+    pwrite(file, b"%d\n" % os.getpid(), 0)
 
 
 def _try_lock(file: int) -> bool:
-    assert fcntl is not None
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock(file)
     except BlockingIOError:
         return False
     except OSError as error:

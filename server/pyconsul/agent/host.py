@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import resource
 import socket
 import uuid
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from pyconsul.agent.metrics.host_info import host_identity
 from pyconsul.config.addresses import HostFacts
 from pyconsul_support.formats.sockaddr import Interface
 from pyconsul_support.formats.sockaddr_attributes import rfc_networks
+from pyconsul_support.platform.host import open_files_limit
 from pyconsul_support.system.interfaces import interfaces
 
 
@@ -21,13 +21,12 @@ def host_facts() -> HostFacts:
 
     The addresses are looked up only when they are used.
     """
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return HostFacts(
         socket.gethostname().strip(),
         private_ipv4,
         public_ipv6,
         interfaces,
-        0 if soft == resource.RLIM_INFINITY else soft,
+        open_files_limit(),
     )
 
 

@@ -29,6 +29,7 @@ from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_support.platform import signals
+from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_toolkit.notify import Notifier, for_this_process
 
@@ -70,7 +71,7 @@ def node_id(config: AgentConfig) -> str:
         chosen = str(uuid.uuid4())
     if path:
         try:
-            os.makedirs(config.data_dir, mode=0o700, exist_ok=True)
+            make_directories(config.data_dir, 0o700)
             replace_file(path, chosen.encode())
         except OSError as error:
             raise StartError(

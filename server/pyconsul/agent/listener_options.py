@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import grp
 import ipaddress
-import os
-import pwd
 import re
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
@@ -16,7 +13,9 @@ from pyconsul.dns.options import DnsOptions
 from pyconsul.http.options import DEFAULT_HEAD_BYTES, HttpOptions
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import StartError, format_os_error
+from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import split_host_port
+from pyconsul_support.platform.permissions import group_id, set_mode, set_owner, user_id
 
 
 def http_options(config: AgentConfig) -> HttpOptions:
@@ -108,7 +107,7 @@ def explain_bind_errors(network: str, host: str, port: int) -> Generator[None]:
     try:
         yield
     except OSError as error:
-        reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        reason = system_reason(error) if error.errno else str(error)
         where = host if network == "unix" else f"{host}:{port}"
         raise StartError(f"listen {network} {where}: bind: {reason}") from None
 
@@ -123,10 +122,10 @@ def set_socket_permissions(path: str, settings: Mapping[str, Any]) -> None:
     mode = str(settings.get("mode") or "")
     try:
         if user or group:
-            user_id = _numeric_id("user", user, pwd.getpwnam)
-            os.chown(path, user_id, _numeric_id("group", group, grp.getgrnam))
+            owner = _numeric_id("user", user, user_id)
+            set_owner(path, owner, _numeric_id("group", group, group_id))
         if mode:
-            os.chmod(path, _mode(mode))
+            set_mode(path, _mode(mode))
     except OSError as error:
         raise StartError(f"{failing}: {format_os_error(error, 'chown')}") from None
     except ValueError as error:
@@ -139,11 +138,11 @@ def _mode(text: str) -> int:
     return int(text, 8)
 
 
-def _numeric_id(kind: str, name: str | None, look_up: Callable[[str], Any]) -> int:
+def _numeric_id(kind: str, name: str | None, look_up: Callable[[str], int]) -> int:
     """Return the ID of a user or group, or -1 to keep the current owner."""
     if not name:
         return -1
     try:
-        return int(name) if name.isdecimal() else look_up(name)[2]
+        return int(name) if name.isdecimal() else look_up(name)
     except KeyError:
         raise ValueError(f"{kind}: unknown {kind} {name}") from None

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
-import resource
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -23,6 +21,8 @@ from pyconsul.config.tls import (
     wants_certificate,
 )
 from pyconsul.types.errors import ConfigError, ConsulError, format_os_error
+from pyconsul_support.platform import event_loop
+from pyconsul_support.platform import host as platform_host
 from pyconsul_support.system.terminal import hint
 
 if TYPE_CHECKING:
@@ -80,11 +80,7 @@ def tune_interpreter() -> None:
 
 def raise_open_files_limit() -> None:
     """Raise the soft limit on open files toward ``OPEN_FILES``; never lower it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    platform_host.raise_open_files_limit(OPEN_FILES)
 
 
 def _run(config: AgentConfig, load_config: LoadConfig) -> int:
@@ -92,10 +88,12 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
 
     from pyconsul.agent.lifecycle import Lifecycle, node_id
     from pyconsul.agent.logs.output import open_logs
+    from pyconsul.agent.preflight import validate_platform
     from pyconsul.agent.tls_files import AgentTls
     from pyconsul_toolkit.log_handlers import StandardStream
 
     try:
+        validate_platform(config)  # Before any file is created.
         AgentTls(config)
         config = replace(config, node_id=node_id(config))
     except ConsulError as error:
@@ -134,12 +132,8 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return uvloop's event loop factory if it is installed, otherwise asyncio's."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop
-    return uvloop.new_event_loop
+    """Return the event loop factory of this system, and import its library."""
+    return event_loop.loop_factory()
 
 
 def banner(config: AgentConfig) -> str:

@@ -16,6 +16,9 @@ from pyconsul.mesh.server_names import covers, server_name
 from pyconsul.net.gossip.addresses import AddressError, parse_target
 from pyconsul.types.errors import StartError
 from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_support.platform.files import HAS_DURABLE_LOG
+from pyconsul_support.platform.host import HAS_SYSLOG
+from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
 
 
 def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
@@ -24,6 +27,7 @@ def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]
     Warnings are appended to ``warnings``. Raises ``StartError`` if the configuration is
     invalid.
     """
+    validate_platform(config)
     plans = read_watches(config.watches, warnings)
     _validate_policies(config)
     if config.wan_through_gateways:
@@ -31,6 +35,24 @@ def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]
     BootstrapEntries(config)
     validate_definitions(config)
     return plans
+
+
+def validate_platform(config: AgentConfig) -> None:
+    """Raise ``StartError`` for a setting that cannot work on this operating system."""
+    if config.server and not config.dev_mode and not HAS_DURABLE_LOG:
+        raise StartError(
+            "a server that stores data cannot run on Windows: run the servers on Linux "
+            "and a client agent here, or use 'pyconsul agent -dev' to try it in memory"
+        )
+    if config.enable_syslog and not HAS_SYSLOG:
+        raise StartError("Syslog is not available on Windows; use -log-file instead")
+    if not HAS_UNIX_SOCKETS:
+        addresses: Mapping[str, Any] = config.raw.get("addresses") or {}
+        for name, address in addresses.items():
+            if "unix://" in str(address):
+                raise StartError(f"addresses.{name}: {NO_UNIX_SOCKETS}")
+        if "unix://" in str(config.raw.get("client_addr")):
+            raise StartError(f"client_addr: {NO_UNIX_SOCKETS}")
 
 
 def validate_join_entries(config: AgentConfig) -> None:

@@ -28,6 +28,7 @@ from pyconsul.types.gomsgpack import MsgpackError
 from pyconsul_client import oneshot
 from pyconsul_client.errors import ApiError, ClientError, reason_of
 from pyconsul_client.options import Options
+from pyconsul_support.platform.files import pread
 
 READ_TIMEOUT_S = 300.0
 """Seconds to wait for more of a snapshot; a server compresses it before it responds."""
@@ -70,7 +71,7 @@ class _Reader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        data = os.pread(self._descriptor, len(buffer), self._at)
+        data = pread(self._descriptor, len(buffer), self._at)
         buffer[: len(data)] = data
         self._at += len(data)
         return len(data)

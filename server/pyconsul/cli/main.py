@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from pyconsul_client.commandline import HELP, Command, did_you_mean, exit_process, run
+from pyconsul_support.platform.service import run_program
 from pyconsul_support.system.terminal import escape_terminal_output
 
 if TYPE_CHECKING:
@@ -450,7 +451,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def program() -> NoReturn:
     """Run the command in ``sys.argv`` and exit. This is the console entry point."""
-    exit_process(main())
+    exit_process(run_program(main))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
@@ -11,6 +10,7 @@ from pyconsul.config.audit import drop_unrecognized_audit
 from pyconsul.config.decode import decode
 from pyconsul.config.json_text import JsonTextError, loads
 from pyconsul.types.errors import ConfigError
+from pyconsul_support.platform.permissions import is_world_readable
 from pyconsul_support.system.encrypted_files import exposure_warning
 from pyconsul_support.system.secret_sources import SecretReader
 from pyconsul_support.system.text_file import decoded
@@ -53,7 +53,7 @@ def _read_file(
     try:
         with open(path, "rb") as file:
             data = file.read(MAX_FILE_SIZE + 1)
-            world_readable = bool(os.fstat(file.fileno()).st_mode & stat.S_IROTH)
+            world_readable = is_world_readable(file.fileno())
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(

@@ -34,6 +34,7 @@ from pyconsul.dns.udp import ReplyAddress, client, exchange
 from pyconsul.types.errors import BadRequestError, TooManyRequestsError
 from pyconsul.types.messages import Caller
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.sockets import bind_listener
 from pyconsul_support.system.listen import listen_arguments, peer_address
 
 log = logging.getLogger("pyconsul.dns")
@@ -205,7 +206,7 @@ class DnsServer:
         try:
             udp.setblocking(False)
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-            udp.bind((host, port))
+            bind_listener(udp, (host, port))
             bound = udp.getsockname()[1]
             self._tcp = await asyncio.start_server(
                 self._serve_tcp, **listen_arguments(host, bound)

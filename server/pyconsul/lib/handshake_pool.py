@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import ssl
-import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
+
+from pyconsul_support.platform.host import usable_cores
 
 Offload = Callable[[Callable[[], bool]], "asyncio.Future[bool]"]
 """Runs one step of a handshake in another thread."""
@@ -26,10 +26,7 @@ _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 def handshake_threads() -> int:
     """Return the size of a pool, which leaves one core for the event loop."""
-    if sys.platform == "linux":
-        cores = len(os.sched_getaffinity(0))
-    else:
-        cores = os.cpu_count() or 1
+    cores = usable_cores()
     # Threads that use up a container's CPU quota would also pause Raft and gossip.
     with contextlib.suppress(OSError, ValueError):  # No quota is written as "max".
         quota, period = map(int, _CPU_QUOTA.read_text().split())

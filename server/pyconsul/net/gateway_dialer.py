@@ -7,7 +7,6 @@ by SNI and do not decrypt. The ALPN protocol takes the place of the type byte.
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import ssl
 import time
@@ -19,6 +18,7 @@ from pyconsul.gossip.messages import Address
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul.mesh.server_names import ANY_SERVER, covers, server_name
 from pyconsul.net.tls import Alpn, certificate_names, source_address, tls_error
+from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port
 
 NO_GATEWAY = "Remote DC has no server currently reachable"
@@ -167,5 +167,5 @@ def _describe(error: Exception) -> str:
     if isinstance(error, ConnectionResetError):
         return "EOF: a gateway has no route to the server, or the server refused"
     if isinstance(error, OSError) and error.errno and error.errno > 0:
-        return os.strerror(error.errno).lower()
+        return system_reason(error)
     return str(error)

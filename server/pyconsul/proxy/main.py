@@ -14,6 +14,7 @@ from pyconsul.proxy.registration import Registration
 from pyconsul.proxy.runner import Proxy
 from pyconsul_client.client import Client
 from pyconsul_client.options import from_flags
+from pyconsul_support.platform.host import raise_open_files_limit
 from pyconsul_toolkit.daemon import Daemon, background
 from pyconsul_toolkit.log_handlers import StandardStream
 from pyconsul_toolkit.status import StatusPage
@@ -39,23 +40,10 @@ def run(flags: Flags, plan: Plan | str, level: str) -> None:
     log.addHandler(handler)
     log.propagate = False
     log.setLevel(_LEVELS.get(level, level))
-    _raise_file_limit()
+    raise_open_files_limit()  # Each proxied connection needs two descriptors.
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_run(flags, plan))
     handler.flush()
-
-
-def _raise_file_limit() -> None:
-    """Raise the process's open file limit to the hard limit.
-
-    Each proxied connection needs two file descriptors.
-    """
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit.
-        return
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 async def _run(flags: Flags, plan: Plan | str) -> None:

@@ -7,8 +7,9 @@ the error's nearest base class that they know.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
+
+from pyconsul_support.errors import system_reason
 
 
 def format_os_error(error: OSError, verb: str = "open") -> str:
@@ -16,11 +17,7 @@ def format_os_error(error: OSError, verb: str = "open") -> str:
 
     ``verb`` names the operation that failed, which is ``open`` in this example.
     """
-    if (error.errno or 0) > 0:
-        # Some libraries put their own message in ``strerror``.
-        reason = os.strerror(error.errno or 0).lower()
-    else:
-        reason = (error.strerror or str(error)).lower()
+    reason = system_reason(error)
     return f"{verb} {error.filename}: {reason}" if error.filename else reason
 
 

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     Path = str | os.PathLike[str]
 
+HAS_DURABLE_LOG = sys.platform != "win32"
+"""Whether directories and single writes can be synced, as the Raft log requires."""
 HELD_OPEN_TIMEOUT_S = 2.0
 """Seconds to retry an operation on a file that another program holds open."""
 _ERROR_ACCESS_DENIED = 5  # Also the error for replacing an open file.
@@ -145,3 +147,37 @@ if sys.platform == "win32":
 else:
     pread = os.pread
     pwrite = os.pwrite
+
+
+def memory_file(data: bytes) -> tuple[int, str] | None:
+    """Put ``data`` into a private file in memory, and return its descriptor and path.
+
+    Return ``None`` if the system has no such files.
+    """
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create("secret")
+        os.fchmod(descriptor, 0o600)
+        with open(descriptor, "wb", closefd=False) as file:
+            file.write(data)
+        return descriptor, f"/proc/self/fd/{descriptor}"
+    return None
+
+
+def is_writable_now(descriptor: int, *, wait: bool = False) -> bool:
+    """Return whether a short write would not block; with ``wait``, wait until then.
+
+    Windows cannot tell for a pipe or a console, so there the result is false.
+    """
+    if sys.platform == "win32":
+        import stat
+
+        try:
+            return stat.S_ISREG(os.fstat(descriptor).st_mode)
+        except OSError:
+            return True  # The write fails immediately.
+    else:
+        from select import POLLOUT, poll
+
+        poller = poll()
+        poller.register(descriptor, POLLOUT)
+        return bool(poller.poll(None if wait else 0))

@@ -1,17 +1,41 @@
-"""Run a program as a Windows service, if the service control manager started it."""
+"""Run a program as a Windows service, and query the state of other services."""
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+HAS_WINDOWS_SERVICES = sys.platform == "win32"
+"""Whether ``service_state`` works."""
+
 
 def run_program(main: Callable[[], int]) -> int:
-    """Call ``main`` in this thread, and return its exit status.
+    """Call a program's ``main`` function in this thread, and return its exit status.
 
-    In a Windows service, stdout and stderr go to a log file, and a stop request arrives
-    as SIGINT. ``main`` must release its ports and locks before it returns.
+    If the Windows service control manager started the program, stdout and stderr go to
+    a log file, and a stop request arrives as SIGINT. ``main`` must release its ports
+    and locks before it returns, because a restart can follow immediately.
     """
+    if sys.platform == "win32":
+        from .windows_service import connect, use_utf8_streams
+
+        if service := connect():
+            return service.run(main)
+        use_utf8_streams()
     return main()
+
+
+def service_state(name: str) -> str:
+    """Return a Windows service's state, such as ``running`` or ``start pending``.
+
+    This can block. Raises ``OSError``, also for an unknown service.
+    """
+    if sys.platform == "win32":
+        from .windows_service import query_state
+
+        return query_state(name)
+    else:
+        raise OSError("this system has no service control manager")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from collections.abc import Iterable
 
 import psutil
 
@@ -58,7 +59,7 @@ def _listed(routed: set[str]) -> list[Interface]:
                 mask = address.netmask and ipaddress.ip_address(address.netmask)
                 prefixes[str(ip)] = int(mask).bit_count() if mask else ip.max_prefixlen
     flags = {
-        name: frozenset(_FLAGS[flag] for flag in _FLAGS.keys() & state.flags.split(","))
+        name: _flags(state.flags, state.isup, networks.get(name, {}))
         for name, state in psutil.net_if_stats().items()
     }
     return [
@@ -72,3 +73,13 @@ def _listed(routed: set[str]) -> list[Interface]:
         for name, prefixes in networks.items()
         for ip in sorted(prefixes, key=lambda ip: ":" in ip)
     ]
+
+
+def _flags(listed: str, is_up: bool, addresses: Iterable[str]) -> frozenset[str]:
+    if listed:
+        return frozenset(_FLAGS[flag] for flag in _FLAGS.keys() & listed.split(","))
+    # Windows lists no flags.
+    flags = {"up", "running"} if is_up else set[str]()
+    if any(ipaddress.ip_address(ip).is_loopback for ip in addresses):
+        flags.add("loopback")
+    return frozenset(flags)

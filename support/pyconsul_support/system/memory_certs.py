@@ -5,6 +5,11 @@ from __future__ import annotations
 import os
 import ssl
 import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from ..platform.files import memory_file, remove
+from .atomic_files import open_temp_file
 
 
 def load_certificate(
@@ -12,13 +17,27 @@ def load_certificate(
 ) -> None:
     """Load a PEM certificate chain (leaf first) and its key into a TLS context."""
     both = f"{private_key}\n{certificate}".encode("ascii")
-    if hasattr(os, "memfd_create"):  # A memfd keeps the key off the disk.
-        with open(os.memfd_create("certificate"), "wb") as file:
-            file.write(both)
-            file.flush()
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    with secret_file(both) as path:
+        context.load_cert_chain(path)
+
+
+@contextmanager
+def secret_file(data: bytes) -> Generator[str]:
+    """Yield the path of a private file with ``data``, which is then removed.
+
+    On Linux, the file is in memory, which keeps a key off the disk.
+    """
+    if in_memory := memory_file(data):
+        descriptor, path = in_memory
+        try:
+            yield path
+        finally:
+            os.close(descriptor)
         return
-    with tempfile.NamedTemporaryFile() as file:  # Readable only by its owner.
-        file.write(both)
-        file.flush()
-        context.load_cert_chain(file.name)
+    descriptor, path = open_temp_file(os.path.join(tempfile.gettempdir(), "secret"))
+    try:
+        with open(descriptor, "wb") as file:  # On Windows, OpenSSL needs it closed.
+            file.write(data)
+        yield path
+    finally:
+        remove(path)

@@ -17,6 +17,7 @@ from functools import cache
 from typing import Any, cast
 
 from ..errors import SettingsError
+from ..platform.files import memory_file
 from .text_file import read_text
 
 SOURCES = ("from_env", "from_file", "from_credential")
@@ -111,10 +112,7 @@ def _read_file(path: str) -> str:
 
 @cache  # A reload must get the same path, and must not leak a descriptor.
 def _memory_file(text: str) -> str:
-    if not hasattr(os, "memfd_create"):
+    in_memory = memory_file(os.fsencode(text) + b"\n")
+    if in_memory is None:
         raise ValueError("from_env works for a path only on Linux; use from_file")
-    descriptor = os.memfd_create("secret")
-    os.fchmod(descriptor, 0o600)
-    with open(descriptor, "wb", closefd=False) as file:
-        file.write(os.fsencode(text) + b"\n")
-    return f"/proc/self/fd/{descriptor}"
+    return in_memory[1]

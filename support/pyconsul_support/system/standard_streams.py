@@ -13,6 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from ..limits import Limit
+from ..platform.files import is_writable_now, open_descriptor
 
 if TYPE_CHECKING:
     from threading import Thread
@@ -66,13 +67,7 @@ class StreamWriter:
             thread.join(FLUSH_TIMEOUT_S)
 
     def _can_write_now(self, line: bytes) -> bool:
-        from select import POLLOUT, poll
-
-        if len(line) > PIPE_BUF:
-            return False
-        poller = poll()
-        poller.register(self._descriptor, POLLOUT)
-        return bool(poller.poll(0))
+        return len(line) <= PIPE_BUF and is_writable_now(self._descriptor)
 
     def _write(self, line: bytes) -> None:
         try:
@@ -110,7 +105,7 @@ def open_closed_streams() -> None:
         try:
             os.fstat(number)
         except OSError:
-            null = os.open(os.devnull, os.O_RDWR)
+            null = open_descriptor(os.devnull, os.O_RDWR)
             if null != number:
                 os.dup2(null, number)
                 os.close(null)

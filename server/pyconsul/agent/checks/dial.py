@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import re
 import socket
 import ssl
@@ -15,6 +14,7 @@ import msgspec
 
 from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
+from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
@@ -54,7 +54,9 @@ def dial_error(network: str, address: str, error: OSError) -> str:
         number = int(codes[-1]) if codes else 0
     reason = _GO_MESSAGES.get(number)
     if reason is None:
-        reason = os.strerror(number).lower() if number > 0 else str(error)
+        reason = (
+            system_reason(OSError(number, error.strerror)) if number > 0 else str(error)
+        )
     return f"dial {network} {address}: {reason}"
 
 

@@ -1,8 +1,8 @@
 """Docker checks, which run a command in a container through the Docker HTTP API.
 
-As in Docker's own tools, ``DOCKER_HOST`` (``unix://`` or ``tcp://``) locates the
-daemon, and ``DOCKER_TLS_VERIFY`` or ``DOCKER_CERT_PATH`` enables TLS. The command runs
-with a TTY, so stdout and stderr arrive as one stream.
+As in Docker's own tools, ``DOCKER_HOST`` (``unix://``, ``npipe://`` or ``tcp://``)
+locates the daemon, and ``DOCKER_TLS_VERIFY`` or ``DOCKER_CERT_PATH`` enables TLS. The
+command runs with a TTY, so stdout and stderr arrive as one stream.
 """
 
 from __future__ import annotations
@@ -27,8 +27,15 @@ from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
 from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import truncated_output
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
+from pyconsul_support.platform.sockets import (
+    DOCKER_HOST,
+    HAS_NAMED_PIPES,
+    HAS_UNIX_SOCKETS,
+    NO_UNIX_SOCKETS,
+    connect_named_pipe,
+)
 
-DEFAULT_HOST = "unix:///var/run/docker.sock"
+DEFAULT_HOST = DOCKER_HOST
 RESPONSE_BYTES = 1 << 16
 """The maximum number of bytes to keep from a JSON response."""
 POLL_S = 0.05
@@ -190,16 +197,20 @@ class DockerProbe(Probe):
     async def _dial(self) -> Exchange:
         loop = asyncio.get_running_loop()
         scheme, _, rest = self._host.partition("://")
-        network = "unix" if scheme == "unix" else "tcp"
         try:
+            if scheme == "npipe" and HAS_NAMED_PIPES:
+                await connect_named_pipe(exchange := Exchange(), rest)
+                return exchange
             if scheme == "unix":
+                if not HAS_UNIX_SOCKETS:
+                    raise OSError(NO_UNIX_SOCKETS)
                 return (await loop.create_unix_connection(Exchange, rest))[1]
             if scheme == "tcp":
                 host, port = split_address(rest.strip("/"))
                 tls = None if self._tls is None else self._tls.context()
                 return (await loop.create_connection(Exchange, host, port, ssl=tls))[1]
         except OSError as error:
-            text = dial_error(network, rest, error)
+            text = dial_error(scheme, rest, error)
             raise ValueError(f"Cannot connect to the Docker daemon: {text}") from None
         raise ValueError(f"unable to parse docker host `{self._host}`")
 

@@ -15,7 +15,7 @@ from pyconsul.agent.checks.dial import ClientTls, Context
 from pyconsul.agent.checks.docker import DockerProbe
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http2 import GrpcProbe, PingProbe
-from pyconsul.agent.checks.os_service import OsServiceProbe
+from pyconsul.agent.checks.os_service import OsServiceProbe, WindowsServiceProbe
 from pyconsul.agent.checks.runner import Probe, ProbeLimiter, Runner, TimedRunner
 from pyconsul.agent.checks.script import ScriptProbe
 from pyconsul.agent.checks.status import Notify, Thresholds
@@ -28,6 +28,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND, format_duration
 from pyconsul.types.messages import Caller
+from pyconsul_support.platform.service import HAS_WINDOWS_SERVICES
 
 TIMEOUT_S = 10.0
 SCRIPT_TIMEOUT_S = 30.0
@@ -135,6 +136,8 @@ def make_probe(
         case "docker":
             container = definition.docker_container_id
             return DockerProbe(container, definition.args or [], timeout, limit)
+        case "os_service" if HAS_WINDOWS_SERVICES:
+            return WindowsServiceProbe(definition.os_service, timeout)
         case "os_service":
             return OsServiceProbe(definition.os_service, timeout)
         case "grpc":

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import ExitStack, suppress
 
 from pyconsul.agent.checks.dial import Context, dial, dial_error, split_address
 from pyconsul.agent.checks.runner import Probe
-from pyconsul.lib.futures import fail, succeed
+from pyconsul_support.platform.sockets import udp_error
 
+_RESPONSE_BYTES = 1 << 16  # Windows fails a read that truncates a datagram.
 DATAGRAM = b"\n"
 """The payload of a UDP check.
 
@@ -50,17 +53,6 @@ class TcpProbe(Probe):
         return "critical", f"dial tcp {self._address}: i/o timeout"
 
 
-class _Echo(asyncio.DatagramProtocol):
-    def __init__(self) -> None:
-        self.result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def datagram_received(self, data: bytes, addr: object) -> None:
-        succeed(self.result, None)
-
-    def error_received(self, exc: Exception) -> None:
-        fail(self.result, exc)
-
-
 class UdpProbe(Probe):
     """A UDP probe, which fails only on a socket error such as "port unreachable".
 
@@ -77,19 +69,30 @@ class UdpProbe(Probe):
         loop = asyncio.get_running_loop()
         host, port = split_address(self._address)
         try:
-            transport, protocol = await loop.create_datagram_endpoint(
-                _Echo, remote_addr=(host, port)
-            )
+            with await _connect_udp(host, port) as sock, suppress(TimeoutError):
+                sock.send(DATAGRAM)
+                async with asyncio.timeout(self._wait):
+                    await loop.sock_recv(sock, _RESPONSE_BYTES)
         except OSError as error:
-            return "critical", dial_error("udp", self._address, error)
-        try:
-            transport.sendto(DATAGRAM)
-            async with asyncio.timeout(self._wait):
-                await protocol.result
-        except TimeoutError:
-            pass
-        except OSError as error:
-            return "critical", dial_error("udp", self._address, error)
-        finally:
-            transport.close()
+            return "critical", dial_error("udp", self._address, udp_error(error))
         return "passing", f"UDP connect {self._address}: Success"
+
+
+async def _connect_udp(host: str, port: int) -> socket.socket:
+    """Return a plain socket, because winloop's transports hide "port unreachable"."""
+    loop = asyncio.get_running_loop()
+    problem = OSError(f"no address found for {host}")
+    for family, *_, address in await loop.getaddrinfo(
+        host, port, type=socket.SOCK_DGRAM
+    ):
+        with ExitStack() as closing:
+            try:
+                sock = closing.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+                sock.setblocking(False)
+                sock.connect(address)
+            except OSError as error:
+                problem = error
+            else:
+                closing.pop_all()
+                return sock
+    raise problem

@@ -39,6 +39,7 @@ from pyconsul.types.areas import Area
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import StartError, TooLargeError
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.platform.permissions import make_directories
 
 DEAD_NODE_RECLAIM_S = 30.0
 """Seconds after which a failed node's name can be reused with a new address."""
@@ -298,5 +299,5 @@ def _file(config: AgentConfig, name: str) -> Path | None:
     if name.endswith(".keyring") and config.disable_keyring_file:
         return None
     directory = Path(config.data_dir) / "serf"
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directories(directory, 0o700)
     return directory / name

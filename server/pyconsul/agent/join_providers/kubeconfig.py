@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -22,6 +21,7 @@ from pyconsul.types.errors import format_os_error
 from pyconsul_client.process import Tail, run
 from pyconsul_support.formats.host_port import join_host_port
 from pyconsul_support.redaction import SecretStr, hide_secrets
+from pyconsul_support.system.memory_certs import secret_file
 
 T = TypeVar("T")
 
@@ -229,12 +229,9 @@ def _access(cluster: _Cluster, user: _User) -> Access:
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
     if certificate := _content(user.client_certificate_data, user.client_certificate):
-        # The ssl module loads keys only from files. This file has the mode 0600.
-        with tempfile.NamedTemporaryFile() as file:
-            key = _content(user.client_key_data, user.client_key)
-            file.write(certificate + b"\n" + key)
-            file.flush()
-            tls.load_cert_chain(file.name, password="")
+        key = _content(user.client_key_data, user.client_key)
+        with secret_file(certificate + b"\n" + key) as path:
+            tls.load_cert_chain(path, password="")
     token = _content(user.token.encode(), user.token_file).decode().strip()
     return Access(cluster.server.rstrip("/"), tls, token, cluster.tls_server_name)
 

@@ -18,6 +18,7 @@ from pyconsul.agent.join_providers import (
 from pyconsul.dns.codec import dnslib
 from pyconsul.dns.exchange import exchange
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.platform.host import nameservers
 
 RESOLV_CONF = "/etc/resolv.conf"
 TIMEOUT_S = 5.0
@@ -50,14 +51,7 @@ async def find(settings: Settings) -> list[str]:
 
 
 def _nameservers() -> list[tuple[str, int]]:
-    try:
-        with open(RESOLV_CONF, encoding="utf-8", errors="replace") as file:
-            lines = [line.split() for line in file.read(65536).splitlines()]
-    except OSError:
-        return []
-    return [
-        (line[1], 53) for line in lines if len(line) > 1 and line[0] == "nameserver"
-    ]
+    return [(address, 53) for address in nameservers(RESOLV_CONF)]
 
 
 async def _lookup(name: str, host: str, port: int) -> list[str]:

@@ -29,6 +29,8 @@ from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_ch
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
+from pyconsul_support.platform.files import remove, replace
+from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.atomic_files import (
     TEMP_SUFFIX,
@@ -419,7 +421,7 @@ class _Flush:
 
 
 def _stage(path: str, data: bytes) -> StagedFile:
-    os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+    make_directories(os.path.dirname(path), 0o700)
     descriptor, temp_path = open_temp_file(path)
     try:
         with open(descriptor, "wb") as file:
@@ -434,14 +436,14 @@ def _stage(path: str, data: bytes) -> StagedFile:
 
 def _replace(path: str, data: _Change) -> None:
     if isinstance(data, StagedFile):
-        os.replace(data.temp_path, path)
+        replace(data.temp_path, path)
         return
     if data is None:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(path)
+            remove(path)
         return
     try:
         replace_file(path, data)
     except FileNotFoundError:
-        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+        make_directories(os.path.dirname(path), 0o700)
         replace_file(path, data)

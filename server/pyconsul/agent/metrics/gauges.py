@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import resource
 import time
 from collections.abc import Callable, Mapping
 
@@ -15,6 +14,7 @@ from pyconsul.lib.input_accounts import input_budget
 from pyconsul.lib.request_queue import DELAYED_MAX, request_queue
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import MemberEvent, UserEvent
+from pyconsul_support.platform.host import open_files_limit, peak_resident_bytes
 
 
 class Process:
@@ -41,13 +41,12 @@ class Process:
 
     def __call__(self, metrics: Metrics) -> None:
         """Set the process gauges."""
-        usage = resource.getrusage(resource.RUSAGE_SELF)
         gauge = metrics.gauge
         current = process_usage()
         if current:
             gauge("runtime.alloc_bytes", current.resident_bytes)
-        gauge("runtime.sys_bytes", usage.ru_maxrss * 1024)
-        gauge("runtime.cpu_seconds", usage.ru_utime + usage.ru_stime)
+        gauge("runtime.sys_bytes", peak_resident_bytes())
+        gauge("runtime.cpu_seconds", time.process_time())
         gauge("runtime.total_gc_pause_ns", self._paused_ns)
         collections = [row["collections"] for row in gc.get_stats()]
         gauge("runtime.total_gc_runs", sum(collections))
@@ -61,10 +60,8 @@ class Process:
         report_limit(metrics, "input_bytes", budget.size, budget.max_bytes)
         anonymous = budget.anonymous_size, budget.max_anonymous_bytes
         report_limit(metrics, "input_anonymous_bytes", *anonymous)
-        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        report_limit(
-            metrics, "open_files", current.open_files if current else 0, max(most, 0)
-        )
+        files = current.open_files if current else 0
+        report_limit(metrics, "open_files", files, open_files_limit())
 
 
 def pool_gauges(name: str, pool: GossipPool, streams_max: int) -> Collector:

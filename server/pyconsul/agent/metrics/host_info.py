@@ -6,21 +6,16 @@ Unavailable values are 0 or empty.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import platform
 import time
-import uuid
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-_HOST_IDS = (
-    "/sys/class/dmi/id/product_uuid",
-    "/etc/machine-id",
-    "/var/lib/dbus/machine-id",
-)
+from pyconsul_support.platform.host import distribution, inodes, machine_id
+
 _MEMORY = {
     "active": "Active",
     "inactive": "Inactive",
@@ -64,13 +59,7 @@ def host_report(directory: str) -> dict[str, Any]:
 
 def host_identity() -> str:
     """Return this host's DMI product UUID or machine ID, or ``""`` if it has none."""
-    for path in _HOST_IDS:
-        with (
-            contextlib.suppress(OSError, UnicodeDecodeError, ValueError),
-            open(path, encoding="ascii") as file,
-        ):
-            return str(uuid.UUID(file.read(128).strip()))
-    return ""
+    return machine_id()
 
 
 def _memory() -> dict[str, Any]:
@@ -78,6 +67,13 @@ def _memory() -> dict[str, Any]:
         name: int(_number(value.partition(" ")[0])) * (1024 if "kB" in value else 1)
         for name, value in _proc_fields("meminfo")
     }
+    if not hasattr(psutil, "PROCFS_PATH"):
+        now = psutil.virtual_memory()
+        sizes = {
+            "MemTotal": now.total,
+            "MemFree": now.free,
+            "MemAvailable": now.available,
+        }
     total, free = sizes.get("MemTotal", 0), sizes.get("MemFree", 0)
     used = total - free - sizes.get("Buffers", 0) - sizes.get("Cached", 0)
     return {
@@ -122,10 +118,7 @@ def _processor(number: int, fields: dict[str, str]) -> dict[str, Any]:
 
 def _host() -> dict[str, Any]:
     booted_at = psutil.boot_time()
-    system: dict[str, str] = {}
-    with contextlib.suppress(OSError):
-        system = platform.freedesktop_os_release()
-    name = system.get("ID", "")
+    name, family, version = distribution()
     return {
         "hostname": platform.node(),
         "uptime": int(time.time() - booted_at),
@@ -133,8 +126,8 @@ def _host() -> dict[str, Any]:
         "procs": len(psutil.pids()),
         "os": platform.system().lower(),
         "platform": name,
-        "platformFamily": system.get("ID_LIKE", name).partition(" ")[0],
-        "platformVersion": system.get("VERSION_ID", ""),
+        "platformFamily": family,
+        "platformVersion": version,
         "kernelVersion": platform.release(),
         "kernelArch": platform.machine(),
         "virtualizationSystem": "",
@@ -146,18 +139,18 @@ def _host() -> dict[str, Any]:
 def disk_usage(directory: str) -> dict[str, float]:
     """Return the bytes and inodes of the file system that holds ``directory``."""
     total, used, free, _ = psutil.disk_usage(directory)
-    inodes = os.statvfs(directory)
-    inodes_used = inodes.f_files - inodes.f_ffree
+    inodes_total, inodes_free = inodes(directory)
+    inodes_used = inodes_total - inodes_free
     return {
         "total": total,
         "free": free,
         "used": used,
         # Relative to the space available to unprivileged users, as in ``df``.
         "usedPercent": _percent(used, used + free),
-        "inodesTotal": inodes.f_files,
+        "inodesTotal": inodes_total,
         "inodesUsed": inodes_used,
-        "inodesFree": inodes.f_ffree,
-        "inodesUsedPercent": _percent(inodes_used, inodes.f_files),
+        "inodesFree": inodes_free,
+        "inodesUsedPercent": _percent(inodes_used, inodes_total),
     }
 
 
@@ -172,10 +165,11 @@ def _file_system(directory: str) -> str:
 
 def _proc_fields(file: str) -> list[tuple[str, str]]:
     """Return the name and value on each line of a file in ``/proc``."""
+    root: str | None = getattr(psutil, "PROCFS_PATH", None)
+    if root is None:
+        return []
     try:
-        lines = (
-            Path(psutil.PROCFS_PATH, file).read_text("utf-8", "replace").splitlines()
-        )
+        lines = Path(root, file).read_text("utf-8", "replace").splitlines()
     except OSError:
         return []
     rows = (line.partition(":") for line in lines)

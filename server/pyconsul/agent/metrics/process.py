@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import resource
 from typing import NamedTuple
 
 import psutil
 
+from pyconsul_support.platform.host import open_files, open_files_limit
 from pyconsul_toolkit.prometheus import Metric
 
 
@@ -29,7 +29,7 @@ def process_usage() -> Usage | None:
         process = psutil.Process()
         cpu_s = sum(process.cpu_times()[:2])
         memory = process.memory_info().rss
-        return Usage(cpu_s, process.num_fds(), memory, process.create_time())
+        return Usage(cpu_s, open_files(process), memory, process.create_time())
     except (OSError, psutil.Error):
         return None
 
@@ -39,9 +39,7 @@ def process_metrics() -> list[Metric]:
     if (usage := process_usage()) is None:
         return []
     cpu_s, files, memory, started_at = usage
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most == resource.RLIM_INFINITY:
-        most = math.inf
+    most = open_files_limit() or math.inf
     return [
         Metric("process_cpu_seconds_total", "counter", "CPU time in seconds", cpu_s),
         Metric("process_max_fds", "gauge", "Maximum open file descriptors", most),

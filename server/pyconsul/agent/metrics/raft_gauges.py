@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections import deque
 
@@ -115,10 +116,7 @@ class RaftGauges:
         if not self._data_dir:
             return
         try:
-            disk = os.statvfs(os.path.join(self._data_dir, "raft"))
+            disk = shutil.disk_usage(os.path.join(self._data_dir, "raft"))
         except OSError:
             return
-        used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
-        report_limit(
-            metrics, "raft_disk_bytes", used, used + disk.f_bavail * disk.f_frsize
-        )
+        report_limit(metrics, "raft_disk_bytes", disk.used, disk.used + disk.free)

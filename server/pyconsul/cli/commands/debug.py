@@ -26,6 +26,8 @@ from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, DURATION, Flag, Flags
 from pyconsul_client.errors import TransportError
 from pyconsul_client.oneshot import Chunks
+from pyconsul_support.platform.files import open_descriptor
+from pyconsul_support.platform.permissions import make_directories, set_mode
 
 TARGETS = ("metrics", "logs", "pprof", "host", "agent", "cluster")
 _ALIASES = {"members": "cluster"}
@@ -209,7 +211,7 @@ class _Capture:
     def _capture_interval(self, number: int, seconds: float) -> None:
         line(f"==> Beginning capture interval {_now()} ({number})")
         name = str(int(time.time()))
-        os.makedirs(os.path.join(self.directory, name), mode=0o700, exist_ok=True)
+        make_directories(os.path.join(self.directory, name), 0o700)
         if self._capture(name, partial(self._logs, name, seconds), f"{seconds:g}"):
             line(f"==> Capture successful {_now()} ({number})")
 
@@ -310,8 +312,8 @@ def _seconds_text(seconds: float) -> str:
 
 def _create(path: str) -> BinaryIO:
     """Open a file for writing that only its owner can read, even if it existed."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    os.fchmod(descriptor, 0o600)
+    descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    set_mode(descriptor, 0o600)
     return open(descriptor, "wb")
 
 

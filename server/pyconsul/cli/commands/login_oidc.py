@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import queue
 import socket
 import socketserver
@@ -21,6 +20,7 @@ from pyconsul.acl.oidc import LOGIN_TTL_S
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.errors import CommandError
 from pyconsul_client.commandline import Flags
+from pyconsul_support.platform.host import has_browser
 
 _PATH = "/oidc/callback"
 _FLAG = "oidc-callback-listen-addr"
@@ -84,7 +84,7 @@ def log_in(flags: Flags) -> dict[str, Any]:
         print(
             f"Log in with your browser at:\n\n    {url}\n", file=sys.stderr, flush=True
         )
-        if _has_browser():
+        if has_browser():
             _in_background(webbrowser.open, url)
         try:
             result = listener.results.get(timeout=LOGIN_TTL_S)
@@ -109,12 +109,6 @@ def _listen(address: str) -> _Listener:
         return _Listener(parts.hostname, parts.port)
     except (OSError, ValueError) as error:
         raise CommandError(f"Cannot listen on -{_FLAG}={address}: {error}") from None
-
-
-def _has_browser() -> bool:
-    """Return whether a browser can open without taking over the terminal."""
-    variables = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
-    return sys.platform != "linux" or any(map(os.environ.get, variables))
 
 
 def _in_background(function: Callable[[Any], object], argument: object) -> None:

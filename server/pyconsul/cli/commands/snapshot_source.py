@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, BinaryIO
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from pyconsul.cli.errors import CommandError
 from pyconsul_client.commandline import BOOL, DIRECTORY, FILE, Flag, Flags
 from pyconsul_client.errors import ClientError
+from pyconsul_support.platform.files import pread
 
 if TYPE_CHECKING:
     from pyconsul.backup.config import Config
@@ -100,7 +100,7 @@ def opened(flags: Flags, location: str) -> Generator[BinaryIO]:
             raise CommandError(
                 f"Error opening snapshot file: open {location}: {reason}"
             ) from None
-        if file.seekable() and os.pread(file.fileno(), len(MAGIC), 0) == MAGIC:
+        if file.seekable() and pread(file.fileno(), len(MAGIC), 0) == MAGIC:
             raise CommandError(
                 f"Error opening snapshot file: {location} is encrypted; "
                 "pass its key with -encryption-key-file"

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 from contextlib import suppress
 
 from pyconsul.config.audit import AuditSink
 from pyconsul.types.durations import SECOND
+from pyconsul_support.platform.files import (
+    NON_BLOCKING,
+    is_writable_now,
+    open_descriptor,
+    sync_directory,
+)
 from pyconsul_support.system.standard_streams import PIPE_BUF
 from pyconsul_toolkit.log_handlers import RotatingFile
 
@@ -58,11 +63,7 @@ class AuditFile(RotatingFile):
     def _sync(self) -> None:
         os.fsync(self._fd)
         if self._synced_path != self._path:
-            directory = os.open(self._directory, os.O_RDONLY)
-            try:
-                os.fsync(directory)
-            finally:
-                os.close(directory)
+            sync_directory(self._directory)
             self._synced_path = self._path
 
 
@@ -74,7 +75,7 @@ class AuditStream:
             # Under systemd the stream is a socket, which cannot be opened by name.
             self._fd = os.dup(_STANDARD_STREAMS[path])
         else:
-            self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
+            self._fd = open_descriptor(path, os.O_WRONLY | os.O_APPEND | NON_BLOCKING)
 
     def append(self, data: bytes, start: int) -> int:
         """Write a batch of complete lines from ``data``, beginning at offset ``start``.
@@ -114,6 +115,4 @@ def _write_all(descriptor: int, data: memoryview) -> None:
         try:
             data = data[os.write(descriptor, data) :]
         except BlockingIOError:
-            poller = select.poll()
-            poller.register(descriptor, select.POLLOUT)
-            poller.poll()
+            is_writable_now(descriptor, wait=True)

@@ -34,12 +34,17 @@ from pyconsul.net.disk.records import (
 from pyconsul.net.disk.store import RecoveredState
 from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
+from pyconsul_support.platform.files import (
+    WRITE_THROUGH,
+    open_descriptor,
+    open_directory,
+)
 
 _log = logging.getLogger(__name__)
 
 SEGMENT_BYTES = 8 << 20
 _ZEROS = bytes(1 << 20)
-_OPEN_FLAGS = os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC
+_OPEN_FLAGS = os.O_RDWR | WRITE_THROUGH
 _SEGMENT_NAME = "{:020d}.seg"
 
 
@@ -89,7 +94,7 @@ class LogSegments:
         of the log is truncated. Raise ``CorruptLogError`` if the log is damaged.
         """
         self._log_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._log_dir_fd = os.open(self._log_dir, os.O_RDONLY | os.O_DIRECTORY)
+        self._log_dir_fd = open_directory(self._log_dir)
         try:
             self._load(found)
         except BaseException:
@@ -269,7 +274,7 @@ class LogSegments:
         if scan is None:
             path.unlink()  # The snapshot covers the whole segment.
             return
-        fd = os.open(path, _OPEN_FLAGS)
+        fd = open_descriptor(path, _OPEN_FLAGS)
         segment = _Segment(path, fd, scan.first, len(data))
         segment.offsets, segment.end = scan.offsets, scan.end
         dirty = len(data.rstrip(b"\0")) > scan.end
@@ -420,7 +425,7 @@ class LogSegments:
 
     def _allocate(self, size: int) -> _Segment:
         path = self._log_dir / "next.tmp"
-        fd = os.open(path, _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = open_descriptor(path, _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             at = 0
             while at < size:

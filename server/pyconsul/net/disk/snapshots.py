@@ -27,6 +27,7 @@ import msgspec
 
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
+from pyconsul_support.platform.files import open_directory
 from pyconsul_support.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
@@ -236,7 +237,7 @@ class _FileWriter:
     def commit(self) -> None:
         final = self._owner.directory / self._id
         # Open the directory first, so that a lack of descriptors changes nothing.
-        directory = os.open(self._owner.directory, os.O_RDONLY | os.O_DIRECTORY)
+        directory = open_directory(self._owner.directory)
         try:
             self._path.rename(final)
             os.fsync(directory)

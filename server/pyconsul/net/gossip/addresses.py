@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import socket
 
 import msgspec
 
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import (
     PORT_MAX,
     join_host_port,
@@ -101,4 +101,4 @@ def dial_failure(host: str, port: int, error: OSError) -> str:
         return f"{where}: i/o timeout"
     if error.errno is None:
         return f"{where}: connect: {error}"
-    return f"{where}: connect: {os.strerror(error.errno).lower()}"
+    return f"{where}: connect: {system_reason(error)}"

@@ -9,6 +9,7 @@ new file. All functions block and should run in a thread.
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import logging
 import os
@@ -21,6 +22,7 @@ import msgspec
 from pyconsul.gossip.keyring import KEY_SIZES
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_support.formats.gobase64 import decode
+from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.text_file import decoded
 
@@ -96,7 +98,7 @@ def open_keyring(path: Path | None, encrypt: str) -> list[bytes]:
 def save_keyring(path: Path, keys: Sequence[bytes]) -> None:
     """Durably replace the keyring file; can raise ``OSError``."""
     texts = [base64.b64encode(key).decode() for key in keys]
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directories(path.parent, 0o700)
     replace_file(path, json.dumps(texts, indent=2).encode(), lasting=True)
 
 
@@ -122,24 +124,29 @@ class SnapshotFile:
     def __init__(self, path: Path) -> None:
         """Open the file, creating it if it is missing; can raise ``OSError``."""
         self._path = path
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(path.parent, 0o700)
         _drop_torn_line(path)
         self._file: Any = path.open("ab")
 
     def append(self, data: bytes) -> None:
         """Append complete lines and flush, without syncing; raises ``OSError``."""
+        if self._file is None:
+            self._file = self._path.open("ab")
         self._file.write(data)
         self._file.flush()
 
     def replace(self, data: bytes) -> None:
         """Durably replace the file's content with ``data``; can raise ``OSError``."""
+        # Windows cannot replace an open file.
+        with contextlib.suppress(OSError):  # ``data`` supersedes unwritten lines.
+            self.close()
+        self._file = None
         replace_file(self._path, data, 0o644, lasting=True)
-        self._file.close()
-        self._file = self._path.open("ab")
 
     def close(self) -> None:
         """Flush and close the file."""
-        self._file.close()
+        if self._file is not None:
+            self._file.close()
 
 
 def _drop_torn_line(path: Path) -> None:

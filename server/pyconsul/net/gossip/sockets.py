@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
@@ -12,6 +11,8 @@ from typing import Any, Protocol
 from pyconsul.gossip.messages import STREAMS_MAX, Address
 from pyconsul.net.gossip.addresses import join_host_port
 from pyconsul.types.errors import StartError
+from pyconsul_support.errors import system_reason
+from pyconsul_support.platform.sockets import bind_listener
 
 _RECEIVE_BUFFER = 2 << 20
 _RECEIVE_BUFFER_MIN = 64 << 10
@@ -102,7 +103,11 @@ class SocketTransport:
 
 
 class PacketProtocol(asyncio.DatagramProtocol):
-    """Passes received UDP packets to a callback and ignores send errors."""
+    """Passes received UDP packets to a callback and ignores socket errors.
+
+    These include the ``ConnectionResetError`` that Windows raises after a packet to a
+    closed port.
+    """
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
@@ -124,12 +129,11 @@ def bind_pair(host: str, port: int, pool: str) -> tuple[socket.socket, socket.so
         tcp = socket.socket(family, socket.SOCK_STREAM)
         udp = socket.socket(family, socket.SOCK_DGRAM)
         try:
-            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            tcp.bind((host, port))
+            bind_listener(tcp, (host, port))
             tcp.listen(STREAMS_MAX)
             protocol = "UDP"
             _enlarge(udp)
-            udp.bind((host, tcp.getsockname()[1]))
+            bind_listener(udp, (host, tcp.getsockname()[1]))
         except OSError as error:
             tcp.close()
             udp.close()
@@ -164,7 +168,7 @@ def _enlarge(sock: socket.socket) -> None:
 def _bind_error(
     host: str, port: int, pool: str, protocol: str, error: OSError
 ) -> StartError:
-    reason = os.strerror(error.errno).lower() if error.errno else str(error)
+    reason = system_reason(error) if error.errno else str(error)
     return StartError(
         f"Failed to start {pool} Serf: Failed to create memberlist: Could not set up "
         "network transport: failed to obtain an address: Failed to start "

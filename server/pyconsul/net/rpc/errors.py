@@ -9,7 +9,6 @@ of Consul's RPC and of ``endpoints/``; any other message becomes a plain ``Consu
 from __future__ import annotations
 
 import errno
-import os
 
 from pyconsul.lib.lengths import TOO_LONG
 from pyconsul.types.errors import (
@@ -30,6 +29,7 @@ from pyconsul.types.errors import (
     TooManyRequestsError,
     TryLaterError,
 )
+from pyconsul_support.errors import system_reason
 
 NO_CONNECTION = "rpc error getting client: failed to get conn: "
 
@@ -154,7 +154,7 @@ def dial_error(address: str, error: OSError) -> RpcConnectionError:
     if isinstance(error, TimeoutError) or error.errno == errno.ETIMEDOUT:
         reason = "i/o timeout"
     elif error.errno and error.errno > 0:
-        reason = f"connect: {os.strerror(error.errno).lower()}"
+        reason = f"connect: {system_reason(error)}"
     else:
         reason = str(error)
     return RpcConnectionError(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import ssl
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
@@ -60,6 +59,7 @@ from pyconsul.net.tls import (
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
 from pyconsul.yamux.events import YamuxSettings
+from pyconsul_support.errors import system_reason
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.listen import peer_address
 
@@ -225,7 +225,7 @@ class RpcServer:
             except OSError as error:
                 for server in self._servers:
                     server.close()
-                reason = os.strerror(error.errno).lower() if error.errno else str(error)
+                reason = system_reason(error) if error.errno else str(error)
                 raise StartError(
                     f"Failed to start RPC layer: listen tcp {address}:{port}: "
                     f"bind: {reason}"

@@ -11,6 +11,7 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.lib.extras import install_advice
 from pyconsul_client.commandline import Flags
 from pyconsul_client.options import Options, from_flags, read_ca_directory
+from pyconsul_support.platform.sockets import unix_socket
 
 from .envoy_bootstrap import SocketAddress, host_port
 
@@ -113,7 +114,7 @@ def _connection(at: SocketAddress) -> socket.socket:
 
     if not isinstance(at, str):
         return socket.create_connection(at, timeout=_PROBE_TIMEOUT_S)
-    sock = socket.socket(socket.AF_UNIX)
+    sock = unix_socket()
     sock.settimeout(_PROBE_TIMEOUT_S)
     try:
         sock.connect(at)

@@ -10,6 +10,7 @@ from pyconsul.cli.base import command
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, INT, Flag, Flags
+from pyconsul_support.platform.permissions import make_directories
 
 if TYPE_CHECKING:
     from .certificates import CertificateAuthority
@@ -289,5 +290,5 @@ def _write(directory: str, files: Mapping[str, bytes]) -> None:
         inner = os.path.dirname(path)
         # makedirs applies the mode only to the last directory, so create each level.
         for folder in (os.path.dirname(directory), directory, inner):
-            os.makedirs(folder or ".", mode=0o700, exist_ok=True)
+            make_directories(folder or ".", 0o700)
         replace_file(path, data, mode=0o600)

@@ -39,7 +39,11 @@ def serve(folder: str, request: Request) -> HandlerResult:
 
 def _read(folder: str, wanted: str) -> Response:
     for name in (wanted, _INDEX):
-        path = os.path.realpath(os.path.join(folder, name))
+        path = os.path.join(folder, name)
+        # On Windows, resolving a name such as //host/share would contact that host.
+        if "\0" in name or not os.path.normpath(path).startswith(folder + os.sep):
+            continue
+        path = os.path.realpath(path)
         if not path.startswith(folder + os.sep) or not os.path.isfile(path):
             continue
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
 import socket
 from collections.abc import Callable
 from threading import Lock
@@ -12,6 +11,7 @@ from threading import Lock
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.host import open_files_limit
 from pyconsul_support.system.listen import peer_address
 
 CLIENT_CONNECTIONS = Limit(1024, "grpc_conns_per_client")
@@ -96,7 +96,7 @@ class GrpcListener:
             self._recount_at = now + _RECOUNT_S
             for closed in [one for one in self._addresses if one.fileno() < 0]:
                 self._forget(closed)
-        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        files = open_files_limit()
         own, total = len(self._by_address.get(address, ())), len(self._addresses)
         if own >= CLIENT_CONNECTIONS or 0 < files <= 4 * own:
             CLIENT_CONNECTIONS.reached()
