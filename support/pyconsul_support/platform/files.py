@@ -23,7 +23,6 @@ HELD_OPEN_TIMEOUT_S = 2.0
 """Seconds to retry an operation on a file that another program holds open."""
 _ERROR_ACCESS_DENIED = 5  # Also the error for replacing an open file.
 _HELD_OPEN_ERRORS = (_ERROR_ACCESS_DENIED, 32, 33)  # Sharing and lock violations.
-_LOCK_OFFSET = 1 << 30
 _position_lock = allocate_lock()
 
 if sys.platform == "win32":
@@ -104,18 +103,9 @@ def lock(descriptor: int) -> None:
     Raises ``BlockingIOError`` if the file is locked. Others can still read the file.
     """
     if sys.platform == "win32":
-        import errno
-        import msvcrt
+        from .windows_files import lock
 
-        def lock_byte() -> int:
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-            return 0
-
-        try:
-            # Windows denies reads of a locked range, so the range is past the end.
-            _at_offset(descriptor, _LOCK_OFFSET, lock_byte)
-        except PermissionError:
-            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
+        lock(descriptor)
     else:
         import fcntl
 

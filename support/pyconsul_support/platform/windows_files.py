@@ -11,6 +11,7 @@ assert sys.platform == "win32"
 import errno
 import msvcrt
 
+import pywintypes
 import win32con
 import win32file
 
@@ -18,6 +19,7 @@ from .windows_errors import os_errors
 from .windows_security import is_private_mode, private_attributes
 
 _OPEN_REPARSE_POINT = 0x00200000
+_ERROR_LOCK_VIOLATION = 33
 _SHARE_ALL = (
     win32con.FILE_SHARE_READ | win32con.FILE_SHARE_WRITE | win32con.FILE_SHARE_DELETE
 )
@@ -49,6 +51,20 @@ def open_descriptor(path: str, flags: int, mode: int, follow_symlinks: bool) -> 
     return msvcrt.open_osfhandle(
         int(handle.Detach()), flags & os.O_APPEND | os.O_NOINHERIT
     )
+
+
+def lock(descriptor: int) -> None:
+    """Lock a file exclusively, or raise ``BlockingIOError``."""
+    where = pywintypes.OVERLAPPED()
+    where.OffsetHigh = 1 << 30  # Nobody can read a locked range, so it is past the end.
+    flags = win32con.LOCKFILE_EXCLUSIVE_LOCK | win32con.LOCKFILE_FAIL_IMMEDIATELY
+    try:
+        with os_errors():
+            win32file.LockFileEx(msvcrt.get_osfhandle(descriptor), flags, 1, 0, where)
+    except OSError as error:
+        if error.winerror != _ERROR_LOCK_VIOLATION:
+            raise
+        raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
 
 
 def _disposition(flags: int) -> int:

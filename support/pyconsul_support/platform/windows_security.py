@@ -90,20 +90,19 @@ def path_of(file: int | str) -> str:
 
 def set_private(path: str, private: bool, *, directory: bool) -> None:
     """Make a file private, or let it inherit the permissions of its directory."""
-    if private:
-        accounts, protection = _trusted(), _api.PROTECTED_DACL_SECURITY_INFORMATION
-    else:
-        accounts, protection = [_account()], _api.UNPROTECTED_DACL_SECURITY_INFORMATION
+    dacl = _api.DACL_SECURITY_INFORMATION
     with os_errors(path):
-        _api.SetNamedSecurityInfo(
-            path,
-            _api.SE_FILE_OBJECT,
-            _api.DACL_SECURITY_INFORMATION | protection,
-            None,
-            None,
-            _dacl(accounts, directory=directory),
-            None,
-        )
+        if private:
+            descriptor = private_attributes(directory=directory).SECURITY_DESCRIPTOR
+            protected = dacl | _api.PROTECTED_DACL_SECURITY_INFORMATION
+            _api.SetFileSecurity(path, protected, descriptor)
+        else:  # Only this function adds the entries that the directory passes on.
+            _api.SetNamedSecurityInfo(
+                path,
+                _api.SE_FILE_OBJECT,
+                dacl | _api.UNPROTECTED_DACL_SECURITY_INFORMATION,
+                *(None, None, _dacl([_account()], directory=directory), None),
+            )
 
 
 def _descriptor(path: str) -> Any:
