@@ -3,6 +3,9 @@
 A background task connects, reads, writes and enforces timeouts for all requests, so a
 waiting request needs only an ``anyio.Event``. The task is not in a task group, because
 a ``Client`` can be used without an ``async with`` block.
+
+After a timeout, the stream is reset and a PING is sent. The connection is closed if no
+data arrives within 5 s.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ With TLS, HTTP/2 is negotiated with ALPN. Without TLS, the pool sends the HTTP/2
 preface, which a pyconsul agent accepts and Consul rejects with a 400. After a
 rejection, the client uses HTTP/1.1 until a request fails with a connection error. The
 server might then have been replaced, so the pool tries HTTP/2 again.
+
+Each connection reserves 32 streams for initial reads, so blocking queries cannot occupy
+every stream. A request whose connection closes is retried once.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A handshake takes milliseconds of CPU time, and OpenSSL releases the GIL meanwhile, so
 threads let an agent use several cores when many clients connect at the same time.
+
+An agent has one thread for other servers, one pool for client agents, and one for HTTPS
+and gRPC. A pool has one thread less than the usable cores, from one to eight.
 """
 
 from __future__ import annotations

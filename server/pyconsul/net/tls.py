@@ -6,6 +6,10 @@ configured CAs. A server is identified by the name ``server.DATACENTER.DOMAIN`` 
 certificate, because an address does not prove identity. An agent that has no
 certificate yet sends the byte 7 instead of 3. ``gateway_dialer.py`` describes the
 connections through mesh gateways.
+
+The port sends no session tickets, because agents never resume a session. It accepts the
+key exchange that a client prefers, because asking for a cheaper one adds a round trip
+for all clients.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Contact with the leader proves nothing about the state: a follower with a full disk
 still receives heartbeats. A follower therefore records the commit index of each message
 from the leader. Once it has applied that index, its state is as recent as the message.
+
+Heartbeats carry the commit index in an extra field. Those of Consul and pyconsul 0.2
+confirm the commit index of the last append instead.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 On Kubernetes, each pod logs in and gets its own token. Proxies whose tokens have the
 same policies, roles and identities form a *group*, which shares its queries, Envoy
 resources and leaf certificate. In those, an *alias* stands for any token of the group.
+
+Each query uses one token of the group, and is repeated with another if that token has
+changed by the time of the reply. While advice is recorded, only tokens from a login are
+grouped.
 """
 
 from __future__ import annotations

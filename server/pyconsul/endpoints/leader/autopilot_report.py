@@ -1,4 +1,8 @@
-"""Describe autopilot's plan to operators: node types, upgrade progress and warnings."""
+"""Describe autopilot's plan to operators: node types, upgrade progress and warnings.
+
+The leader returns the forecast in extra fields of the ``Operator.ServerHealth`` reply,
+because every supported Consul version implements that method.
+"""
 
 from __future__ import annotations
 

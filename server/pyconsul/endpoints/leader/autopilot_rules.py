@@ -1,6 +1,9 @@
 """Autopilot's decisions as pure functions: server health, addition and removal.
 
 ``autopilot_plan.py`` decides which servers vote. Durations are in nanoseconds.
+
+A follower's ``last_contact_threshold`` is extended by the heartbeat interval, because
+an idle leader contacts its followers only that often.
 """
 
 from __future__ import annotations

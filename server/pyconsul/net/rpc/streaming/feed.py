@@ -3,6 +3,9 @@
 Each change is computed and encoded once. The events form a linked list, and each
 subscriber points to the last event that it received. The feed itself keeps only recent
 events. An older event is freed once no subscriber needs it.
+
+A feed stores 256 KiB of events plus 512 bytes per instance, and is deleted when its
+last subscription ends.
 """
 
 from __future__ import annotations

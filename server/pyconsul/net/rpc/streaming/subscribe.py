@@ -5,6 +5,14 @@ is a position in that list. A subscription has no asyncio task and no buffer of 
 When it has events to send, it joins a work queue that the server processes in short
 steps. On a busy server, more events accumulate in the meantime and are sent in one
 write.
+
+Initial snapshots have their own queue, so that reconnecting agents do not delay events.
+A subscription ends with ``PERMISSION_DENIED`` if its token is deleted or expires, and
+with ``RESOURCE_EXHAUSTED`` if the client falls too far behind. It ends with
+``UNAVAILABLE`` if the server lags or has not caught up, the read rate limit is
+exceeded, or another datacenter is unreachable. It ends with ``ABORTED`` if its token's
+permissions change, the service changes without a higher index, or one change exceeds 4
+MiB. The client must then discard its instances and subscribe with index 0.
 """
 
 from __future__ import annotations
