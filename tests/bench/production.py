@@ -52,10 +52,11 @@ FILTER = quote(
     'Service.Meta.version == "1.1" and "http" in Service.Tags'
     ' and Node.Meta.zone != "z0"'
 )
-VALUE = 'string.rep("v", 64)'
+# Each write has a new value, because both programs skip the work for an unchanged one.
+VALUE = 'string.format("%064d", n)'
 _SET = (
     f"""'{{"KV":{{"Verb":"set","Key":"app/' .. R({KEYS}) .. """
-    f"""'","Value":"{"dnZ2" * 21}"}}}}'"""
+    """'","Value":"' .. string.format("%084d", n) .. '"}}'"""
 )
 TXN = '"[" .. ' + ' .. "," .. '.join([_SET] * 8) + ' .. "]"'
 REGISTER = (
