@@ -11,13 +11,13 @@ acquire it. ``lock_keys.py`` describes the KV layout.
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
 import msgspec
+from pyconsul_support.platform.host import boot_time_clock
 
 from .errors import ApiError, ClientError, LockLostError, LockTimeoutError
 
@@ -71,9 +71,7 @@ def now() -> float:
     Where the operating system supports it, the clock keeps running while the machine is
     suspended.
     """
-    if hasattr(time, "CLOCK_BOOTTIME"):
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return time.monotonic()
+    return boot_time_clock()
 
 
 class Lease:

@@ -263,7 +263,9 @@ def _connect(options: Options, label: str, timeout: float) -> socket.socket:
         where = f"dial tcp {options.authority}: connect"
     try:
         if options.socket_path:
-            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            from pyconsul_support.platform.sockets import unix_socket
+
+            sock = unix_socket()
             try:
                 sock.settimeout(timeout)
                 sock.connect(options.socket_path)

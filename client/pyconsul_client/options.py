@@ -349,6 +349,10 @@ def _set_address(options: Options, address: str) -> None:
     if not separator:
         scheme, rest = "", address
     if scheme == "unix":
+        from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
+
+        if not HAS_UNIX_SOCKETS:
+            raise OptionsError(f"{address}: {NO_UNIX_SOCKETS}")
         options.socket_path = rest
         return
     if scheme == "https":

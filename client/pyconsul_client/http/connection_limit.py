@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 
 import msgspec
+from pyconsul_support.platform.host import open_files_limit
 
 from .responses import Response
 
@@ -65,11 +66,6 @@ def share_of(limit: int | None) -> int:
 
 def allowed_by_open_files() -> int:
     """Return how many connections the open-file limit allows for blocking queries."""
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit.
-        return sys.maxsize
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if files == resource.RLIM_INFINITY:
+    if not (files := open_files_limit()):
         return sys.maxsize
     return max(1, files - max(files // 4, 32))

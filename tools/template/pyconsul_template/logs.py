@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 from datetime import datetime
 
+from pyconsul_support.platform.host import HAS_SYSLOG
+
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.plans import Settings
+from pyconsul_toolkit.common import NO_SYSLOG
 from pyconsul_toolkit.log_handlers import (
     Naming,
     RotatingFile,
@@ -68,6 +71,8 @@ def set_up(settings: Settings) -> None:
     for handler in handlers:
         handler.setFormatter(Formatter())
     if settings.syslog is not None and settings.syslog.enabled is not False:
+        if not HAS_SYSLOG:
+            raise ConfigError(NO_SYSLOG)
         try:
             target = Syslog(settings.syslog.name or NAME, settings.syslog.facility)
         except ValueError as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
+
 from pyconsul_support.formats.host_port import split_host_port
 
 
@@ -11,6 +13,8 @@ def split_address(address: str) -> tuple[str, str, int]:
     A bare port means 127.0.0.1. Raises ValueError for an invalid address.
     """
     if address.startswith("unix:"):
+        if not HAS_UNIX_SOCKETS:
+            raise ValueError(NO_UNIX_SOCKETS)
         return address.removeprefix("unix:").removeprefix("//"), "", 0
     try:
         host, port = split_host_port(address if ":" in address else f":{address}")

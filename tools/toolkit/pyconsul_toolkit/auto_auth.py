@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_support.platform.permissions import HAS_OWNERS, NO_OWNERS
+
 from . import schema
 from .schema import as_list, boolean, text
 
@@ -116,6 +118,8 @@ def _sink(kind: str, sink: Values) -> tuple[str, int, int, int]:
 def _id(sink: Values, key: str) -> int:
     if key not in sink:
         return -1
+    if not HAS_OWNERS:
+        raise ValueError(f"sink: {key}: {NO_OWNERS}")
     value = str(sink[key])
     if not (value.isascii() and value.isdigit() and int(value) < 2**32 - 1):
         raise ValueError(f"sink: {key}: expected a numeric ID such as 1000")

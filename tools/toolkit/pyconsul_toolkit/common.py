@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_support.platform.host import HAS_SYSLOG
+
 from pyconsul_client.advice import TOOL_SETTINGS, advice_for
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import OptionsError, SettingsError
@@ -257,6 +259,12 @@ class Child(Block):
         "Time after which the child is stopped. Use 0 for no limit.",
         flag="",
     )
+
+
+NO_SYSLOG = (
+    "syslog: Windows has no syslog; remove the setting, and redirect stderr or run the "
+    "tool as a service, which has a log file"
+)
 
 
 class Syslog(Block):
@@ -525,6 +533,8 @@ def make_logger(values: Values, name: str) -> ToolLogger:
     if syslog := values.get("syslog"):
         settings = Syslog(syslog)
         if settings.enabled is not False:
+            if not HAS_SYSLOG:
+                raise SettingsError(NO_SYSLOG)
             try:
                 journal.to_syslog(settings.name or name, settings.facility)
             except ValueError as error:

@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from pyconsul_support.platform.files import open_descriptor
+from pyconsul_support.platform.permissions import set_mode
 from pyconsul_support.system.standard_streams import StreamWriter
 
 from . import syslog
@@ -212,11 +214,11 @@ class RotatingFile(FallibleHandler):
         path = self._free_path() if self._stamped else self._path
         if self._directory:
             os.makedirs(self._directory, mode=0o755, exist_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-        fd = os.open(path, flags, 0o640 if self._mode is None else self._mode)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+        fd = open_descriptor(path, flags, 0o640 if self._mode is None else self._mode)
         if self._mode is not None:
             with suppress(OSError):  # Some file systems have no permissions.
-                os.fchmod(fd, self._mode)
+                set_mode(fd, self._mode)
         if self._fd >= 0:
             os.close(self._fd)
         self._fd, self._path = fd, path

@@ -8,6 +8,8 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 
+from pyconsul_support.platform.sockets import unix_socket
+
 from pyconsul_support.system.terminal import printable
 
 NAMES = (b"NOTIFY_SOCKET", b"WATCHDOG_USEC", b"WATCHDOG_PID")
@@ -97,7 +99,7 @@ class Notifier:
             return
         with (
             contextlib.suppress(OSError, ValueError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
+            unix_socket(socket.SOCK_DGRAM) as sender,
         ):
             sender.setblocking(False)
             # A leading @ means an abstract socket address.

@@ -12,6 +12,8 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
+from pyconsul_support.platform.sockets import unix_socket
+
 SOCKETS = ("/dev/log", "/var/run/syslog", "/var/run/log")
 UDP = ("127.0.0.1", 514)
 MESSAGE_BYTES = 8192
@@ -89,10 +91,10 @@ class Syslog:
         if now < self._retry_at:
             return None
         kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
-        unix = [(socket.AF_UNIX, kind, path) for path in self._paths for kind in kinds]
-        udp = (socket.AF_INET, socket.SOCK_DGRAM, self._udp)
-        for family, kind, address in (*unix, udp):
-            sock = socket.socket(family, kind)
+        unix = [(kind, path) for path in self._paths for kind in kinds]
+        for kind, address in (*unix, (socket.SOCK_DGRAM, self._udp)):
+            is_path = isinstance(address, str)
+            sock = unix_socket(kind) if is_path else socket.socket(socket.AF_INET, kind)
             sock.setblocking(False)
             try:
                 sock.connect(address)

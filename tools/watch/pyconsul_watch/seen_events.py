@@ -6,7 +6,6 @@ replaced atomically, and is locked by the process that uses it.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 from collections.abc import Mapping
@@ -16,6 +15,7 @@ import msgspec
 
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.watches.change_filter import IDS_MAX
+from pyconsul_support.platform import existing_files, files
 from pyconsul_support.system.atomic_files import replacing
 
 MAX_FILE = 64 * 1024 * 1024
@@ -103,9 +103,11 @@ class SeenFile:
             with replacing(self._path) as file:
                 # Lock the new file before the rename, so no other process can lock it
                 # first.
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                files.lock(file.fileno())
                 file.write(msgspec.json.encode(self._state))
                 descriptor = os.dup(file.fileno())
+                if existing_files.BLOCKS_REPLACEMENT:
+                    self.close()
         except OSError:
             if descriptor >= 0:
                 os.close(descriptor)
@@ -122,9 +124,9 @@ class SeenFile:
 
 def _locked(path: str) -> int:
     while True:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = files.open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            files.lock(descriptor)
             if os.path.samestat(os.fstat(descriptor), os.stat(path)):
                 return descriptor
         except BlockingIOError as error:

@@ -315,6 +315,7 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
     from posixpath import normpath
     from tempfile import TemporaryDirectory
 
+    from pyconsul_support.platform.paths import with_slashes
     from pyconsul_support.platform.signals import add_handler
 
     from .directory import Directory
@@ -330,7 +331,7 @@ def _source(flags: Flags, job: SyncJob, cleanup: ExitStack) -> Source:
             selection,
             cleanup.enter_context(TemporaryDirectory(prefix="pyconsul-kv-sync-")),
             ref=flags.text("ref"),
-            path=normpath("/" + flags.text("path")).strip("/"),
+            path=normpath("/" + with_slashes(flags.text("path"))).strip("/"),
             interval_s=flags.seconds("interval"),
         )
     settings = job.settings

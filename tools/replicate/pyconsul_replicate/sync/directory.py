@@ -12,9 +12,17 @@ from typing import Any
 
 from pyconsul_client.errors import reason_of
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.paths import (
+    IGNORES_CASE,
+    can_store,
+    is_link,
+    real_path,
+    with_slashes,
+)
 from pyconsul_support.system.file_watcher import WatchedFiles
 from pyconsul_support.system.text_file import decoded
 
+from .case_conflicts import first_conflict
 from .documents import expand
 from .git import Checkout
 from .ignore_files import would_ignore
@@ -26,6 +34,7 @@ from .snapshot import (
     Snapshot,
     SourceError,
     Unknown,
+    lineage,
 )
 from .writers import Writers
 
@@ -83,7 +92,7 @@ class Directory:
         """Return whether a file at ``path`` would be synced."""
         root, path = Path(self._path).resolve(), path.resolve()
         return path.is_relative_to(root) and not self._selection.skips(
-            str(path.relative_to(root))
+            path.relative_to(root).as_posix()
         )
 
     async def read(self) -> Snapshot:
@@ -99,13 +108,14 @@ class Directory:
     def snapshot(self) -> Snapshot:
         """Read all files; raise SourceError if one is invalid or Git is busy."""
         # Resolve once, because a deployment can switch a symlink during the read.
-        root = os.path.realpath(self._path)
+        root = real_path(self._path)
         scan = _Scan(root, self._selection, asks_git=True)
         try:
             if not os.path.isdir(root):
                 os.stat(root)
                 raise ValueError("not a directory")
             scan.walk()
+            scan.require_git_spelling()
             values = scan.read()
             commit = scan.commit() if self._needs_commit else ""
         except (OSError, ValueError) as error:
@@ -127,10 +137,11 @@ class Directory:
             leaves_alone=self._selection.leaves_alone,
             ignored_files=scan.ignored_files,
             commit=commit,
+            unstorable=scan.unstorable,
         )
 
     def _watched_files(self, _: Path) -> list[Path]:
-        scan = _Scan(os.path.realpath(self._path), self._selection, asks_git=False)
+        scan = _Scan(real_path(self._path), self._selection, asks_git=False)
         scan.walk()
         states = [path for checkout in scan.checkouts for path in checkout.state_files]
         return [*(Path(self._path, name) for name in scan.files), *states]
@@ -153,6 +164,9 @@ class _Scan:
         self._outer: Checkout | None = None
         self._ignored: set[str] = set()
         self._false_links: set[str] = set()
+        self._converted: set[str] = set()
+        """The names of the files that Git wrote with CRLF instead of LF."""
+        self._tracked: set[str] = set()
         self._mounts = {"": root}
         """The real path of the root and of each symlink to a directory."""
 
@@ -167,6 +181,42 @@ class _Scan:
                 for name in self._names_of(path):
                     is_skipped = self._selection.skips(name)
                     self.unknown.setdefault(name, LEFT_ALONE if is_skipped else why)
+            for path in checkout.converted:
+                self._converted.update(self._names_of(path))
+            for path in checkout.tracked:
+                self._tracked.update(self._names_of(path))
+
+    def require_git_spelling(self) -> None:
+        """Raise ValueError if the file system has merged or changed Git's names."""
+        synced = (name for name in self._tracked if not self._selection.skips(name))
+        found, tracked = first_conflict(self.files, synced)
+        if found:
+            self.at = found
+            raise ValueError(
+                f'Git has "{tracked}", which differs only in case; use git mv to keep '
+                "one spelling, or sync from Linux"
+            )
+
+    def unstorable(self, keys: Collection[str]) -> set[str]:
+        """Return the keys whose file could not exist on this system.
+
+        Raises SourceError if a key's file might have been merged with another file.
+        """
+        selection = self._selection
+        if IGNORES_CASE:
+            # Git's spelling of the tracked files has been checked already.
+            stems = (selection.key_of(n) for n in self.files if n not in self._tracked)
+            found, stored = first_conflict(stems, keys)
+            if found:
+                raise SourceError(
+                    f'{self._root}: "{found}" and the stored "{stored}" differ only in '
+                    "case, so this system might have merged their files; delete the "
+                    "keys that are obsolete, or sync from Linux"
+                )
+        names = {key for key in keys if not can_store(key)}
+        # The field of a document needs no file.
+        documents = set(map(selection.key_of, filter(selection.expands, self.files)))
+        return {key for key in names if documents.isdisjoint(lineage(key))}
 
     def read(self) -> dict[str, bytes]:
         """Return the value of each key; raise ValueError or OSError."""
@@ -181,6 +231,8 @@ class _Scan:
                 stat = self.stats[name] = os.fstat(file.fileno())
                 size = _grown(size, stat.st_size)
                 data = file.readall()
+            if name in self._converted:
+                data = data.replace(b"\r\n", b"\n")
             for key, value in self._keys(name, data):
                 size = _grown(size, len(key) + (len(value) if key != name else 0))
                 if key in origins:
@@ -200,9 +252,13 @@ class _Scan:
 
         A fresh clone has no ignored files, so their absence proves nothing.
         """
-        selection, real = self._selection, cache(os.path.realpath)
+        selection, real = self._selection, cache(real_path)
         files = {
-            key: [name for name in selection.files_of(key) if name not in self.files]
+            key: [
+                name
+                for name in selection.files_of(key)
+                if name not in self.files and can_store(name)
+            ]
             for key in keys
             if is_valid_key(key) and "\0" not in key
         }
@@ -284,7 +340,7 @@ class _Scan:
             name = parent + entry.name
             if self._selection.skips(name):
                 self.unknown[name] = LEFT_ALONE
-            elif entry.path in self._ignored:
+            elif with_slashes(entry.path) in self._ignored:
                 self.unknown[name] = IGNORED
             elif self._selection.is_backup(name) and not entry.is_dir():
                 self.unknown[name] = _BACKUP
@@ -294,16 +350,18 @@ class _Scan:
     def _visit(
         self, entry: os.DirEntry[str], name: str, ancestors: tuple[str, ...]
     ) -> None:
-        is_link = entry.is_symlink()
-        target = os.path.realpath(entry.path) if is_link else entry.path
-        if entry.path in self._false_links:
+        path, links = with_slashes(entry.path), is_link(entry)
+        target = real_path(path) if links else path
+        if path in self._false_links:
             self.files[name] = _FALSE_LINK
-        elif is_link and not is_inside(target, self._root):
+        elif not can_store(entry.name):
+            self.files[name] = "this system cannot open a file with such a name"
+        elif links and not is_inside(target, self._root):
             self.files[name] = "the symlink leads out of the directory, or into .git"
-        elif is_link and (target in ancestors or not os.path.exists(target)):
+        elif links and (target in ancestors or not os.path.exists(target)):
             self.files[name] = "the symlink is broken or forms a loop"
         elif entry.is_dir():
-            if is_link:
+            if links:
                 self._mounts[name] = target
             self._walk(f"{name}/", (*ancestors, target))
         else:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from pyconsul_support.platform.paths import IGNORES_CASE, with_slashes
 from pyconsul_support.system.file_watcher import Stamp, stamp
 
 from .snapshot import BusyError, Severity, Unknown
@@ -47,6 +48,10 @@ def environment() -> dict[str, str]:
     return {name: os.environ[name] for name in names} | {"LC_ALL": "C"}
 
 
+def _normal(path: str) -> str:
+    return with_slashes(os.path.normpath(path))
+
+
 def gitlinks(listing: list[str]) -> Iterator[tuple[str, str]]:
     """Yield each submodule's path and commit from ``git ls-files -t --stage``."""
     for row in listing:
@@ -75,6 +80,10 @@ class Checkout:
         self.unknown: dict[str, Unknown] = {}
         self.false_links: set[str] = set()
         """The symlinks that Git wrote as files that contain the target's name."""
+        self.tracked: set[str] = set()
+        """The files in Git's spelling, where the file system ignores case."""
+        self.converted: set[str] = set()
+        """The files whose LF became CRLF only because they are checked out here."""
         self.has_git = True
         """Whether Git could list the checkout."""
         self._has_ignore_rules = False
@@ -85,7 +94,7 @@ class Checkout:
         for marker in (".git", ".gitmodules"):
             for top in (Path(directory), *Path(directory).parents):
                 if os.path.exists(top / marker):
-                    return cls(str(top), directory)
+                    return cls(with_slashes(str(top)), directory)
         return None
 
     def inspect(self) -> None:
@@ -96,6 +105,8 @@ class Checkout:
                 raise _NoGitError
             self._list_index()
             self._list_ignored()
+            if os.linesep != "\n":
+                self._list_converted()
         except _NoGitError:
             self._inspect_without_git()
 
@@ -169,6 +180,9 @@ class Checkout:
 
     def _list_index(self) -> None:
         listing = self._git("ls-files", "-z", "-t", "--stage")
+        if IGNORES_CASE:
+            names = (row.partition("\t")[2] for row in listing)
+            self.tracked = {f"{self._directory}/{name}" for name in names}
         for row in listing:
             if row[0] == "H":
                 continue
@@ -185,13 +199,20 @@ class Checkout:
         if files and self._git("config", "-z", "--bool", "core.symlinks") == ["false"]:
             self.false_links = files
         for name, commit in gitlinks(listing):
-            path = os.path.normpath(f"{self._directory}/{name}")
+            path = _normal(f"{self._directory}/{name}")
             if not os.path.exists(f"{path}/.git"):
                 self.unknown.setdefault(path, _NO_SUBMODULE)
             elif self._head(path) != commit:
                 self.unknown[path] = _OTHER_COMMIT
         if self._stamps[0] is None and self._head(self._directory):
             self.unknown[self._directory] = _NO_INDEX
+
+    def _list_converted(self) -> None:
+        for row in self._git("ls-files", "-z", "--eol"):
+            head, _, name = row.partition("\t")
+            # With the attribute eol=crlf, a checkout on Linux also has CRLF.
+            if head.split()[:2] == ["i/lf", "w/crlf"] and "eol=crlf" not in head:
+                self.converted.add(f"{self._directory}/{name}")
 
     def _list_ignored(self) -> None:
         # If the directory itself is ignored, the user chose generated files.
@@ -211,7 +232,7 @@ class Checkout:
         with suppress(FileNotFoundError):
             text = os.fsdecode(Path(self._top, ".gitmodules").read_bytes())
             for name in _SUBMODULE_PATH.findall(text):
-                path = os.path.normpath(f"{self._top}/{name}")
+                path = _normal(f"{self._top}/{name}")
                 if not (os.path.isdir(path) and set(os.listdir(path)) - {".git"}):
                     self.unknown[path] = _NO_SUBMODULE
 

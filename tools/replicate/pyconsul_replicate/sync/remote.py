@@ -23,6 +23,7 @@ _URL = re.compile(r"[A-Za-z][\w+.-]*://|[\w.-]+@[\w.-]+:")
 _CREDENTIALS = re.compile(r"(?<=://)[^/\s]*@")
 _CONFIGURATION = (
     "core.autocrlf=false",  # Values must not depend on the host that syncs them.
+    "core.eol=lf",
     "core.symlinks=true",
     f"core.hooksPath={os.devnull}",
     "core.logAllRefUpdates=false",

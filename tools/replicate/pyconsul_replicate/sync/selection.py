@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 
+from pyconsul_support.platform.paths import with_slashes
+
 from ..model import compile_patterns
 from .documents import PROPERTIES, SUFFIXES
 from .snapshot import lineage
@@ -72,8 +74,11 @@ class Selection:
         patterns = [
             _ANCHOR.sub("", variant)
             for pattern in excludes
-            for variant in _variants(pattern)
+            for variant in _variants(
+                pattern if pattern.startswith("re:") else with_slashes(pattern)
+            )
         ]
+        roots = [with_slashes(root) for root in roots]
         starts = {_ANCHOR.sub("", f"{root.rstrip('/')}/") for root in roots} - {""}
         self._suspects = [
             (pattern, pattern.removeprefix(start), "are relative to DIR and PREFIX")

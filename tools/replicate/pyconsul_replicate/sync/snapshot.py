@@ -45,6 +45,7 @@ class Unknown(msgspec.Struct, frozen=True):
 
 LEFT_ALONE = Unknown("is excluded", Severity.SILENT)
 IGNORED = Unknown("is ignored by Git")
+UNSTORABLE = Unknown("cannot be a file name on this system")
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +63,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """Maps the keys that a missing file could set to that file, if Git ignores it."""
     commit: str = ""
     """The Git commit of the files, if it was requested."""
+    unstorable: Callable[[Collection[str]], set[str]] = lambda _: set()
+    """Selects the keys for which this system could not have a file."""
 
     def unknown_among(self, keys: Collection[str]) -> dict[str, tuple[str, Unknown]]:
         """Return why keys without a value are unknown; the others are absent.
@@ -69,6 +72,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         This can run Git, and raise SourceError.
         """
         found = {key: why for key in keys if (why := self.why_unknown(key))}
+        unstorable = self.unstorable([key for key in keys if key not in found])
+        found |= {key: (key, UNSTORABLE) for key in unstorable}
         ignored = self.ignored_files([key for key in keys if key not in found])
         return found | {key: (path, IGNORED) for key, path in ignored.items()}
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+
+from pyconsul_support.platform.existing_files import open_for_writing
 
 from .snapshot import BusyError
 
@@ -27,6 +28,7 @@ class Writers:
             name
             for name in files.keys() & accepted.keys()
             if files[name].st_ctime_ns != accepted[name].st_ctime_ns
+            or files[name].st_mtime_ns != accepted[name].st_mtime_ns
             or files[name].st_size != accepted[name].st_size
         ]
         # The processes of other users and hosts are invisible.
@@ -45,14 +47,6 @@ class Writers:
 
 
 def _open_for_writing(root: str, names: Collection[str]) -> set[str]:
-    """Return the files that a process has open for writing. Only Linux tells."""
-    if not names:
-        return set()
-    import psutil
-
-    paths: set[str] = set()
-    for process in psutil.process_iter():
-        with suppress(psutil.Error, OSError):
-            files = process.open_files()
-            paths.update(f.path for f in files if getattr(f, "mode", "r") != "r")
-    return {name for name in names if os.path.realpath(f"{root}/{name}") in paths}
+    paths = {name: os.path.realpath(f"{root}/{name}") for name in names}
+    in_use = open_for_writing(set(paths.values()))
+    return {name for name, path in paths.items() if path in in_use}

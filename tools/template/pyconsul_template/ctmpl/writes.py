@@ -7,14 +7,13 @@ inside ``destination_root``, if that is set.
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
+from pyconsul_support.platform import permissions
+from pyconsul_support.platform.paths import can_store
 from pyconsul_template.ctmpl.values import go_bytes
 from pyconsul_template.data.result import Write
 from pyconsul_template.errors import GoExecError
@@ -33,7 +32,7 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     content = args[-1]
     # The directory path can contain symbolic links, but the file must not be one.
     path = Path(os.path.realpath(Path(name).parent)) / Path(name).name
-    if Path(name).name in ("", ".."):
+    if Path(name).name in ("", "..") or not can_store(Path(name).name):
         raise GoExecError(f"writeToFile: {name!r} is not the name of a file")
     if root is not None and not path.is_relative_to(os.path.realpath(root)):
         raise GoExecError(
@@ -50,19 +49,21 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
         content += "\n"
     return Write(
         path=path,
-        user=_owner_id("user", user, pwd.getpwnam),
-        group=_owner_id("group", group, grp.getgrnam),
+        user=_owner_id("user", user, permissions.user_id),
+        group=_owner_id("group", group, permissions.group_id),
         mode=int(perms, 8) if perms else None,
         is_appended="append" in words,
         content=go_bytes(content),
     )
 
 
-def _owner_id(kind: str, name: str, look_up: Callable[[str], Any]) -> int | None:
-    """Return the ID of a user or group, which is the third field of its record."""
+def _owner_id(kind: str, name: str, look_up: Callable[[str], int]) -> int | None:
+    """Return the ID of a user or group."""
     if not name:
         return None
+    if not permissions.HAS_OWNERS:
+        raise GoExecError(f"writeToFile: {permissions.NO_OWNERS}")
     try:
-        return int(name) if name.isdigit() else look_up(name)[2]
+        return int(name) if name.isdigit() else look_up(name)
     except KeyError:
         raise GoExecError(f"writeToFile: there is no {kind} {name!r}") from None

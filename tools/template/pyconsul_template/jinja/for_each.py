@@ -16,6 +16,7 @@ from jinja2 import Undefined
 from msgspec.structs import replace
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.paths import can_store, with_slashes
 from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Record
@@ -101,7 +102,7 @@ class _Destinations(Template):
     def path_of(self, item: Any) -> Path | None:
         """Return an item's destination path, or ``None`` while data is missing."""
         try:
-            text = self._template.render(item=item)
+            text = with_slashes(self._template.render(item=item))
         except Exception as error:
             self._raise_unless_waiting(error)
             return None
@@ -110,6 +111,9 @@ class _Destinations(Template):
         is_plain = text.isprintable() and ".." not in parts and not text.endswith("/")
         if not is_plain or path.parent == path or self.folder not in path.parents:
             reason = f"{text!r:.200} is not a file under {self.folder}"
+            raise TemplateError(self._label, None, reason)
+        if not can_store(path.relative_to(self.folder).as_posix()):
+            reason = f"{text!r:.200} is not a valid file name on this system"
             raise TemplateError(self._label, None, reason)
         return path
 

@@ -19,6 +19,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from pyconsul_support.platform.files import open_descriptor
+from pyconsul_support.platform.permissions import set_mode
 from pyconsul_support.system.atomic_files import sync_directory
 from pyconsul_template.errors import OutputError, WriteError
 from pyconsul_template.output.files import (
@@ -156,12 +158,12 @@ def _write(path: Path, text: FileContent, before: Path | None) -> None:
     if before is not None:
         with contextlib.suppress(OSError):
             old = before.stat()
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    with open(os.open(path, flags, 0o600), "wb") as file:
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    with open(open_descriptor(path, flags, 0o600, follow_symlinks=False), "wb") as file:
         file.write(text.content)
         file.flush()
         set_owner(file.fileno(), target, old)
-        os.fchmod(file.fileno(), mode_of(target, old))
+        set_mode(file.fileno(), mode_of(target, old))
         os.fsync(file.fileno())
 
 

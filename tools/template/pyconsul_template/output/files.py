@@ -6,9 +6,10 @@ by the caller, and renamed over the target. A failure before the rename leaves t
 target unchanged. If the target is a symbolic link, the file that it points to is
 replaced and the link stays.
 
-A rename is impossible if the file is bind-mounted, as in containers, or if its
-directory is not writable. Unless ``atomic`` is ``require``, such a file is written in
-place, and a concurrent reader might see partial content.
+A rename is impossible if the file is bind-mounted, as in containers, if its
+directory is not writable, or if another program holds it open on Windows. Unless
+``atomic`` is ``require``, such a file is written in place, and a concurrent reader
+might see partial content.
 """
 
 from __future__ import annotations
@@ -27,7 +28,12 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul_support.system.atomic_files import open_temp_file, sync_directory
+from pyconsul_support.platform import existing_files, files, permissions
+from pyconsul_support.system.atomic_files import (
+    open_temp_file,
+    replace_file,
+    sync_directory,
+)
 from pyconsul_template.errors import OutputError, WriteError
 from pyconsul_template.settings.plans import Target
 
@@ -95,11 +101,15 @@ def fix_attributes(target: Target) -> None:
     """Set the configured mode and owner on an output file with unchanged content."""
     with file_errors(target.path):
         now = target.path.stat()
-        if target.mode is not None and stat.S_IMODE(now.st_mode) != target.mode:
-            target.path.chmod(target.mode)
+        _fix_mode(target.path, now, target)
         wanted = _owner(target, now)
         if wanted != (now.st_uid, now.st_gid):
-            os.chown(target.path, *wanted)
+            permissions.set_owner(target.path, *wanted)
+
+
+def _fix_mode(file: int | Path, now: os.stat_result, target: Target) -> None:
+    if target.mode is not None and not permissions.has_mode(file, now, target.mode):
+        permissions.set_mode(file, target.mode)
 
 
 def stage(target: Target, content: bytes) -> TemporaryOutput:
@@ -138,7 +148,7 @@ def _create_temporary(
     """
     # Keep the file private until its owner and mode are set: it might hold secrets.
     try:
-        if previous is not None and os.geteuid() not in (
+        if previous is not None and permissions.effective_user_id() not in (
             0,
             _owner(target, previous)[0],
         ):
@@ -162,25 +172,20 @@ def _create_temporary(
 
 def _write_new(staged: TemporaryOutput, content: bytes) -> None:
     target, previous = staged.target, staged.previous
-    flags = os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
-    with open(os.open(staged.temporary, flags), "wb") as file:
+    opened = files.open_descriptor(staged.temporary, os.O_WRONLY, follow_symlinks=False)
+    with open(opened, "wb") as file:
         file.write(content)
         file.flush()
         if not staged.in_place:
             set_owner(file.fileno(), target, previous)
             if previous is not None:
-                _copy_attributes(staged.final, file.fileno())
-            # After fchown, which clears set-user-ID bits.
-            os.fchmod(file.fileno(), mode_of(target, previous))
+                existing_files.copy_attributes(staged.final, file.fileno())
+            # After the owner, whose change clears set-user-ID bits.
+            if previous is not None and target.mode is None:
+                existing_files.copy_permissions(staged.final, previous, file.fileno())
+            else:
+                permissions.set_mode(file.fileno(), mode_of(target, previous))
         os.fsync(file.fileno())
-
-
-def _copy_attributes(old: Path, descriptor: int) -> None:
-    """Copy extended attributes, such as the security label, where permitted."""
-    with contextlib.suppress(OSError):
-        for name in os.listxattr(old):
-            with contextlib.suppress(OSError):
-                os.setxattr(descriptor, name, os.getxattr(old, name))
 
 
 def set_owner(descriptor: int, target: Target, previous: os.stat_result | None) -> None:
@@ -188,7 +193,7 @@ def set_owner(descriptor: int, target: Target, previous: os.stat_result | None) 
     now = os.fstat(descriptor)
     owner = _owner(target, previous or now)
     if owner != (now.st_uid, now.st_gid):
-        os.fchown(descriptor, *owner)
+        permissions.set_owner(descriptor, *owner)
 
 
 def mode_of(target: Target, previous: os.stat_result | None) -> int:
@@ -213,9 +218,9 @@ def commit(staged: TemporaryOutput) -> None:
             _keep_backup(staged, in_place=in_place)
         if not in_place:
             try:
-                staged.temporary.replace(staged.final)
+                files.replace(staged.temporary, staged.final)
             except OSError as error:
-                if target.atomic == "require" or error.errno not in _NO_RENAME:
+                if target.atomic == "require" or not _allows_writes(staged, error):
                     raise
                 if target.keep_backup:
                     # The backup is a hard link to the file that is about to be
@@ -229,6 +234,14 @@ def commit(staged: TemporaryOutput) -> None:
         raise WriteError(f"{target.path}: {error.strerror}") from error
     finally:
         discard(staged)
+
+
+def _allows_writes(staged: TemporaryOutput, error: OSError) -> bool:
+    """Return whether a file can be written in place after its rename has failed."""
+    if existing_files.is_held_open(error):
+        with contextlib.suppress(OSError), open(staged.final, "r+b"):
+            return True
+    return error.errno in _NO_RENAME
 
 
 def discard(staged: TemporaryOutput) -> None:
@@ -246,6 +259,9 @@ def _keep_backup(staged: TemporaryOutput, *, in_place: bool) -> None:
     """
     path = staged.final
     backup = path.with_name(path.name + ".bak")
+    if existing_files.BLOCKS_REPLACEMENT:
+        replace_file(backup, path.read_bytes())
+        return
     made = path.with_name(f".{path.name}.{secrets.token_hex(6)}.bak")
     try:
         if in_place:
@@ -274,8 +290,7 @@ def _write_in_place(staged: TemporaryOutput) -> None:
         file.flush()
         now = os.fstat(file.fileno())
         set_owner(file.fileno(), target, now)
-        if target.mode is not None and stat.S_IMODE(now.st_mode) != target.mode:
-            os.fchmod(file.fileno(), target.mode)
+        _fix_mode(file.fileno(), now, target)
         os.fsync(file.fileno())
 
 
@@ -293,13 +308,15 @@ def _extend(descriptor: int, content: bytes) -> int:
 
 def append(target: Target, content: bytes) -> int:
     """Append to a file, which must not be a link, and return its earlier size."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     with file_errors(target.path):
         target.path.parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
-        with open(os.open(target.path, flags, mode_of(target, None)), "ab") as file:
+        mode = mode_of(target, None)
+        opened = files.open_descriptor(target.path, flags, mode, follow_symlinks=False)
+        with open(opened, "ab") as file:
             set_owner(file.fileno(), target, None)
             if target.mode is not None:
-                os.fchmod(file.fileno(), target.mode)
+                permissions.set_mode(file.fileno(), target.mode)
             return _extend(file.fileno(), content)
 
 
@@ -308,9 +325,9 @@ def remove(target: Target) -> None:
     path = target.path
     with file_errors(path), contextlib.suppress(FileNotFoundError):
         if target.keep_backup:
-            path.replace(path.with_name(path.name + ".bak"))
+            files.replace(path, path.with_name(path.name + ".bak"))
         else:
-            path.unlink()
+            files.remove(path)
 
 
 def restore(target: Target, content: bytes | None) -> None:
@@ -321,5 +338,5 @@ def restore(target: Target, content: bytes | None) -> None:
     if content is not None:
         commit(stage(replace(target, keep_backup=False), content))
         return
-    with file_errors(target.path):
-        target.path.unlink(missing_ok=True)
+    with file_errors(target.path), contextlib.suppress(FileNotFoundError):
+        files.remove(target.path)

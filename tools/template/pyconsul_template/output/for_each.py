@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
+from pyconsul_support.platform.paths import can_store
 from pyconsul_template.errors import RejectedOutputError
 from pyconsul_template.output.files import (
     check_inside,
@@ -94,6 +95,7 @@ class Ledger:
                 self.directory / name
                 for name in names
                 if name.parts and ".." not in name.parts and not name.is_absolute()
+                if can_store(str(name))
             )
         return self._known
 
@@ -101,7 +103,7 @@ class Ledger:
         """Replace the list with ``files``; raises ``OutputError``."""
         if files == self.known():
             return
-        names = sorted(str(path.relative_to(self.directory)) for path in files)
+        names = sorted(path.relative_to(self.directory).as_posix() for path in files)
         text = "".join(f"{name}\n" for name in names)
         commit(stage(Target(path=self.path, mode=0o600), os.fsencode(text)))
         self._known = files

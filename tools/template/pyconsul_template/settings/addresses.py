@@ -6,6 +6,8 @@ does no I/O.
 
 from __future__ import annotations
 
+from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
+
 from pyconsul_support.formats.host_port import partition_host_port, split_host_port
 from pyconsul_template.errors import ConfigError
 from pyconsul_toolkit.addresses import split_address
@@ -76,6 +78,8 @@ def _is_loopback(host: str) -> bool:
 
 def check_address(where: str, address: str) -> None:
     """Raise ``ConfigError`` unless the address is an absolute path or HOST:PORT."""
+    if address.startswith("/") and not HAS_UNIX_SOCKETS:
+        raise ConfigError(f"{where}: {NO_UNIX_SOCKETS}")
     if not address.startswith("/"):
         try:
             split_host_port(address)

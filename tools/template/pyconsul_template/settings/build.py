@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.options import Options
+from pyconsul_support.platform.paths import partition_path
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.addresses import (
     PREFIX,
@@ -323,10 +324,10 @@ def _write_ca_file(certificates: str) -> str:
 def parse_template_flag(text: str) -> dict[str, Any]:
     """Parse the ``-template`` value ``IN[:OUT[:COMMAND]]`` into a template block.
 
-    The command can contain colons.
+    The command can contain colons, and on Windows each path can have a drive letter.
     """
-    source, _, rest = text.partition(":")
-    destination, _, command = rest.partition(":")
+    source, rest = partition_path(text)
+    destination, command = partition_path(rest)
     if not source:
         raise ConfigError(f"-template {text!r}: the source is missing")
     return {"source": source, "destination": destination, "command": command}

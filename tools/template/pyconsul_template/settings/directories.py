@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.paths import with_slashes
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.plans import DirectoryPlan
 from pyconsul_template.settings.schema import TemplateBlock
@@ -33,9 +34,11 @@ def list_templates(path: Path, exclude: Sequence[str]) -> frozenset[str]:
             name for name in subdirectories if not name.startswith(".")
         ]
         for name in names:
-            relative = os.path.relpath(os.path.join(directory, name), path)
+            relative = with_slashes(
+                os.path.relpath(os.path.join(directory, name), path)
+            )
             if name.startswith(".") or any(
-                fnmatch.fnmatchcase(tried, pattern)
+                fnmatch.fnmatchcase(tried, with_slashes(pattern))
                 for pattern in exclude
                 for tried in (relative, name)
             ):

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from pyconsul_client.options import Options
 from pyconsul_support.platform import shell
+from pyconsul_support.platform.paths import with_slashes
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import DedupBlock, FileConfig
 from pyconsul_toolkit.environ import EnvironmentFilter
@@ -115,8 +116,8 @@ def fixed_directory(pattern: str) -> Path:
     marks = [at for mark in ("{{", "{%") if (at := pattern.find(mark)) >= 0]
     if not marks:
         raise ValueError("for_each: destination needs a {{ item }}")
-    folder = pattern[: min(marks)].rpartition("/")[0]
-    return Path(folder or ("/" if pattern.startswith("/") else ".")).absolute()
+    folder, slash, _ = with_slashes(pattern[: min(marks)]).rpartition("/")
+    return Path(folder + slash).absolute()
 
 
 class Command(Struct, frozen=True):

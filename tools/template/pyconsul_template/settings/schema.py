@@ -6,11 +6,10 @@ extensions.
 
 from __future__ import annotations
 
-import grp
-import pwd
 import re
 from collections.abc import Callable
 
+from pyconsul_support.platform import permissions
 from pyconsul_support.platform.signals import SIGNALS
 from pyconsul_template.settings.nomad import NOMAD_GROUP, NomadSettings
 from pyconsul_toolkit import common
@@ -66,18 +65,20 @@ def mode(value: object) -> int:
 
 def user_id(value: object) -> int | None:
     """Convert a user name or number to a user ID; an empty value gives ``None``."""
-    return _id_of("user", value, lambda name: pwd.getpwnam(name).pw_uid)
+    return _id_of("user", value, permissions.user_id)
 
 
 def group_id(value: object) -> int | None:
     """Convert a group name or number to a group ID; an empty value gives ``None``."""
-    return _id_of("group", value, lambda name: grp.getgrnam(name).gr_gid)
+    return _id_of("group", value, permissions.group_id)
 
 
 def _id_of(kind: str, value: object, look_up: Callable[[str], int]) -> int | None:
     name = text(value)
     if not name:
         return None
+    if not permissions.HAS_OWNERS:
+        raise ValueError(permissions.NO_OWNERS)
     try:
         return int(name) if name.isdecimal() else look_up(name)
     except KeyError as error:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from pyconsul_support.platform.paths import CAN_REPLACE_LINKS
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.commands import health, parse_check, parse_command
 from pyconsul_template.settings.plans import AtomicDirPlan, TemplatePlan
@@ -65,6 +66,11 @@ def _inside(folder: Path, destination: str) -> str:
 
 
 def _path(name: str, path: str) -> Path:
+    if not CAN_REPLACE_LINKS:
+        raise ConfigError(
+            f"atomic_dir {name!r}: Windows cannot replace a directory atomically; give "
+            "the templates the same notify group, so that one command follows them all"
+        )
     link = Path(path).absolute()
     if not path or path.endswith("/") or ".." in link.parts or not link.name:
         raise ConfigError(

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 
 from pyconsul_client.errors import reason_of
+from pyconsul_support.platform.permissions import set_owner
 from pyconsul_support.system.atomic_files import replacing
 
 from ..vault_settings import Sink
@@ -18,7 +18,7 @@ def write_sinks(sinks: Iterable[Sink], token: str) -> str:
         try:
             with replacing(sink.path, sink.mode) as file:
                 if (sink.owner, sink.group) != (-1, -1):
-                    os.fchown(file.fileno(), sink.owner, sink.group)
+                    set_owner(file.fileno(), sink.owner, sink.group)
                 file.write(token.encode())
         except OSError as error:
             errors.append(f"auto_auth.sink: {sink.path}: {reason_of(error)}")
