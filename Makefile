@@ -9,6 +9,7 @@
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   long generated tests, end-to-end, interop and cluster conformance tests
+#   make test-windows  the Windows client agent and tools, under Wine
 #   make lowest     the unit tests with the lowest supported dependency versions
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
@@ -33,7 +34,7 @@ RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit own-logic conformance conformance-cluster \
-	conformance-security e2e differential lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows differential lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -86,6 +87,10 @@ own-logic: $(VENV)/.dev
 
 e2e: $(VENV)/.dev
 	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
+
+# It needs Debian's wine64, binutils and micromamba. ARGS=--short runs CI's part.
+test-windows: $(VENV)/.dev
+	$(BIN)/python tests/windows/run.py $(ARGS)
 
 conformance: $(VENV)/.dev
 	$(BIN)/python tests/run_conformance.py

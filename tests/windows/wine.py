@@ -3,6 +3,7 @@
     python tests/windows/wine.py install      installs into the cache
     python tests/windows/wine.py python ARGS  runs it with this checkout's source
     python tests/windows/wine.py env DIR      creates a prefix, prints its variables
+    python tests/windows/wine.py wheel DIR    installs the wheel into that prefix
 
 It needs Debian's wine64, binutils, micromamba and uv. The cache is the directory in
 PYCONSUL_WINE_CACHE, or else build/wine. Windows Python does not start if one of its
@@ -25,6 +26,7 @@ CACHE = Path(os.environ.get("PYCONSUL_WINE_CACHE") or ROOT / "build/wine").resol
 PYTHON = CACHE / "python"
 TEMPLATE = CACHE / "prefix"
 VERSION = "3.12"
+VENV = r"C:\Program Files\pyconsul"
 WINE = "/usr/lib/wine/wine64"
 WINESERVER = "/usr/lib/wine/wineserver"
 FOR_WINDOWS = (
@@ -32,7 +34,7 @@ FOR_WINDOWS = (
     f"--python-version={VERSION}",
     "--only-binary=:all:",
 )
-TEST_PACKAGES = ("pytest", "pytest-timeout")
+TEST_PACKAGES = ("pip", "pytest", "pytest-timeout")
 # Wheels with Rust code import this function, which Wine 8 has under an older name.
 RANDOM_BYTES = """LIBRARY bcryptprimitives.dll
 EXPORTS
@@ -161,6 +163,30 @@ def stop(prefix):
         subprocess.run([WINESERVER, flag], env=environment(prefix), check=False)
 
 
+def install_wheel(prefix):
+    """Build the wheel, and install it with pip into a virtual environment."""
+    env = environment(prefix)
+    with tempfile.TemporaryDirectory() as directory:
+        uv("build", "--wheel", f"--out-dir={directory}", ROOT)
+        (wheel,) = Path(directory).glob("*.whl")
+        venv = ("-m", "venv", "--system-site-packages", "--without-pip", VENV)
+        pip = ("-m", "pip", "install", "--no-index", "--no-compile")
+        for argv in (
+            (PYTHON / "python.exe", *venv),
+            (program("python"), *pip, windows_path(wheel)),
+        ):
+            done = subprocess.run(
+                [WINE, *argv], env=env, input="", capture_output=True, text=True
+            )
+            if done.returncode:
+                raise RuntimeError(f"{argv} failed:\n{done.stdout}{done.stderr}")
+
+
+def program(name):
+    """Return the path of a program that `install_wheel` has installed."""
+    return rf"{VENV}\Scripts\{name}.exe"
+
+
 def source_path():
     build = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]
     return ";".join(windows_path(ROOT / d) for d in build["build"]["dev-mode-dirs"])
@@ -182,6 +208,8 @@ def main():
             print("unset SHELL DISPLAY PYTHONPATH PYTHONDONTWRITEBYTECODE VIRTUAL_ENV")
             for name, value in variables(prefix).items():
                 print(f"export {name}={shlex.quote(value)}")
+        case ["wheel", directory]:
+            install_wheel(Path(directory).resolve())
         case _:
             sys.exit(__doc__)
 

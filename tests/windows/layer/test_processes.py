@@ -98,18 +98,15 @@ def test_a_daemon_outlives_its_command_until_the_group_is_killed():
 
 
 def test_the_watchdog_kills_the_child_of_a_stalled_lock_holder():
-    async def scenario():
-        child, family = await start_family(90)
-        argv, flags = watchdog.command(child.pid, 5)
-        with subprocess.Popen(argv, stdin=subprocess.PIPE, creationflags=flags) as dog:
-            dog.stdin.write(f"{watchdog.clock() - 1}\n".encode())
-            dog.stdin.flush()
-            assert dog.wait(60) == 0
-        assert await child.wait() == -signals.SIGKILL
-        await child.close()
-        wait_until_gone(family)
-
-    asyncio.run(scenario())
+    child, family = asyncio.run(start_family(90))
+    argv, flags = watchdog.command(child.pid, 5)
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, creationflags=flags) as dog:
+        dog.stdin.write(f"{watchdog.clock() - 1}\n".encode())
+        dog.stdin.flush()
+        assert dog.wait(60) == 0
+    assert asyncio.run(child.wait()) == -signals.SIGKILL
+    asyncio.run(child.close())
+    wait_until_gone(family)
 
 
 def test_a_stop_lets_the_child_clean_up():

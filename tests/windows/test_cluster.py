@@ -1,0 +1,315 @@
+"""The tools on Windows, through a Windows client agent in a secured Linux cluster.
+
+`run.py` starts these tests, after it has installed the wheel into WINEPREFIX.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+import wine
+from running_agent import free_port
+
+PREFIX = Path(os.environ["WINEPREFIX"])
+WORK, WORK_ON_WINDOWS = PREFIX / "drive_c/My Apps", r"C:\My Apps"
+LINUX = [sys.executable, "-m", "pyconsul.cli.main"]
+PYTHON = wine.program("python")
+TIMEOUT_S = 180
+# Logs its start with a variable, and its graceful stop.
+APPLICATION = """
+import os, signal, sys, time
+def log(text):
+    with open(sys.argv[1], "a") as file:
+        print(text, file=file)
+signal.signal(signal.SIGBREAK, lambda *_: (log("stop"), sys.exit(0)))
+log("start " + os.environ.get("LIMIT", ""))
+for _ in range(6000):
+    time.sleep(0.1)
+"""
+
+
+def eventually(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(OSError, httpx.HTTPError):
+            if result := condition():
+                return result
+        time.sleep(0.2)
+    pytest.fail("the condition did not become true")
+
+
+def lines(name):
+    return (WORK / name).read_text().splitlines()
+
+
+def running(word):
+    """Return the Windows processes of this prefix that have an argument `word`."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            is_ours = process.environ().get("WINEPREFIX") == str(PREFIX)
+            if is_ours and word in process.cmdline():
+                found.append(process)
+    return found
+
+
+class Program:
+    """A program whose output is collected, and must have no traceback."""
+
+    def __init__(self, argv, env=None):
+        self.output = b""
+        self.process = subprocess.Popen(
+            argv,
+            env=env,
+            cwd=WORK,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def _read(self):
+        with self.process.stdout as pipe:
+            for line in pipe:
+                self.output += line
+
+    def wait(self):
+        status = self.process.wait(TIMEOUT_S)
+        self._reader.join(10)
+        return status
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.wait()
+        print(self.output.decode(errors="replace"))
+        assert b"Traceback" not in self.output
+
+
+class Host:
+    """The Windows machine."""
+
+    def __init__(self, port, token):
+        address = f"127.0.0.1:{port}"
+        self.env = wine.environment(PREFIX)
+        self.env |= {"CONSUL_HTTP_ADDR": address, "CONSUL_HTTP_TOKEN": token}
+        self.api = httpx.Client(
+            base_url=f"http://{address}/v1",
+            headers={"X-Consul-Token": token},
+            timeout=60,
+            trust_env=False,
+        )
+
+    def start(self, name, *arguments):
+        return Program([wine.WINE, wine.program(name), *arguments], self.env)
+
+    def run(self, name, *arguments, status=0):
+        with self.start(name, *arguments) as program:
+            assert program.wait() == status
+        return program.output
+
+    def put(self, key, value):
+        assert self.api.put(f"kv/{key}", content=value).json() is True
+
+    def get(self, path):
+        return self.api.get(path).raise_for_status().json()
+
+
+def agent_flags(directory, **settings):
+    ports = dict.fromkeys(("dns", "https", "grpc", "grpc_tls", "serf_wan"), -1)
+    settings["ports"] = ports | settings["ports"]
+    (directory / "test.json").write_text(json.dumps(settings))
+    return "agent", f"-config-dir={directory.relative_to(WORK)}"
+
+
+@pytest.fixture(scope="module")
+def host():
+    WORK.mkdir()
+    (WORK / "app.py").write_text(APPLICATION)
+    with Program([*LINUX, "secure-init", "-datacenter=shops", "127.0.0.1"]) as init:
+        assert init.wait() == 0
+    files, gossip, rpc, http = WORK / "shops", free_port(), free_port(), free_port()
+    for path in files.glob("*/pyconsul.hcl"):
+        text = path.read_text().replace('["127.0.0.1"]', f'["127.0.0.1:{gossip}"]')
+        path.write_text(text)
+    server = agent_flags(
+        files / "server-127.0.0.1",
+        data_dir="server-data",
+        ports={"serf_lan": gossip, "server": rpc, "http": -1},
+    )
+    client = agent_flags(
+        files / "client",
+        node_name="windows",
+        data_dir=rf"{WORK_ON_WINDOWS}\client data",
+        bind_addr="127.0.0.1",
+        disable_remote_exec=False,
+        enable_script_checks=True,
+        ports={"serf_lan": free_port(), "server": rpc, "http": http},
+    )
+    host = Host(http, (files / "keep/management.token").read_text().strip())
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, WORK, ignore_errors=True)
+        stack.enter_context(host.api)
+        stack.enter_context(Program([*LINUX, *server]))
+        agent = stack.enter_context(host.start("pyconsul", *client))
+        eventually(lambda: host.get("catalog/node/windows"))
+        host.run("pyconsul", "services", "register", "-name=web", "-port=8080")
+        eventually(lambda: host.get("health/service/web?passing"))
+        yield host
+        host.run("pyconsul", "leave")
+        assert agent.wait() == 0
+
+
+def test_readme_template(host):
+    (WORK / "haproxy.cfg.j2").write_text(
+        'backend web\n{% for s in service("web") %}\n'
+        "  server {{ s.id }} {{ s.address }}:{{ s.port }}\n{% endfor %}\n"
+    )
+    paths = rf"{WORK_ON_WINDOWS}\haproxy.cfg.j2:{WORK_ON_WINDOWS}\haproxy.cfg"
+    command = rf'copy "{WORK_ON_WINDOWS}\haproxy.cfg" copy.cfg'
+    host.run("pyconsul-template", "-once", "-template", f"{paths}:{command}")
+    expected = b"backend web\n  server web 127.0.0.1:8080\n"
+    assert (WORK / "haproxy.cfg").read_bytes() == expected
+    assert (WORK / "copy.cfg").read_bytes() == expected
+
+
+@pytest.mark.parametrize("mode", ["-once", "-watch=false"])
+def test_readme_envconsul(host, mode):
+    host.run("pyconsul", "kv", "put", "app/limit", "10")
+    command = ("cmd", "/C", "echo the limit is %LIMIT%&& exit 3")
+    flags = (mode, "-prefix", "app", "-upcase")
+    assert host.run("envconsul", *flags, *command, status=3) == b"the limit is 10\r\n"
+
+
+def test_readme_watch(host):
+    flags = ("-once", "-type=service", "-service=web")
+    output = host.run("pyconsul", "watch", *flags, PYTHON, "-m", "json.tool")
+    assert [entry["Service"]["Port"] for entry in json.loads(output)] == [8080]
+
+
+def test_readme_exec(host):
+    # The agent's token must be able to write the results.
+    token = {"Token": host.env["CONSUL_HTTP_TOKEN"]}
+    host.api.put("agent/token/agent", json=token).raise_for_status()
+    host.api.put("agent/token/default", json=token).raise_for_status()
+    output = host.run("pyconsul", "exec", "-node=windows", "-wait=20s", "ver")
+    assert b"windows: Microsoft Windows" in output
+    assert b"windows: finished with exit code 0" in output
+
+
+def test_a_script_check_reports_its_status_and_output(host):
+    check = {"Name": "disk", "Args": ["cmd", "/C", "echo low&& exit 1"]}
+    host.api.put("agent/check/register", json=check | {"Interval": "1s"})
+    try:
+        eventually(lambda: host.get("agent/checks")["disk"]["Status"] == "warning")
+        assert host.get("agent/checks")["disk"]["Output"] == "low\r\n"
+    finally:
+        host.api.put("agent/check/deregister/disk")
+
+
+def test_a_rollout_restarts_a_registered_child_gracefully(host):
+    host.put("rolled/limit", "1")
+    flags = ("-prefix=rolled", "-upcase", "-rollout-lock=rollouts/app")
+    flags += ("-register-name=app", "-register-port=9", "-register-drain=100ms")
+    with host.start("envconsul", *flags, PYTHON, "app.py", "rolled.log") as tool:
+        eventually(lambda: host.get("health/service/app?passing"))
+        eventually(lambda: lines("rolled.log") == ["start 1"])
+        host.put("rolled/limit", "2")
+        eventually(lambda: lines("rolled.log") == ["start 1", "stop", "start 2"])
+        interrupt("-prefix=rolled")
+        assert tool.wait() == 12
+    assert lines("rolled.log")[3:] == ["stop"]
+    assert "app" not in host.get("agent/services")
+
+
+def interrupt(word):
+    """Press Ctrl+C for the innermost process of a program."""
+    max(running(word), key=lambda process: process.pid).send_signal(signal.SIGINT)
+
+
+@pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template", "lock"])
+def test_a_killed_tool_leaves_no_child(host, tool):
+    (WORK / "limit.j2").write_text("fixed")
+    log = f"{tool}.log"
+    arguments = {
+        "envconsul": ["envconsul", "-prefix=none", PYTHON, "app.py", log],
+        "pyconsul-template": [
+            *("pyconsul-template", "-template=limit.j2:limit.txt"),
+            f'-exec="{PYTHON}" app.py {log}',
+        ],
+        "lock": ["pyconsul", "lock", "locks/killed", PYTHON, "app.py", log],
+    }[tool]
+    with host.start(*arguments):
+        eventually(lambda: lines(log))
+        tools = running(arguments[1])
+        assert len(running(log)) > (0 if tool == "pyconsul-template" else len(tools))
+        max(tools, key=lambda process: process.pid).kill()
+        eventually(lambda: not running(log))
+
+
+def test_a_template_follows_a_key_and_restarts_its_child(host):
+    host.put("follow/limit", "1")
+    (WORK / "follow.j2").write_text('{{ key("follow/limit") }}')
+    flags = ("-template=follow.j2:follow.txt", f'-exec="{PYTHON}" app.py follow.log')
+    with host.start("pyconsul-template", *flags) as tool:
+        eventually(lambda: lines("follow.log"))
+        host.put("follow/limit", "2")
+        eventually(lambda: lines("follow.log") == ["start ", "stop", "start "])
+        assert lines("follow.txt") == ["2"]
+        interrupt(flags[0])
+        assert tool.wait() == 0
+    assert lines("follow.log")[3:] == ["stop"]
+
+
+def test_a_lost_lock_stops_the_child(host):
+    with host.start("pyconsul", "lock", "locks/a", PYTHON, "app.py", "a.log") as tool:
+        eventually(lambda: lines("a.log"))
+        (entry,) = host.get("kv/locks/a/.lock")
+        host.api.put(f"session/destroy/{entry['Session']}").raise_for_status()
+        tool.wait()
+    assert b"Lock lost" in tool.output
+    assert lines("a.log") == ["start ", "stop"]
+
+
+def test_kv_sync_gives_the_keys_and_values_of_linux(host):
+    (WORK / "config/a b").mkdir(parents=True)
+    (WORK / "config/a b/é").write_bytes(b"1\r\n2\n")
+    (WORK / "config/app.json").write_text('{"Log:Level": "info"}')
+    for key in ("sync/obsolete", "sync/host:port"):
+        host.put(key, "x")
+    flags = ("-expand", "-prune", rf"{WORK_ON_WINDOWS}\config", "sync")
+    host.run("pyconsul", "kv", "sync", *flags)
+    keys = ["sync/a b/é", "sync/app/Log:Level", "sync/host:port"]
+    assert host.get("kv/sync?keys") == keys
+    assert host.api.get("kv/sync/a b/é?raw").content == b"1\r\n2\n"
+
+
+def test_replicate_copies_a_prefix(host):
+    host.put("original/a", "1")
+    host.run("pyconsul-replicate", "-once", "-prefix=original@shops:copy")
+    assert host.api.get("kv/copy/a?raw").content == b"1"
+
+
+def test_the_python_client_holds_a_lock(host):
+    script = (
+        "import anyio; from pyconsul_client import Client\n"
+        "async def main():\n"
+        "    async with Client() as client, client.lock('locks/client'):\n"
+        "        await client.kv.put('client/a', b'1')\n"
+        "anyio.run(main)"
+    )
+    host.run("python", "-c", script)
+    assert host.api.get("kv/client/a?raw").content == b"1"
