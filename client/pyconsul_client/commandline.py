@@ -574,7 +574,8 @@ def run(command: click.Command, name: str, argv: Sequence[str] | None = None) ->
 
         open_closed_streams()
     try:
-        command.main(argv, name)
+        # On Windows, click would expand globs and variables in keys and values.
+        command.main(argv, name, windows_expand_args=False)
     except SystemExit as end:
         status = cast("int", end.code)
         # A child's exit status has 32 bits on Windows, and Python exits with a C int.
