@@ -31,7 +31,8 @@ import os, signal, sys, time
 def log(text):
     with open(sys.argv[1], "a") as file:
         print(text, file=file)
-signal.signal(signal.SIGBREAK, lambda *_: (log("stop"), sys.exit(0)))
+for number in signal.SIGBREAK, signal.SIGINT:
+    signal.signal(number, lambda *_: (log("stop"), sys.exit(0)))
 log("start " + os.environ.get("LIMIT", ""))
 for _ in range(6000):
     time.sleep(0.1)

@@ -43,15 +43,8 @@ def copy_permissions(
         api: Any = win32security  # Its stubs leave most types unknown.
         parts = api.DACL_SECURITY_INFORMATION
         with os_errors(os.fspath(old)):
-            given = api.GetNamedSecurityInfo(os.fspath(old), api.SE_FILE_OBJECT, parts)
-            if given.GetSecurityDescriptorControl()[0] & api.SE_DACL_PROTECTED:
-                parts |= api.PROTECTED_DACL_SECURITY_INFORMATION
-            else:
-                parts |= api.UNPROTECTED_DACL_SECURITY_INFORMATION
-            dacl, path = given.GetSecurityDescriptorDacl(), path_of(descriptor)
-            api.SetNamedSecurityInfo(
-                path, api.SE_FILE_OBJECT, parts, None, None, dacl, None
-            )
+            given = api.GetFileSecurity(os.fspath(old), parts)
+            api.SetFileSecurity(path_of(descriptor), parts, given)
     else:
         os.fchmod(descriptor, stat.S_IMODE(status.st_mode))
 

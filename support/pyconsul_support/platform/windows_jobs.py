@@ -17,7 +17,7 @@ import signal
 import subprocess
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import psutil
@@ -148,11 +148,13 @@ def _terminate(handle: object) -> None:
 
 def _inherit_streams(options: dict[str, Any]) -> None:
     """Pass the standard streams on, which the child's new console would replace."""
-    for name, descriptor in (("stdout", 1), ("stderr", 2)):
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         if options.get(name) is None:
-            with suppress(OSError):
+            try:
                 os.fstat(descriptor)
                 options[name] = descriptor
+            except OSError:
+                options[name] = subprocess.DEVNULL
 
 
 def _has_console() -> bool:
@@ -169,15 +171,13 @@ def _send_break(group: int) -> bool:
     so it attaches to the child's for a moment.
     """
     with _lock:
-        attaches = not _has_console()
         try:
-            if attaches:
-                win32console.AttachConsole(group)
-            win32console.GenerateConsoleCtrlEvent(win32console.CTRL_BREAK_EVENT, group)
+            with ExitStack() as detach:
+                if not _has_console():
+                    win32console.AttachConsole(group)
+                    detach.callback(win32console.FreeConsole)
+                event = win32console.CTRL_BREAK_EVENT
+                win32console.GenerateConsoleCtrlEvent(event, group)
         except pywintypes.error:
             return False
-        finally:
-            if attaches:
-                with suppress(pywintypes.error):
-                    win32console.FreeConsole()
     return True

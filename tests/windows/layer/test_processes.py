@@ -112,13 +112,14 @@ def test_the_watchdog_kills_the_child_of_a_stalled_lock_holder():
 def test_a_stop_lets_the_child_clean_up():
     script = (
         "import signal, sys, time\n"
-        "signal.signal(signal.SIGBREAK, lambda *_: sys.exit(7))\n"
+        "for number in signal.SIGBREAK, signal.SIGINT:\n"
+        "    signal.signal(number, lambda *_: sys.exit(7))\n"
         "print(flush=True)\n"
         "for _ in range(900): time.sleep(0.1)"
     )
 
     async def scenario():
-        child = Child([*PYTHON, script], stdout=subprocess.PIPE)
+        child = Child([sys.executable, "-c", script], stdout=subprocess.PIPE)
         await child.read()
         return await child.stop(signal.SIGINT, grace=30)
 

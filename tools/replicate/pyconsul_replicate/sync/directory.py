@@ -206,7 +206,7 @@ class _Scan:
         if IGNORES_CASE:
             # Git's spelling of the tracked files has been checked already.
             stems = (selection.key_of(n) for n in self.files if n not in self._tracked)
-            found, stored = first_conflict(stems, keys)
+            found, stored = first_conflict(stems, filter(can_store, keys))
             if found:
                 raise SourceError(
                     f'{self._root}: "{found}" and the stored "{stored}" differ only in '
