@@ -24,7 +24,7 @@ PREFIX = Path(os.environ["WINEPREFIX"])
 WORK, WORK_ON_WINDOWS = PREFIX / "drive_c/My Apps", r"C:\My Apps"
 LINUX = [sys.executable, "-m", "pyconsul.cli.main"]
 PYTHON = wine.program("python")
-TIMEOUT_S = 180
+TIMEOUT_S = float(os.environ.get("WINDOWS_TIMEOUT_S", 180))
 # Logs its start with a variable, and its graceful stop.
 APPLICATION = """
 import os, signal, sys, time
@@ -206,7 +206,7 @@ def test_readme_exec(host):
     token = {"Token": host.env["CONSUL_HTTP_TOKEN"]}
     host.api.put("agent/token/agent", json=token).raise_for_status()
     host.api.put("agent/token/default", json=token).raise_for_status()
-    output = host.run("pyconsul", "exec", "-node=windows", "-wait=20s", "ver")
+    output = host.run("pyconsul", "exec", "-node=windows", "-wait=10s", "ver")
     assert b"windows: Microsoft Windows" in output
     assert b"windows: finished with exit code 0" in output
 
@@ -224,7 +224,8 @@ def test_a_script_check_reports_its_status_and_output(host):
 def test_a_rollout_restarts_a_registered_child_gracefully(host):
     host.put("rolled/limit", "1")
     flags = ("-prefix=rolled", "-upcase", "-rollout-lock=rollouts/app")
-    flags += ("-register-name=app", "-register-port=9", "-register-drain=100ms")
+    port = f"-register-port={host.api.base_url.port}"  # Any port that is open.
+    flags += ("-register-name=app", port, "-register-drain=100ms")
     with host.start("envconsul", *flags, PYTHON, "app.py", "rolled.log") as tool:
         eventually(lambda: host.get("health/service/app?passing"))
         eventually(lambda: lines("rolled.log") == ["start 1"])

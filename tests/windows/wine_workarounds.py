@@ -5,6 +5,7 @@
 
 import os
 import sys
+from contextlib import suppress
 
 # Without this module, `platform` reads the version of Windows in another way.
 sys.modules["_wmi"] = None
@@ -27,8 +28,15 @@ def _translate_ctrl_break():
     send = win32console.GenerateConsoleCtrlEvent
 
     def send_as_ctrl_c(event, group):
+        import psutil
+
         assert event == win32console.CTRL_BREAK_EVENT
+        # Wine also gives every process its own group.
+        descendants = psutil.Process(group).children(recursive=True)
         send(win32console.CTRL_C_EVENT, group)
+        for process in descendants:
+            with suppress(win32api.error):  # It has exited.
+                send(win32console.CTRL_C_EVENT, process.pid)
 
     win32console.GenerateConsoleCtrlEvent = send_as_ctrl_c
     # A new process group starts with Ctrl+C disabled.
