@@ -28,7 +28,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul_support.platform import existing_files, files, permissions
+from pyconsul_support.platform import existing_files, permissions
+from pyconsul_support.platform.files import open_descriptor, retry_while_held_open
 from pyconsul_support.system.atomic_files import (
     open_temp_file,
     replace_file,
@@ -172,7 +173,7 @@ def _create_temporary(
 
 def _write_new(staged: TemporaryOutput, content: bytes) -> None:
     target, previous = staged.target, staged.previous
-    opened = files.open_descriptor(staged.temporary, os.O_WRONLY, follow_symlinks=False)
+    opened = open_descriptor(staged.temporary, os.O_WRONLY, follow_symlinks=False)
     with open(opened, "wb") as file:
         file.write(content)
         file.flush()
@@ -218,7 +219,7 @@ def commit(staged: TemporaryOutput) -> None:
             _keep_backup(staged, in_place=in_place)
         if not in_place:
             try:
-                files.replace(staged.temporary, staged.final)
+                retry_while_held_open(lambda: staged.temporary.replace(staged.final))
             except OSError as error:
                 if target.atomic == "require" or not _allows_writes(staged, error):
                     raise
@@ -312,7 +313,7 @@ def append(target: Target, content: bytes) -> int:
     with file_errors(target.path):
         target.path.parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
         mode = mode_of(target, None)
-        opened = files.open_descriptor(target.path, flags, mode, follow_symlinks=False)
+        opened = open_descriptor(target.path, flags, mode, follow_symlinks=False)
         with open(opened, "ab") as file:
             set_owner(file.fileno(), target, None)
             if target.mode is not None:
@@ -325,9 +326,10 @@ def remove(target: Target) -> None:
     path = target.path
     with file_errors(path), contextlib.suppress(FileNotFoundError):
         if target.keep_backup:
-            files.replace(path, path.with_name(path.name + ".bak"))
+            backup = path.with_name(path.name + ".bak")
+            retry_while_held_open(lambda: path.replace(backup))
         else:
-            files.remove(path)
+            retry_while_held_open(path.unlink)
 
 
 def restore(target: Target, content: bytes | None) -> None:
@@ -339,4 +341,4 @@ def restore(target: Target, content: bytes | None) -> None:
         commit(stage(replace(target, keep_backup=False), content))
         return
     with file_errors(target.path), contextlib.suppress(FileNotFoundError):
-        files.remove(target.path)
+        retry_while_held_open(target.path.unlink)
