@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
 import msgspec
+
 from pyconsul_support.platform.host import boot_time_clock
 
 from .errors import ApiError, ClientError, LockLostError, LockTimeoutError

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 
 import msgspec
+
 from pyconsul_support.platform.host import open_files_limit
 
 from .responses import Response

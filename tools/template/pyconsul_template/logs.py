@@ -6,7 +6,6 @@ import logging
 from datetime import datetime
 
 from pyconsul_support.platform.host import HAS_SYSLOG
-
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.plans import Settings
 from pyconsul_toolkit.common import NO_SYSLOG

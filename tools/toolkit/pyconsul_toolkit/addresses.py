@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
-
 from pyconsul_support.formats.host_port import split_host_port
+from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
 
 
 def split_address(address: str) -> tuple[str, str, int]:

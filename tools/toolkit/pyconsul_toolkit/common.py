@@ -11,12 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_support.platform.host import HAS_SYSLOG
-
 from pyconsul_client.advice import TOOL_SETTINGS, advice_for
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import OptionsError, SettingsError
 from pyconsul_client.options import Options, resolve
+from pyconsul_support.platform.host import HAS_SYSLOG
 from pyconsul_support.platform.signals import HAS_RELOAD_SIGNALS, SIGNALS
 
 from . import schema

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Mapping
 
 from pyconsul_support.platform.sockets import unix_socket
-
 from pyconsul_support.system.terminal import printable
 
 NAMES = (b"NOTIFY_SOCKET", b"WATCHDOG_USEC", b"WATCHDOG_PID")
