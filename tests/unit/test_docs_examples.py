@@ -55,6 +55,7 @@ FORMATS: dict[str, Callable[[str], object]] = {
     "toml": tomllib.loads,
     "yaml": yaml.safe_load,
 }
+NOT_DATA = ("", "sh", "powershell", "python", "text")
 
 
 def sections_run_by(source: str) -> list[tuple[str, str]]:
@@ -113,7 +114,7 @@ def commands(text: str) -> Iterator[list[str]]:
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_have_the_flags_of_today(page: str) -> None:
     for _, language, text in examples(page):
-        if language.partition(" ")[0] not in ("", "sh"):
+        if language.partition(" ")[0] not in ("", "sh", "powershell"):
             continue
         for name, *words in commands(text):
             command = PROGRAMS[name]
@@ -136,7 +137,7 @@ def test_data_has_the_keys_of_today(page: str, tmp_path: Path) -> None:
             settings_reader(page)(text, tmp_path / "settings.hcl")
         elif language == "jinja":
             Environment().parse(text)
-        elif language not in ("", "sh", "python", "text") and (page, "") not in RUN:
+        elif language not in NOT_DATA and (page, "") not in RUN:
             FORMATS[language](text)
 
 

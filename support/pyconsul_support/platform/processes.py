@@ -52,7 +52,8 @@ def popen(argv: Sequence[str], *, group: bool = True, **options: Any) -> Popen[b
     else:
         from subprocess import Popen
 
-        return Popen(list(argv), start_new_session=group, text=False, **options)
+        child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
+        return child
 
 
 def peek_status(child: Popen[bytes]) -> int | None:

@@ -207,7 +207,7 @@ def guard_of(keeper: int) -> int:
                 line = (path.parent / "cmdline").read_bytes()
             except OSError:
                 continue
-            if int(told[1]) == keeper and b"guard.py" in line:
+            if int(told[1]) == keeper and b"watchdog.py" in line:
                 return int(path.parent.name)
         time.sleep(0.05)
     raise AssertionError("the keeper has no guard")

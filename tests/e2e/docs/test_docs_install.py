@@ -64,7 +64,7 @@ def test_a_wheel_runs_the_main_job_and_has_the_manual(tmp_path):
     )
     run_the_main_job(tmp_path / "v" / "bin", tmp_path)
     manual = (tmp_path / "v/share/doc/pyconsul").rglob("*")
-    assert {path.suffix for path in manual if path.is_file()} == {".md", ".png"}
+    assert {path.suffix for path in manual if path.is_file()} == {".md", ".png", ".svg"}
     for path in (ROOT / "contrib" / "systemd").glob("*.service"):
         unit = configparser.ConfigParser(interpolation=None, strict=False)
         unit.read(path)

@@ -249,7 +249,8 @@ def test_a_prepared_query_uses_its_token_in_a_secondary_datacenter():
                 "-datacenter=dc2", join, name="two", settings=settings, token=ROOT
             )
         )
-        one.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
+        for agent in (one, two):
+            agent.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
         two.request("PUT", "/v1/catalog/register", PAYMENTS)
         near, far = Token(one), Token(one)
         anonymous = type("Anonymous", (), {"secret": ""})
@@ -264,6 +265,6 @@ def test_a_prepared_query_uses_its_token_in_a_secondary_datacenter():
             def visible(agent=agent, name=name):
                 return ADDRESS in get(agent, f"/v1/query/{name}/execute", anonymous)[2]
 
-            assert visible()
+            until(visible)  # The token's policy must be replicated first.
             token.delete()
             until(lambda: not visible())
