@@ -24,7 +24,7 @@ from pyconsul.endpoints.catalog import (
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.writes import stamp_of, stamped, ttl_problem
 from pyconsul.endpoints.newer_fields import storable_check
-from pyconsul.endpoints.record_lengths import check_operation
+from pyconsul.endpoints.record_lengths import check_kv_write, check_operation
 from pyconsul.endpoints.txn_repeats import RepeatedWrites
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
@@ -148,10 +148,9 @@ def _normalise(server: Context, op: TxnOp, stamp: Stamp | None) -> TxnOp:
     might otherwise apply one of the unauthorized fields.
     """
     if op.kv is not None:
-        entry = stamped(server, op.kv.dir_ent, stamp)
-        return TxnOp(
-            kv=op.kv if entry is op.kv.dir_ent else replace(op.kv, dir_ent=entry)
-        )
+        kv = op.kv
+        entry = stamped(server, kv.dir_ent, stamp)
+        return TxnOp(kv=kv if entry is kv.dir_ent else replace(kv, dir_ent=entry))
     if op.node is not None:
         return TxnOp(node=op.node)
     if op.service is not None:
@@ -188,17 +187,47 @@ def _precheck(
         authz.last_denied = None
         # A token that allows everything is checked too, to collect its claims.
         # It can still lack mesh:write, which Envoy overrides need.
-        if not (
-            _allowed(op, authz, writes)
-            or (authz.allows_all and authz.last_denied is None)
-        ):
+        kv = op.kv
+        is_allowed = (
+            _allowed(op, authz, writes) if kv is None else _kv_allowed(kv, authz)
+        )
+        if not (is_allowed or (authz.allows_all and authz.last_denied is None)):
             denial = denial_text(authz, names_in(op))
             what = identify_token(denial, server.resolver, token)
         else:
-            what = _problem(server, op)
+            what = _problem(server, op) if kv is None else _kv_problem(server, kv)
         if what:
             errors.append(TxnError(op_index=at, what=what))
     return errors
+
+
+def _kv_allowed(op: TxnKVOp, authz: Authorizer) -> bool:
+    verb, key = op.verb, op.dir_ent.key
+    if verb in {"get", "get-tree"}:
+        return True  # Unreadable keys are filtered from the results.
+    if verb in {"check-index", "check-session"}:
+        return authz.key_read(key)
+    if verb == "delete-tree":
+        return authz.key_write_prefix(key)
+    return authz.key_write(key)
+
+
+def _kv_problem(server: Context, op: TxnKVOp) -> str:
+    verb, key, ttl = op.verb, op.dir_ent.key, op.dir_ent.ttl
+    try:
+        check_kv_write(server.state, verb, key)
+    except BadRequestError as error:
+        return str(error)
+    # Only delete-tree accepts an empty key, which means all keys.
+    if not key and verb != "delete-tree":
+        return "Must provide key"
+    if verb not in KV_WRITES and verb not in KV_READS:
+        return f"unknown KV operation: {verb}"
+    if key.startswith(HIDDEN_PREFIX):
+        return str(InternalKeyError(HIDDEN_PREFIX))
+    if verb == "lock" and server.lock_delays.is_delayed(key):
+        return f'failed to lock key "{key}" due to lock delay'
+    return ttl_problem(verb, ttl) if ttl else ""
 
 
 def _problem(server: Context, op: TxnOp) -> str:
@@ -206,19 +235,6 @@ def _problem(server: Context, op: TxnOp) -> str:
         check_operation(server.state, op)
     except BadRequestError as error:
         return str(error)
-    if op.kv is not None:
-        key = op.kv.dir_ent.key
-        # Only delete-tree accepts an empty key, which means all keys.
-        if not key and op.kv.verb != "delete-tree":
-            return "Must provide key"
-        if op.kv.verb not in KV_WRITES and op.kv.verb not in KV_READS:
-            return f"unknown KV operation: {op.kv.verb}"
-        if key.startswith(HIDDEN_PREFIX):
-            return str(InternalKeyError(HIDDEN_PREFIX))
-        if op.kv.verb == "lock" and server.lock_delays.is_delayed(key):
-            return f'failed to lock key "{key}" due to lock delay'
-        ttl = op.kv.dir_ent.ttl
-        return ttl_problem(op.kv.verb, ttl) if ttl else ""
     if op.peer_name:
         return PEER_WRITE
     # A Consul server exits when it applies an unknown verb, and again at each start.
@@ -246,15 +262,6 @@ def _problem(server: Context, op: TxnOp) -> str:
 
 
 def _allowed(op: TxnOp, authz: Authorizer, writes: RecordWrites) -> bool:
-    if op.kv is not None:
-        key = op.kv.dir_ent.key
-        if op.kv.verb in ("get", "get-tree"):
-            return True  # Unreadable keys are filtered from the results.
-        if op.kv.verb in ("check-index", "check-session"):
-            return authz.key_read(key)
-        if op.kv.verb == "delete-tree":
-            return authz.key_write_prefix(key)
-        return authz.key_write(key)
     if op.node is not None:
         verb, node = op.node.verb, op.node.node
         if verb in _DELETES:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import re
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import chain, islice, takewhile
 from operator import attrgetter
@@ -104,7 +105,7 @@ class ChangeHistory:
         self.since: dict[str, int] = {}
         self._runs: dict[str, tuple[int, int]] = {}
         """The time and ``run`` of the last status change of the checks in ``since``."""
-        self._keys: dict[str, Change] = {}
+        self._keys = OrderedDict[str, Change]()
         """The last change of each recently written key."""
         self._batch = KeyBatch()
         self._batch_ends = 0
@@ -228,7 +229,9 @@ class ChangeHistory:
         self.gaps = [relabel.moved_gap(gap, move) for gap in self.gaps]
         self.since = {name: move(at) for name, at in self.since.items()}
         self._runs = {name: (move(at), run) for name, (at, run) in self._runs.items()}
-        self._keys = {k: relabel.moved_change(c, move) for k, c in self._keys.items()}
+        self._keys = OrderedDict(
+            (k, relabel.moved_change(c, move)) for k, c in self._keys.items()
+        )
         self._last_at, self._saved_until = move(self._last_at), move(self._saved_until)
         self._check_lag_at = self._batch_ends = 0
         self._changed(0)
@@ -419,7 +422,7 @@ class ChangeHistory:
         keys.pop(key, None)
         keys[key] = change
         if len(keys) > RECENT_MAX:
-            del keys[next(iter(keys))]
+            keys.popitem(last=False)  # A plain dict would scan its deleted slots.
         if entry.flags == SEMAPHORE_FLAGS and _ROLLOUT_RECORD.match(entry.value):
             return  # Its writes would crowd out the key that has started the rollout.
         if at >= self._batch_ends:
@@ -522,7 +525,8 @@ class ChangeHistory:
         yield from for_each(health, merge_run)
         writes = sorted([*other.last_writes, *self._keys.values()], key=BY_TIME)
         latest = {change.name: change for change in writes}.values()
-        self._keys = {c.name: c for c in sorted(latest, key=BY_TIME)[-RECENT_MAX:]}
+        recent = sorted(latest, key=BY_TIME)[-RECENT_MAX:]
+        self._keys = OrderedDict((change.name, change) for change in recent)
 
 
 def _deployed(service: NodeService) -> object:

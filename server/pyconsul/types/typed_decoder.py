@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Container
-from functools import partial
 from typing import (
     Annotated,
     Any,
@@ -43,7 +42,8 @@ _MAX_ZERO_BYTES = 1024
 
 class _WireStruct(NamedTuple):
     type: Any
-    to_record: Convert
+    source: str
+    """A Python expression that converts a decoded value of ``type`` to records."""
 
 
 class TypedDecoders(dict[type, Callable[[Any], Any]]):
@@ -81,7 +81,11 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
     def __missing__(self, kind: type) -> Callable[[Any], Any]:
         if kind in self._irregular:
             return lambda data: None
-        wire_type, to_record = self._wire_struct(kind)
+        scope: dict[str, Any] = {"nil": _RAW_NIL, "at": _PAYLOAD_AT}
+        wire_type, source = self._wire_struct(kind, "wire", scope)
+        # One compiled expression needs no loop over fields and no call per record.
+        code = compile(f"lambda wire: {source}", f"<reader of {kind.__name__}>", "eval")
+        to_record = eval(code, scope)
         decode_wire, errors = msgspec.msgpack.Decoder(wire_type).decode, self._errors
 
         def decode(data: Any) -> Any:
@@ -93,40 +97,39 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         self[kind] = decode
         return decode
 
-    def _wire_struct(self, kind: type) -> _WireStruct:
+    def _wire_struct(self, kind: type, wire: str, scope: dict[str, Any]) -> _WireStruct:
+        """Derive the wire struct of a record class.
+
+        ``wire`` is the expression that holds the decoded struct. The objects that the
+        returned source refers to are added to its namespace ``scope``.
+        """
         hints = get_type_hints(kind)
         declared: list[tuple[str, Any, Any]] = []
-        scope: dict[str, Any] = {"kind": kind, "nil": _RAW_NIL, "at": _PAYLOAD_AT}
         arguments: list[str] = []
         for field in msgspec.structs.fields(kind):
             hint, name = hints[field.name], field.name
-            given, converted = f"wire.{name}", f"convert_{name}(wire.{name})"
+            given = f"{wire}.{name}"
             if (checked := self._checked_type(hint, field)) is not None:
                 default, value = field.default, given
             elif hint is bytes and field.default == b"":
                 checked, default = msgspec.Raw, _RAW_NIL
                 value = f"(data := bytes({given}))[at[data[0]]:]"
-            elif (nested := self._nested(hint)) is not None:
+            elif (nested := self._nested(hint, given, scope)) is not None:
                 checked, default = nested.type | None, None
-                scope[f"convert_{name}"] = nested.to_record
-                value = (
-                    f"{_default_of(field, scope)} if {given} is None else {converted}"
-                )
+                absent = _default_of(field, scope)
+                value = f"{absent} if {given} is None else {nested.source}"
             else:
                 checked, default = msgspec.Raw, _RAW_NIL
-                scope[f"convert_{name}"] = self._raw_converter(kind, field)
+                convert = _add(self._raw_converter(kind, field), scope)
                 value = (
                     f"{_default_of(field, scope)} if {given} == nil "
-                    f"or (value := {converted}) is None else value"
+                    f"or (value := {convert}({given})) is None else value"
                 )
             arguments.append(f"{name}={value}")
             wire_field = msgspec.field(name=field.encode_name, default=default)
             declared.append((name, checked, wire_field))
-        # Compiled code is four times as fast as a loop over the fields.
-        source = f"lambda wire: kind({', '.join(arguments)})"
-        to_record = eval(compile(source, f"<reader of {kind.__name__}>", "eval"), scope)
         wire_type = msgspec.defstruct(kind.__name__, declared, kw_only=True, gc=False)
-        return _WireStruct(wire_type, to_record)
+        return _WireStruct(wire_type, f"{_add(kind, scope)}({', '.join(arguments)})")
 
     def _checked_type(self, hint: Any, field: FieldInfo) -> Any:
         """Return the type as which msgspec can decode a record's field directly.
@@ -140,8 +143,10 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
             return hint
         return hint if hint in _STRING_COLLECTIONS and field.default is None else None
 
-    def _nested(self, hint: Any) -> _WireStruct | None:
-        """Return the msgspec type and converter for a field that holds nested records.
+    def _nested(
+        self, hint: Any, wire: str, scope: dict[str, Any]
+    ) -> _WireStruct | None:
+        """Return the msgspec type and source for a field that holds nested records.
 
         ``hint`` is the field's type hint. Return ``None`` unless it is a record, or a
         list of records, that the fast decoder supports.
@@ -149,11 +154,13 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         if get_origin(hint) is types.UnionType:
             hint = get_args(hint)[0]
         if get_origin(hint) is list:
-            item = self._nested(get_args(hint)[0])
-            return item and _WireStruct(list[item.type], partial(_each, item.to_record))
+            item = self._nested(get_args(hint)[0], "item", scope)
+            return item and _WireStruct(
+                list[item.type], f"[{item.source} for item in {wire}]"
+            )
         is_record = isinstance(hint, type) and issubclass(hint, msgspec.Struct)
         if is_record and hint not in self._irregular:
-            return self._wire_struct(cast("type[Any]", hint))
+            return self._wire_struct(cast("type[Any]", hint), wire, scope)
         return None
 
     def _raw_converter(self, kind: type, field: FieldInfo) -> Convert:
@@ -176,23 +183,20 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         return convert
 
 
-def _default_of(field: FieldInfo, scope: dict[str, Any]) -> str:
-    """Return Python source code that evaluates to the default value of ``field``.
+def _add(value: object, scope: dict[str, Any]) -> str:
+    """Add an object to a generated decoder's namespace, and return its new name."""
+    name = f"constant_{len(scope)}"
+    scope[name] = value
+    return name
 
-    The code is part of a generated decoder. The variable that it refers to is added to
-    ``scope``, the decoder's namespace.
-    """
-    name = f"default_{field.name}"
+
+def _default_of(field: FieldInfo, scope: dict[str, Any]) -> str:
+    """Return Python source code that evaluates to the default value of ``field``."""
     if field.default is not msgspec.NODEFAULT:
-        scope[name] = field.default
-        return name
-    scope[name] = _raise_missing if field.required else field.default_factory
-    return f"{name}()"
+        return _add(field.default, scope)
+    factory = _raise_missing if field.required else field.default_factory
+    return f"{_add(factory, scope)}()"
 
 
 def _raise_missing() -> None:
     raise ValueError("a required field is missing")
-
-
-def _each(convert: Convert, items: list[Any]) -> list[Any]:
-    return list(map(convert, items))
