@@ -371,10 +371,23 @@ class HttpApp:
         )
 
 
+_NO_UI = """\
+this agent does not serve the web UI at /ui/.
+
+1. Add ui_config { enabled = true } to the agent's configuration, and restart it.
+   If ui_config.content_path is set, the UI is at that path instead.
+2. If the agent is on another machine, or its HTTPS port requires a client
+   certificate, forward its HTTP port: ssh -N -L 8500:127.0.0.1:8500 HOST
+3. Open http://127.0.0.1:8500/ui/. With ACLs, click "Log in" and enter a token.
+   pyconsul secure-init writes one to keep/management.token."""
+
+
 def _unknown_path(path: str) -> Response:
     hint = "if attempting to use the HTTP API, ensure the path starts with '/v1/'"
     if path.startswith("/v1/"):
         hint = "not a recognized HTTP API endpoint"
+    elif path == "/ui" or path.startswith("/ui/"):
+        hint = _NO_UI
     return text_response(404, f"Invalid URL path: {hint}\n")
 
 

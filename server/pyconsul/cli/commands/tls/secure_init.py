@@ -242,6 +242,11 @@ def _print_next_steps(directory: str, cluster: Cluster) -> None:
     line("Then load the admin credentials into this shell:")
     line(f"  . {directory}/{KEEP}/env.sh")
     line("  pyconsul members")
+    line("")
+    line("To use the web UI, add ui_config { enabled = true } to an agent's settings,")
+    if not cluster.is_local_trial:
+        line("run ssh -N -L 8500:127.0.0.1:8500 HOST,")
+    line("open /ui/ on its HTTP port, and log in with the management token.")
     if not cluster.is_local_trial:
         line("")
         line(
