@@ -12,6 +12,7 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.types.errors import NoPathToDatacenterError
 from pyconsul.types.messages import Reply, Row, TxnResponse
 from pyconsul.types.records import DirEntry, TxnResult
+from pyconsul.types.timeline.records import Timeline
 
 
 class FakeCell:
@@ -61,6 +62,9 @@ class FakeCaller:
 
     def Catalog_ListDatacenters(self, args: Any) -> Any:
         return Reply(["dc1"])
+
+    def Internal_Timeline(self, args: Any) -> Any:
+        return Reply(Timeline())
 
     def ACL_OIDCMethodList(self, args: Any) -> Any:
         return Reply([])

@@ -13,6 +13,9 @@ from pyconsul_support.formats.host_port import join_host_port
 STATES = ("critical", "warning", "passing", "unknown")
 """Health states, worst first."""
 
+ZONE = Markup("<span data-zone>UTC</span>")
+"""The name of the time zone of ``clock``, which the script also replaces."""
+
 _STEPS = ((120, 1, "s"), (7200, 60, "min"), (172800, 3600, "h"), (1209600, 86400, "d"))
 
 
@@ -47,11 +50,26 @@ def ago(then: float, now: float) -> Markup:
     )
 
 
-def clock(then: float) -> Markup:
-    """Return an HTML ``<time>`` element with the UTC time of day of a Unix time."""
+def clock(then: float, now: float | None = None, seconds: bool = True) -> Markup:
+    """Return an HTML ``<time>`` element with the UTC time of day of a Unix time.
+
+    With ``now``, a time on another day also has its date. ``static/times.mjs`` writes
+    the same formats in the reader's time zone.
+    """
     exact = datetime.fromtimestamp(then, UTC)
-    return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(
-        exact.strftime("%Y-%m-%dT%H:%M:%SZ"), exact.strftime("%H:%M:%S")
+    text = exact.strftime("%H:%M:%S" if seconds else "%H:%M")
+    parts = ["seconds" if seconds else "minutes"]
+    if now is not None:
+        parts.append("date")
+        today = datetime.fromtimestamp(now, UTC)
+        if exact.date() != today.date():
+            year = "" if exact.year == today.year else f", {exact.year}"
+            text = f"{exact:%b} {exact.day}{year}, {text}"
+    return Markup('<time datetime="{}" title="{}" data-clock="{}">{}</time>').format(
+        exact.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        exact.strftime("%Y-%m-%d %H:%M:%S UTC"),
+        " ".join(parts),
+        text,
     )
 
 

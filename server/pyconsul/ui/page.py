@@ -6,6 +6,7 @@ See ``docs/design/ui.md``.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -20,6 +21,8 @@ from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Query
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
+from pyconsul.types.records import CLOCK_TOLERANCE
+from pyconsul.types.timeline.records import Timeline
 from pyconsul.ui.diagnoses import TokenDiagnosis
 from pyconsul.ui.forms import Form
 from pyconsul.ui.urls import escape_path, relative_root, segment
@@ -141,6 +144,21 @@ class PageRequest:
     has_leader: bool = True
     max_age_s: float | None = None
     """Seconds until the page is stale. A page sets it if its data cannot be watched."""
+    clock_offset: int = 0
+    """Nanoseconds by which the servers' clock is ahead of this agent's clock."""
+
+    def now_ns(self) -> int:
+        """Return the present on the servers' clock, which dates all recorded times."""
+        return time.time_ns() + self.clock_offset
+
+    async def read_clock(self) -> None:
+        """Set ``clock_offset``, unless the clocks agree or the servers run Consul."""
+        # The period is empty, so the response has only the time.
+        empty = await self.read_or(
+            Timeline(), "Internal.Timeline", follow=False, until=1, wants_now=True
+        )
+        offset = empty.now - time.time_ns() if empty.now else 0
+        self.clock_offset = offset if abs(offset) > CLOCK_TOLERANCE else 0
 
     def cookie(self, name: str) -> str:
         """Return the value of a cookie, or ``""`` if it is not set."""

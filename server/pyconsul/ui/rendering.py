@@ -20,7 +20,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
-from pyconsul.ui.filters import FILTERS
+from pyconsul.ui.filters import FILTERS, ZONE
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.switcher import switch_url
 from pyconsul.ui.urls import segment, unescape_segment
@@ -157,7 +157,9 @@ class Library:
             "live": page is not None and page.live and shown.status == 200,
             "form_token": CSRF_PLACEHOLDER,
             "index": _INDEX_MARK,
-            "now": time(),
+            "now": visit.now_ns() / 1e9,
+            "time_zone": ZONE,
+            "agent_now": time(),
             "pyconsul_version": __version__,
         }
         context |= shown.make()

@@ -22,6 +22,7 @@ from pyconsul.types.errors import (
     NotFoundError,
     PermissionDeniedError,
 )
+from pyconsul.ui import consul_urls
 from pyconsul.ui.cookies import FORM, THEME, TOKEN, cookie, cookies, set_cookie
 from pyconsul.ui.diagnoses import Diagnoses
 from pyconsul.ui.forms import TOKEN_FIELD, read_form
@@ -117,11 +118,13 @@ class Site:
         """Find the UI page for an HTTP request, and return it with a ``PageRequest``.
 
         The page is ``None`` if no page matches. For the root of the UI or of a
-        datacenter, a redirect to the overview page is returned in place of the
-        ``PageRequest``.
+        datacenter, and for some URLs of Consul's UI, a redirect is returned in place
+        of the ``PageRequest``.
         """
         options, path = request.app.options, request.argument
         datacenter, _, rest = path.partition("/")
+        if path in consul_urls.SETTINGS:
+            return None, Redirect("./colours.html")
         if not rest and "." not in datacenter:
             here = "" if path.endswith("/") else f"{datacenter or options.datacenter}/"
             return None, Redirect(f"./{quote(here)}overview")
@@ -134,7 +137,7 @@ class Site:
             next(iter(given.get(target, ())), "") for target in (TOKEN, THEME)
         )
         assert isinstance(request.app, HttpApp)
-        return page, PageRequest(
+        visit = PageRequest(
             request.app.caller,
             options,
             path,
@@ -150,6 +153,10 @@ class Site:
             cookies=given,
             referrer=request.header(b"referer"),
         )
+        if is_common or request.method == "POST":
+            return page, visit
+        find = consul_urls.redirect_filters if page else consul_urls.redirect_unknown
+        return page, find(visit, rest) or visit
 
     async def _make(
         self,
@@ -175,6 +182,8 @@ class Site:
             run = handler or (page and page.show)
             if run is None:
                 raise NotFoundError("There is no page at this address")
+            if page is not None and page.live and handler is None:
+                await visit.read_clock()
             outcome = await run(visit)
             if not isinstance(outcome, TemplateResponse):
                 return visit, outcome

@@ -81,6 +81,65 @@ def test_the_keyboard_leads_from_a_failure_to_its_changes(browser, shop):
     page.close()
 
 
+def test_charts_have_local_times_values_and_a_range(browser, shop):
+    page = browser.new_page(timezone_id="Asia/Kolkata")
+    noon = 1_767_614_400  # 2026-01-05 12:00 UTC
+    page.goto(f"{shop}changes?since={noon}&until={noon + 4 * 3600}")
+    axis = page.locator(".axis time").all_inner_texts()
+    assert re.fullmatch(r"Jan 5, (2026, )?17:30", axis[0])
+    assert axis[1:] == ["18:30", "19:30", "20:30", "21:30"]
+
+    page.goto(f"{shop}changes")
+    readout = page.locator(".readout")
+    box = page.locator("#t-\\/legacy-soap .track").bounding_box()
+    right, y = box["x"] + box["width"] - 1, box["y"] + 8
+    page.mouse.move(right, y)
+    assert readout.inner_text().startswith("legacy-soap: down")
+    page.mouse.down()
+    page.mouse.move(box["x"] + box["width"] / 2 + 1, y)
+    page.mouse.up()
+    page.wait_for_url("**since=**")
+    assert selected_s(page) == 12 * 3600
+
+    page.mouse.move(0, 0)
+    page.get_by_role("group", name="Charts").focus()
+    page.keyboard.press("End")
+    assert readout.inner_text().startswith("legacy-soap: down")
+    with page.expect_navigation():
+        for key in ("Shift+ArrowLeft", "Shift+ArrowLeft", "Enter"):
+            page.keyboard.press(key)
+    assert selected_s(page) == 3 * 300
+
+    # A live update keeps the reader's time zone and the tab stop.
+    page.goto(f"{shop}overview")
+    page.get_by_text("Live", exact=True).wait_for()
+    node = {"Node": "zoned", "Address": "127.0.0.9"}
+    put(shop, "catalog/register", node)
+    page.locator(".feed li", has_text="zoned").wait_for()
+    put(shop, "catalog/deregister", node)
+    assert page.locator("[data-zone]").inner_text() == "GMT+5:30"
+    assert page.locator(".zooms").get_attribute("tabindex") == "0"
+    page.close()
+
+
+def selected_s(page):
+    since, until = re.search(r"since=(\d+)&until=(\d+)", page.url).groups()
+    return int(until) - int(since)
+
+
+def test_a_worse_row_is_never_quieter(browser, shop):
+    page = browser.new_page()
+    for path, rows in (("services", ".services tr.bad"), ("overview", ".causes .bad")):
+        page.goto(shop + path)
+        # The green part of the background falls as it gets redder.
+        colours = page.locator(rows).evaluate_all(
+            "rows => rows.map(row => getComputedStyle(row).backgroundColor)"
+        )
+        greens = [int(re.fullmatch(r"rgb\(\d+, (\d+), \d+\)", c)[1]) for c in colours]
+        assert (greens, len(set(greens))) == (sorted(greens), 3)
+    page.close()
+
+
 def test_the_log_is_live(browser, shop):
     page = browser.new_page()
     page.goto(f"{shop}cluster/log?q=logged")

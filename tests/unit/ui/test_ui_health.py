@@ -86,8 +86,11 @@ def test_ages() -> None:
     assert CheckAges(None).show(0) == ""
 
 
-def test_a_bulk_write_is_one_line() -> None:
-    keys = [Change(at=100 - n, kind="key", state="written", name="k") for n in range(9)]
+def test_a_bulk_write_is_one_line_that_counts_each_key_once() -> None:
+    keys = [
+        Change(at=100 - n, kind="key", state="written", name=f"k{n % 9}")
+        for n in range(12)
+    ]
     lines = fold_changes([*keys, Change(kind="check")])
     assert [line.count for line in lines] == [9, 1]
 

@@ -129,7 +129,7 @@ async def test_an_outage_comes_first_among_2020_services(caller) -> None:
     for query in ("", "?sort=name", "?sort=-instances"):
         page = (await ask(app, f"GET /ui/dc1/services{query}")).body.decode()
         assert "1 down, 38 degraded, 50 with warnings" in page
-        labels = re.findall(r">(Down|Degraded|1 of 2 warning)</b>", page)
+        labels = re.findall(r">(Down|Degraded|1 of 2 warning)</(?:b|span)>", page)
         assert labels == ["Down"] + ["Degraded"] * 38 + ["1 of 2 warning"] * 50
     page = (await ask(app, "GET /ui/dc1/overview")).body.decode()
     assert "1 of 2,020 services is down, 38 are degraded, 50 have warnings." in page
@@ -177,7 +177,13 @@ async def test_a_missing_timeline_has_its_reason(caller) -> None:
     caller.answers["Internal.Timeline"] = NoServersError()
     page = await ask(site(caller), "GET /ui/dc1/changes")
     assert b"no server has responded" in page.body
-    for query in ("range=2y", "at=-1", "at=" + "9" * 19):
+    for query in (
+        "range=2y",
+        "at=-1",
+        "at=" + "9" * 19,
+        "since=5",
+        "since=1&until=999999",
+    ):
         assert (await ask(site(caller), f"GET /ui/dc1/changes?{query}")).status == 400
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from time import time_ns
+import asyncio
+from time import thread_time
 from typing import Any
 
 from pyconsul.http.routes.kv import public_key
 from pyconsul.http.routes.kv_history import parse_point
-from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.gotime import time_text
 from pyconsul.types.kv.history import (
     NOT_ENABLED,
@@ -16,14 +17,17 @@ from pyconsul.types.kv.history import (
     Differences,
     KeyChange,
     KeyChanges,
+    Point,
     RollbackResult,
 )
-from pyconsul.ui.filters import ago
 from pyconsul.ui.forms import Form
+from pyconsul.ui.kv.authors import token_descriptions
 from pyconsul.ui.kv.edits import rule
 from pyconsul.ui.kv.reads import layout_context
-from pyconsul.ui.kv.text_diff import diff, is_secret, preview_match, text_of
+from pyconsul.ui.kv.text_diff import is_secret
 from pyconsul.ui.kv.undo import UNDO_STORE
+from pyconsul.ui.kv.value_diff import compare
+from pyconsul.ui.models.period import number_in
 from pyconsul.ui.page import (
     DeniedError,
     Outcome,
@@ -32,8 +36,12 @@ from pyconsul.ui.page import (
     TemplateResponse,
 )
 
-_CHANGES, _DIFFERENCES = 100, 20
-_COMPARED_BYTES = 64_000
+_CHANGES, _DIFFERENCES = 25, 20
+_BRIEF, _WHOLE = (16, 240), (400, 1000)
+"""The number of lines and their width, for a diff in a list and for a single one."""
+_ROLLBACK = (100, 240)
+_COMPARING_S = 0.5
+"""The CPU time after which a page leaves its remaining diffs to their own pages."""
 
 
 def _selection(name: str, is_prefix: bool) -> dict[str, Any]:
@@ -41,14 +49,15 @@ def _selection(name: str, is_prefix: bool) -> dict[str, Any]:
 
 
 async def show(visit: PageRequest, name: str, is_prefix: bool) -> Outcome:
-    """Show a page of changes, newest first."""
+    """Show a page of changes, newest first, or only the change ``?version``."""
+    version = 0 if is_prefix else number_in(visit, "version", "a Raft index")
     page: KeyChanges | None
     try:
         page = await visit.read(
             "KVS.History",
             **_selection(name, is_prefix),
-            limit=_CHANGES,
-            after=visit.query.get("after"),
+            limit=1 if version else _CHANGES,
+            after=f"{version}:" if version else visit.query.get("after"),
             follow=False,
             rule=rule(name, "read"),
         )
@@ -56,22 +65,72 @@ async def show(visit: PageRequest, name: str, is_prefix: bool) -> Outcome:
         if not str(error).startswith(NOT_ENABLED):
             raise
         page = None
+    changes = page.changes if page else []
+    if version and page and [change.stamp.index for change in changes] != [version]:
+        raise NotFoundError(f"The history of this key has no version {version}")
+    earlier = await asyncio.gather(*(_replaced(visit, change) for change in changes))
+    authors = await token_descriptions(visit, (c.stamp.accessor_id for c in changes))
     context = await layout_context(visit, name)
 
     def make() -> dict[str, Any]:
-        rows = [_row(change, is_prefix) for change in page.changes] if page else []
-        return context | {"result": page, "rows": rows, "is_prefix": is_prefix}
+        comparer = _Comparer(visit, _WHOLE if version else _BRIEF)
+        rows = [
+            _row(change, before, is_prefix, comparer)
+            for change, before in zip(changes, earlier, strict=True)
+        ]
+        return context | {
+            "result": page,
+            "rows": rows,
+            "is_prefix": is_prefix,
+            "version": version,
+            "authors": authors,
+        }
 
     return TemplateResponse("key_history.html", make)
 
 
-def _row(change: KeyChange, is_prefix: bool) -> dict[str, Any]:
-    time, restores = change.stamp.time, change.operation == SET and not is_prefix
-    return {
+async def _replaced(visit: PageRequest, change: KeyChange) -> Difference:
+    """Return the entry that a write replaced, in ``old``."""
+    unknown = Difference(unknown=True)
+    if change.operation != SET or not change.stamp.time:
+        return unknown
+    try:
+        page: Differences = await visit.read(
+            "KVS.Diff",
+            **_selection(change.key, False),
+            old=Point(index=change.stamp.index - 1),
+            old_only=True,
+            limit=1,
+            follow=False,
+        )
+    except BadRequestError:  # The history starts after that index.
+        return unknown
+    return page.differences[0] if page.differences else Difference()
+
+
+class _Comparer:
+    """Compares the values of one page, in the UI's worker thread."""
+
+    def __init__(self, visit: PageRequest, size: tuple[int, int]) -> None:
+        self._shows_secrets, self._size = bool(visit.query.get("show")), size
+        self._deadline = thread_time() + _COMPARING_S
+
+    def row(self, key: str, old: bytes, new: bytes) -> dict[str, Any]:
+        """Return the diff in ``lines``, or the reason why there is none."""
+        is_hidden = is_secret(key) and not self._shows_secrets
+        is_late = thread_time() > self._deadline
+        lines = None if is_hidden or is_late else compare(old, new, *self._size)
+        return {"hidden": is_hidden, "skipped": is_late, "lines": lines}
+
+
+def _row(
+    change: KeyChange, before: Difference, is_prefix: bool, comparer: _Comparer
+) -> dict[str, Any]:
+    restores = change.operation == SET and not is_prefix
+    old = before.old.value if before.old else b""
+    return comparer.row(change.key, old, change.value) | {
         "change": change,
-        "ago": ago(time / 1e9, time_ns() / 1e9) if time else "",
-        "secret": is_secret(change.key),
-        "text": preview_match(change.value, ""),
+        "before": before,
         "restores": restores,
         "at": change.stamp.index - (not restores),
     }
@@ -92,12 +151,12 @@ async def preview(
         rule=rule(name, "read"),
     )
     context = await layout_context(visit, name)
-    shows_secrets = bool(visit.query.get("show"))
 
     def make() -> dict[str, Any]:
+        comparer = _Comparer(visit, _ROLLBACK if is_prefix else _WHOLE)
         return context | {
             "result": page,
-            "rows": [_comparison(item, shows_secrets) for item in page.differences],
+            "rows": [_comparison(item, comparer) for item in page.differences],
             "at": visit.query.get("at"),
             "point": time_text(point.time) if point.time else f"index {point.index}",
             "is_prefix": is_prefix,
@@ -107,21 +166,12 @@ async def preview(
     return TemplateResponse("key_rollback.html", make, 409 if problem else 200)
 
 
-def _comparison(difference: Difference, shows_secrets: bool) -> dict[str, Any]:
-    values = [
-        entry.value if entry else b"" for entry in (difference.new, difference.old)
-    ]
-    is_hidden = is_secret(difference.key) and not shows_secrets
+def _comparison(difference: Difference, comparer: _Comparer) -> dict[str, Any]:
     current, earlier = (
-        text_of(v) if len(v) <= _COMPARED_BYTES else None for v in values
+        entry.value if entry else b"" for entry in (difference.new, difference.old)
     )
-    lines = None
-    if not is_hidden and current is not None and earlier is not None:
-        lines = diff(current, earlier)
-    return {
+    return comparer.row(difference.key, current, earlier) | {
         "difference": difference,
-        "hidden": is_hidden,
-        "lines": lines,
         "locked": difference.is_locked,
     }
 

@@ -89,13 +89,13 @@ class KeyAges:
     can only say that its last write is older than the oldest recorded key change.
     """
 
-    def __init__(self, known: Changes | None) -> None:
+    def __init__(self, known: Changes | None, now: int = 0) -> None:
         changes = known.changes if known is not None else ()
         self._at = {
             change.name: change for change in changes if change.kind in ("key", "lock")
         }
         self._oldest = min((change.at for change in self._at.values()), default=0)
-        self._now = time_ns()
+        self._now = now or time_ns()
 
     def knows(self, key: str) -> bool:
         """Return whether the time of the key's last write is known."""
@@ -127,7 +127,9 @@ async def key_ages(visit: PageRequest) -> KeyAges:
     The result is empty if the server is HashiCorp Consul, which does not record them.
     """
     nothing: Changes | None = None
-    return KeyAges(await visit.read_or(nothing, "Internal.Changes", follow=False))
+    return KeyAges(
+        await visit.read_or(nothing, "Internal.Changes", follow=False), visit.now_ns()
+    )
 
 
 async def layout_context(

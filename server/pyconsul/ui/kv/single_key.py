@@ -10,7 +10,6 @@ from typing import Any
 
 from pyconsul.types.durations import format_duration, parse_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
-from pyconsul.types.gotime import time_text
 from pyconsul.types.records import DirEntry
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
@@ -69,7 +68,6 @@ async def show(visit: PageRequest, key: str) -> Outcome:
             "kind": _kind(key, text, entry.value),
             "value": value,
             "ttl": _ttl_text(entry),
-            "expires_at": time_text(entry.expires_at),
             "dump": "\n".join(dump),
             "left": text is not None and len(text) > len(value or ""),
             "secret": is_secret(key) and not visit.query.get("show"),

@@ -8,15 +8,16 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from difflib import SequenceMatcher
+from difflib import Match, SequenceMatcher
+from itertools import accumulate
 
 _MAX_LINES = 5000
 """Maximum lines in a changed region that is diffed line by line. A longer region counts
 as a single change.
 """
-_MAX_MATCHES = 500_000
-"""Maximum number of pairs of equal lines in a region that is diffed line by line. The
-running time grows with this number, so a region with more counts as a single change.
+_MAX_STEPS = 1_000_000
+"""Maximum number of pairs of lines that one diff compares. After that, each remaining
+region counts as a single change.
 """
 _SPLIT_THRESHOLD = 1000
 """Number of lines above which a changed region is split before it is diffed. It is
@@ -96,9 +97,9 @@ def preview_match(value: bytes, text: str) -> str | None:
     return excerpt and f"…{excerpt}"
 
 
-def hex_dump(value: bytes) -> Iterator[str]:
+def hex_dump(value: bytes, start: int = 0) -> Iterator[str]:
     """Yield hex dump lines, each with an offset, 16 bytes and their ASCII text."""
-    for at in range(0, len(value), 16):
+    for at in range(start, len(value), 16):
         part = value[at : at + 16]
         text = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in part)
         yield f"{at:06x}  {part[:8].hex(' '):23}  {part[8:].hex(' '):23}  {text}"
@@ -124,33 +125,50 @@ def changes(old: Sequence[str], new: Sequence[str]) -> list[Change]:
         else []
     )
     edits: list[Change] = []
+    matcher = _Matcher()
     i = j = 0
     for k, m in [*marks, (len(left), len(right))]:
         if i < k or j < m:
-            edits += _diff_region(left[i:k], right[j:m], start + i)
+            edits += matcher.changes(left[i:k], right[j:m], start + i)
         i, j = k + 1, m + 1
     return edits
 
 
-def _diff_region(
-    left: Sequence[str], right: Sequence[str], start: int
-) -> Iterator[Change]:
-    """Yield the line changes that turn the old lines ``left`` into the new lines
-    ``right``.
+class _Matcher(SequenceMatcher[str]):
+    """A matcher with a limit on its work, which is otherwise cubic."""
 
-    ``left`` is the part of the old text that begins at line ``start``. Each change is
-    the start and end of a range of old lines, and the lines that replace that range.
-    """
-    counts = Counter(right)
-    if max(len(left), len(right)) > _MAX_LINES or (
-        sum(counts[line] for line in left) > _MAX_MATCHES
-    ):
-        yield start, start + len(left), list(right)
-        return
-    codes = SequenceMatcher(None, left, right, autojunk=False).get_opcodes()
-    for kind, i, j, k, m in codes:
-        if kind != "equal":
-            yield start + i, start + j, list(right[k:m])
+    def __init__(self) -> None:
+        super().__init__(autojunk=False)
+        self._steps = _MAX_STEPS
+        self._costs = [0]
+
+    def changes(
+        self, left: Sequence[str], right: Sequence[str], start: int
+    ) -> Iterator[Change]:
+        """Yield the changes that turn the lines ``left`` into the lines ``right``.
+
+        ``left`` is the part of the old text that begins at line ``start``.
+        """
+        longest = max(len(left), len(right))
+        if not 1 < longest <= _MAX_LINES or self._steps < 0:
+            if left != right:
+                yield start, start + len(left), list(right)
+            return
+        counts = Counter(right)
+        self._costs = [0, *accumulate(1 + counts[line] for line in left)]
+        self.set_seqs(left, right)
+        for kind, i, j, k, m in self.get_opcodes():
+            if kind != "equal":
+                yield start + i, start + j, list(right[k:m])
+
+    def find_longest_match(
+        self, alo: int = 0, ahi: int | None = None, blo: int = 0, bhi: int | None = None
+    ) -> Match:
+        """Return the longest match, or none if the search would exceed the limit."""
+        self._steps -= self._costs[-1 if ahi is None else ahi] - self._costs[alo]
+        if self._steps < 0:
+            return Match(alo, blo, 0)
+        return super().find_longest_match(alo, ahi, blo, bhi)
 
 
 def _unique_anchors(left: Sequence[str], right: Sequence[str]) -> list[tuple[int, int]]:
@@ -209,13 +227,14 @@ class Line:
     """One line of a displayed diff.
 
     ``kind`` is ``-`` (removed), ``+`` (added), a space (unchanged) or ``…`` (omitted
-    lines).
+    lines). ``mark`` is the start and end of the changed part of ``text``.
     """
 
     kind: str
     old: int
     new: int
     text: str
+    mark: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +283,7 @@ def diff(old: str, new: str) -> Diff:
         shown += _context_lines(before, end, at, moved)
     if edits and at < len(before) and len(shown) < MAX_DIFF_LINES:
         shown.append(Line("…", 0, 0, ""))
-    if old.endswith("\n") != new.endswith("\n"):
+    if old and new and old.endswith("\n") != new.endswith("\n"):
         shown = [
             _note_missing_newline(line, len(before), len(after), new) for line in shown
         ]

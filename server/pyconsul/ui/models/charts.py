@@ -24,6 +24,8 @@ class Chart:
     area: str
     latest: str
     peak: str
+    values: Sequence[tuple[int, int, str]] = ()
+    """The text of each slot that has a value, in the format of ``charts.mjs``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,4 +97,6 @@ def _chart(values: list[float], top: float, show: Callable[[float], str]) -> Cha
             area += f"{path}V{HEIGHT}H{first}z"
     # The last slot has no sample until its first interval has ended.
     recent = [value for value in values[-2:] if value >= 0]
-    return Chart(line, area, show(recent[-1]) if recent else "", show(max(values)))
+    latest = show(recent[-1]) if recent else ""
+    texts = [(x, 1, show(value)) for x, value in enumerate(values) if value >= 0]
+    return Chart(line, area, latest, show(max(values)), texts)

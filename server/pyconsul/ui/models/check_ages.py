@@ -21,9 +21,9 @@ class CheckAges:
     No times are known if the server keeps no change history.
     """
 
-    def __init__(self, known: Changes | None) -> None:
+    def __init__(self, known: Changes | None, now: int = 0) -> None:
         self.known = known or Changes()
-        self._now = time_ns()
+        self._now = now or time_ns()
 
     def changed(self, checks: Iterable[HealthCheck]) -> int:
         """Return the time of the most recent status change among ``checks``.
@@ -68,4 +68,5 @@ async def ages(visit: PageRequest) -> CheckAges:
     The result is empty if the server is HashiCorp Consul, which does not record them.
     """
     nothing: Changes | None = None
-    return CheckAges(await visit.read_or(nothing, "Internal.Changes", follow=False))
+    known = await visit.read_or(nothing, "Internal.Changes", follow=False)
+    return CheckAges(known, visit.now_ns())

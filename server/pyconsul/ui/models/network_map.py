@@ -15,6 +15,7 @@ from statistics import fmean, median
 from typing import TypeVar
 
 from pyconsul.types.coordinates import Coord, Coordinate, estimate_rtt
+from pyconsul.ui.filters import rank
 
 WIDTH, HEIGHT = 592, 420
 MAX_DOTS = 400
@@ -132,7 +133,7 @@ def _build_map(
         x, y = flat[name]
         return round(left + x * scale), round(top + y * scale)
 
-    names = sorted(coordinates, key=lambda name: states[name] == "passing")[:MAX_DOTS]
+    names = sorted(coordinates, key=lambda name: rank(states[name]))[:MAX_DOTS]
     dots = [Dot(name, states[name], *at(name)) for name in reversed(names)]
     step = _step(150 / scale)
     farthest = max(math.hypot(*place) for place in flat.values())

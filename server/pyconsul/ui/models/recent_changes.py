@@ -45,12 +45,16 @@ def fold_changes(changes: Sequence[Change], *, bursts: bool = True) -> list[Line
             lines += [Line(change, change.at) for change in run]
     lines.sort(key=lambda line: -line.change.at)
     folded: list[Line] = []
+    names: set[str] = set()
     for line in lines:
-        if bursts and folded and _continues_burst(folded[-1], line.change):
-            folded[-1].count += 1
-            folded[-1].first_at = line.change.at
+        change = line.change
+        if bursts and folded and _continues_burst(folded[-1], change):
+            folded[-1].count += change.kind != "key" or change.name not in names
+            folded[-1].first_at = change.at
         else:
             folded.append(line)
+            names.clear()
+        names.add(change.name)
     return folded
 
 

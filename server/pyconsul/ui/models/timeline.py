@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, PermissionDeniedError, is_unknown_method
-from pyconsul.types.records import CLOCK_TOLERANCE
 from pyconsul.types.timeline.records import (
     ABSENT,
     FLAP_INTERVAL,
@@ -19,6 +18,7 @@ from pyconsul.types.timeline.records import (
     Lane,
     Timeline,
 )
+from pyconsul.ui.filters import counted
 from pyconsul.ui.models.period import Period, period_of
 from pyconsul.ui.page import PageRequest
 
@@ -64,6 +64,18 @@ class TimelineView:
                 yield Run(first, count, level)
             first += count
 
+    def levels(
+        self, lane: Lane, words: Mapping[str, str]
+    ) -> list[tuple[int, int, str]]:
+        """Return a lane's runs with their ``words``, for ``charts.mjs``."""
+        return [(run.first, run.count, words[run.level]) for run in self.runs(lane)]
+
+    def counts(self, category: str, noun: str) -> list[tuple[int, int, str]]:
+        """Return a category's marks and gaps, for ``charts.mjs``."""
+        marks = [(slot, 1, counted(n, noun)) for slot, n in self.marks(category)]
+        gaps = [(run.first, run.count, "no history") for run in self.missing(category)]
+        return marks + gaps
+
     def missing(self, category: str) -> list[Run]:
         """Return the whole slots that lack the changes of a category.
 
@@ -108,28 +120,20 @@ async def read_timeline(
     visit: PageRequest, service: str = "", *, limit: int = 0
 ) -> TimelineView:
     """Read the timeline of a service or of all services, with ``limit`` changes."""
-    now = time.time_ns()
-    period = period_of(visit, "24h", SLOTS, now)
+    period = period_of(visit, "24h", SLOTS, visit.now_ns())
     visit.max_age_s = min(visit.max_age_s or REFRESH_S, REFRESH_S)
-
-    async def read(period: Period) -> Timeline:
-        return await visit.read(
-            "Internal.Timeline",
-            follow=False,
-            since=period.since,
-            until=period.until,
-            slots=period.slots,
-            service=service,
-            limit=limit,
-            wants_now=True,
-        )
-
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            data = await read(period)
-            if data.now and abs(data.now - now) > CLOCK_TOLERANCE:
-                period = period_of(visit, "24h", SLOTS, data.now)
-                data = await read(period)
+            data: Timeline = await visit.read(
+                "Internal.Timeline",
+                follow=False,
+                since=period.since,
+                until=period.until,
+                slots=period.slots,
+                service=service,
+                limit=limit,
+                wants_now=True,
+            )
     except PermissionDeniedError:
         raise
     except (ConsulError, TimeoutError) as error:

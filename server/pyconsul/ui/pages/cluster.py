@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -64,7 +63,7 @@ async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
     )
     roots = await visit.read_or(CARoots(), "ConnectCA.Roots", follow=False)
     removed = await lost_servers(visit)
-    period = period_of(visit, "1h", charts.SLOTS, time.time_ns())
+    period = period_of(visit, "1h", charts.SLOTS, visit.now_ns())
     charted, chart_problem = await charts.read_charts(visit, period)
     log = None
     if visit.datacenter == visit.options.datacenter:

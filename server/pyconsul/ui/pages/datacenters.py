@@ -38,18 +38,22 @@ class Datacenter:
     copies: ReplicationStatus | None
     bad_nodes: frozenset[str] = frozenset()
     """Nodes with a critical node check. Service checks do not count."""
+    warned: Sequence[str] = ()
+    """The names of its services and nodes that have a warning."""
 
     @property
     def state(self) -> str:
-        """The datacenter's overall health: ``passing`` or ``critical``."""
-        return (
-            "passing" if self.failing is not None and not self.failing else "critical"
-        )
+        """The datacenter's overall health: ``passing``, ``warning`` or ``critical``."""
+        if self.failing is None or self.failing:
+            return "critical"
+        copies = self.copies.copies if self.copies else ()
+        is_behind = not all(copy.up_to_date for copy in copies or ())
+        return "warning" if self.warned or is_behind else "passing"
 
     def state_of(self, server: str) -> str:
         """Return the health state of one server, based only on its node checks."""
         if self.failing is None:
-            return "unknown"
+            return "critical"
         return "critical" if server in self.bad_nodes else "passing"
 
 
@@ -105,6 +109,9 @@ async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
             rows: Sequence[Row] = await visit.read(
                 "Health.ChecksInState", state="critical", datacenter=name
             )
+            warnings: Sequence[Row] = await visit.read(
+                "Health.ChecksInState", state="warning", datacenter=name
+            )
     except TimeoutError:
         return Datacenter(name, None, "The request timed out", None)
     except ConsulError as error:
@@ -119,7 +126,8 @@ async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
         allow_stale=False,  # only the leader replicates
         follow=False,
     )
-    return Datacenter(name, sorted(failing), "", copies, bad)
+    warned = {row.record.service_name or row.record.node for row in warnings}
+    return Datacenter(name, sorted(failing), "", copies, bad, sorted(warned))
 
 
 def _median_rtt(

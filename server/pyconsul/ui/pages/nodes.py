@@ -160,6 +160,7 @@ async def tab(visit: PageRequest) -> Outcome:
     """Redirect the URL of a node tab in Consul's UI to the matching page section."""
     part = {"health-checks": "checks", "service-instances": "instances"}
     part |= {"lock-sessions": "locks", "metadata": "meta", "rtt": "near"}
+    part |= {"round-trip-time": "near", "meta-data": "meta", "services": "instances"}
     anchor = part.get(visit.names[1].split("/")[0], "")
     return Redirect(visit.link("nodes", visit.names[0]) + (anchor and f"#{anchor}"))
 

@@ -16,6 +16,7 @@ from pyconsul.ui.kv.rollouts import halted_rollouts
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.cluster_problems import finding_rows, lost_servers
 from pyconsul.ui.models.failure_causes import causes
+from pyconsul.ui.models.headline import Problems, headline
 from pyconsul.ui.models.health import Impact, services, state_of
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.models.recent_changes import fold_changes
@@ -57,15 +58,30 @@ async def show(visit: PageRequest) -> Outcome:
         by_impact: dict[Impact, list[str]] = {impact: [] for impact in Impact}
         for service in by_name.values():
             by_impact[service.impact].append(service.name)
+        findings = diagnosis and finding_rows(diagnosis)
+        of_nodes = [check for check in failing if not check.service_id]
+        problems = Problems(
+            no_leader=not visit.has_leader,
+            down=len(by_impact[Impact.DOWN]),
+            degraded=len(by_impact[Impact.DEGRADED]),
+            critical_findings=findings.critical if findings else 0,
+            lost_servers=len(removed),
+            unhealthy_servers=_count_unhealthy(servers),
+            halted_rollouts=len(halted),
+            critical_nodes=len({c.node for c in of_nodes if c.status != "warning"}),
+            warned=len(by_impact[Impact.WARNING]),
+            warned_nodes=len({c.node for c in of_nodes if c.status == "warning"}),
+            warning_findings=len(findings.prominent) if findings else 0,
+        )
         return {
+            "headline": headline(problems, len(by_name)),
             "services": by_name,
             "down": by_impact[Impact.DOWN],
             "degraded": by_impact[Impact.DEGRADED],
-            "warned": by_impact[Impact.WARNING],
             "removed": removed,
             "halted": halted,
             "has_checks": checked is not None,
-            "findings": diagnosis and finding_rows(diagnosis),
+            "findings": findings,
             "causes": causes(failing, by_name),
             "shown": MAX_CAUSES,
             "ages": known,
@@ -77,6 +93,10 @@ async def show(visit: PageRequest) -> Outcome:
         }
 
     return TemplateResponse("overview.html", make)
+
+
+def _count_unhealthy(health: AutopilotHealth | None) -> int:
+    return sum(not server.healthy for server in health.servers) if health else 0
 
 
 async def _cluster_checks(visit: PageRequest) -> diagnoses.TokenDiagnosis | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,6 +9,7 @@ from pyconsul.acl.permissions import PEERING_READ
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.internal import ServiceDump
 from pyconsul.types.peering.records import Peering, PeeringState
+from pyconsul.ui.filters import rank
 from pyconsul.ui.models.health import state_of
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 from pyconsul.ui.tables import table
@@ -26,7 +26,6 @@ async def _read(request: PageRequest, name: str = "") -> Sequence[Peering]:
 def _context(**values: Any) -> Mapping[str, Any]:
     return {
         "states": {s.value: s.name for s in PeeringState},
-        "now": time.time(),
         **values,
     }
 
@@ -50,10 +49,11 @@ async def show(request: PageRequest) -> Outcome:
             states = health.setdefault(row.record.service.service, [])
             states.append(state_of(row.record.checks))
         imported = table(
-            list(health.items()),
+            [(name, sorted(states, key=rank)) for name, states in health.items()],
             request.query,
             names=lambda item: (item[0],),
             sorts={"name": lambda item: item[0]},
+            priority=lambda item: rank(item[1][0]) * 2 + (item[1][-1] != "critical"),
         )
         return _context(peering=peerings[0], table=imported)
 

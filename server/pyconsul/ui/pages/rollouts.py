@@ -15,6 +15,7 @@ from pyconsul.types.errors import ConsulError, NotFoundError
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.forms import Form
+from pyconsul.ui.kv.authors import token_descriptions
 from pyconsul.ui.kv.edits import (
     Edit,
     StaleError,
@@ -66,8 +67,9 @@ async def show_all(request: PageRequest) -> Outcome:
     }
 
     def make() -> Mapping[str, Any]:
-        overviews = (overview_of(prefix, rows[prefix]) for prefix in rows)
-        return {"rollouts": [*filter(None, overviews)], "others": prefixes[LISTED:]}
+        overviews = filter(None, (overview_of(prefix, rows[prefix]) for prefix in rows))
+        worst_first = sorted(overviews, key=lambda o: (not o.halt, not o.state.paused))
+        return {"rollouts": worst_first, "others": prefixes[LISTED:]}
 
     return TemplateResponse("rollouts.html", make)
 
@@ -92,6 +94,8 @@ async def show(request: PageRequest) -> Outcome:
     if request.query.get("do") == "revert":
         return await _preview(request, overview)
     changes = await changed_keys(PageKeys(request), overview, is_denial)
+    accessor_ids = (each.accessor_id or "" for each in changes[:KEYS_SHOWN])
+    authors = await token_descriptions(request, accessor_ids)
     done = UNDO_STORE.get(request, request.query.get("done"))
 
     def make() -> Mapping[str, Any]:
@@ -113,6 +117,7 @@ async def show(request: PageRequest) -> Outcome:
                 (each, each.time and datetime.fromisoformat(each.time).timestamp())
                 for each in changes[:KEYS_SHOWN]
             ],
+            "authors": authors,
             "more_changes": len(changes[KEYS_SHOWN:]),
             "done": done,
         }

@@ -1,0 +1,38 @@
+"""The descriptions of the tokens that changed keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from pyconsul.types.acl import TokenResponse
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.ui.page import OPTIONAL_READ_TIMEOUT_S, PageRequest
+
+
+async def token_descriptions(
+    visit: PageRequest, accessor_ids: Iterable[str]
+) -> dict[str, str]:
+    """Return the description of each token that the reader's own token can read."""
+    found: dict[str, str] = {}
+    with suppress(PermissionDeniedError, TimeoutError):
+        async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
+            for accessor_id in dict.fromkeys(filter(None, accessor_ids)):
+                found[accessor_id] = await _description(visit, accessor_id)
+    return found
+
+
+async def _description(visit: PageRequest, accessor_id: str) -> str:
+    try:
+        found: TokenResponse = await visit.read(
+            "ACL.TokenRead",
+            token_id=accessor_id,
+            token_id_type="accessor",
+            follow=False,
+        )
+    except PermissionDeniedError:
+        raise
+    except ConsulError:  # The token was deleted.
+        return ""
+    return found.token.description if found.token else ""
