@@ -1,8 +1,9 @@
 """Web UI demo: a cluster with a sample online shop and some failing services.
 
-The demo runs three servers in amsterdam and one in london on free ports of 127.0.0.1
-until you press Ctrl-C. ACLs are enabled, and the anonymous token has read access. A
-health check changes every few seconds to show live updates.
+The demo runs three servers in amsterdam, one in london, a peered cluster and three
+envconsul hosts on free ports of 127.0.0.1 until you press Ctrl-C. ACLs are enabled, and
+the anonymous token has read access. A health check changes every few seconds to show
+live updates.
 """
 
 from __future__ import annotations
@@ -15,8 +16,18 @@ from typing import Any
 from uuid import uuid4
 
 from ui_acls import fill_acls
-from ui_data import LONDON, Api, fill, fill_catalog, toggle_check
+from ui_data import (
+    AMSTERDAM,
+    LONDON,
+    Api,
+    fill,
+    fill_catalog,
+    instances_of,
+    toggle_check,
+)
 from ui_history import add_history
+from ui_peer import add_peer
+from ui_rollout import edit_keys, halt_rollout
 
 from pyconsul.testing import run_agent, run_cluster
 
@@ -48,24 +59,39 @@ def shop() -> Generator[Api]:
     """Start both datacenters and yield amsterdam's API with the management token."""
     token = str(uuid4())
     settings = _settings("amsterdam", "ams-a", token)
-    with run_cluster(
-        3, settings=settings, token=token, process=True, election_timeout=1.0
-    ) as cluster:
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(
+            run_cluster(
+                3, settings=settings, token=token, process=True, election_timeout=1.0
+            )
+        )
         leader = cluster.leader
-        with run_agent(
-            f"-retry-join-wan=127.0.0.1:{leader.ports['serf_wan']}",
-            name="london-1",
-            settings=_settings("london", "lon-a", token),
-            token=token,
-        ) as london:
-            api = Api(leader.url, token)
-            fill_catalog(Api(london.url, token), LONDON)
-            fill_acls(api)
-            fill(api)
-            for path in ("config/service-intentions/templates", "acl/roles"):
-                london.wait_for(f"/v1/{path}", seconds=REPLICATION_S)
-            add_history(cluster)
-            yield api
+        london = stack.enter_context(
+            run_agent(
+                f"-retry-join-wan=127.0.0.1:{leader.ports['serf_wan']}",
+                name="london-1",
+                settings=_settings("london", "lon-a", token),
+                token=token,
+            )
+        )
+        api = Api(leader.url, token)
+        fill_catalog(Api(london.url, token), LONDON)
+        pipeline = fill_acls(api)
+        fill(api)
+        for path in ("config/service-intentions/templates", "acl/roles"):
+            london.wait_for(f"/v1/{path}", seconds=REPLICATION_S)
+        # The leader commits coordinates in batches, and a restart loses the next one.
+        leader.wait_for("/v1/coordinate/nodes", _has_all_nodes, REPLICATION_S)
+        add_history(cluster)
+        edit_keys(api, pipeline)
+        add_peer(stack, leader)
+        halt_rollout(stack, leader, pipeline)
+        yield api
+
+
+def _has_all_nodes(coordinates: list[dict[str, Any]]) -> bool:
+    names = {instance.node.name for instance in instances_of(AMSTERDAM).values()}
+    return names <= {coordinate["Node"] for coordinate in coordinates}
 
 
 def main() -> None:

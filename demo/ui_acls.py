@@ -32,8 +32,8 @@ POLICIES = {
 """The description and rules of each policy."""
 
 
-def fill_acls(api: Api) -> None:
-    """Create the ACL records, and use one token so that there is advice about it."""
+def fill_acls(api: Api) -> Api:
+    """Create the ACL records, and return the API with the release pipeline's token."""
     for name, (description, *rules) in POLICIES.items():
         policy = {"Name": name, "Description": description, "Rules": "\n".join(rules)}
         api.put("acl/policy", policy)
@@ -51,7 +51,9 @@ def fill_acls(api: Api) -> None:
     pipeline = {"Description": "Release pipeline", "ExpirationTTL": "24h"}
     created = api.put("acl/token", pipeline | {"Roles": [{"Name": role["Name"]}]})
     key = "config/staging/checkout/limits/rps"
-    Api(api.url, created["SecretID"]).put(f"kv/{key}", KEYS[key].encode())
+    # Use the token, so that there is advice about it.
+    deployer = Api(api.url, created["SecretID"])
+    deployer.put(f"kv/{key}", KEYS[key].encode())
 
     signer = ec.generate_private_key(ec.SECP256R1()).public_key()
     pem = signer.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
@@ -60,3 +62,4 @@ def fill_acls(api: Api) -> None:
     api.put("acl/auth-method", method | {"Config": config, "MaxTokenTTL": "1h"})
     rule = {"AuthMethod": "ci", "BindType": "role", "BindName": role["Name"]}
     api.put("acl/binding-rule", rule)
+    return deployer

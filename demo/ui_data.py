@@ -86,7 +86,7 @@ SERVICES = sorted({*CALLS, *(name for names in CALLS.values() for name in names)
 AMSTERDAM = Site(
     region="ams",
     network=20,
-    zones={"ams-a": (0.0, 0.0), "ams-b": (0.9, 0.7), "ams-c": (1.5, -0.4)},
+    zones={"ams-a": (0.0, 0.0), "ams-b": (1.8, 1.4), "ams-c": (3.0, -0.8)},
     nodes={"app": 9, "db": 3, "queue": 3, "batch": 3, "edge": 3},
     services=dict.fromkeys(SERVICES, 3) | {"legacy-soap": 1, "catalogue": 4, "web": 6},
 )
@@ -212,7 +212,7 @@ def fill_catalog(api: Api, site: Site) -> None:
             Locality={"Region": site.region, "Zone": node.zone},
             Check=_disk_check("passing", f"/ {random.randint(30, 70)}% used"),
         )
-        x, y = (place + random.gauss(0, 0.08) for place in site.zones[node.zone])
+        x, y = (place + random.gauss(0, 0.16) for place in site.zones[node.zone])
         vector = [x / 1000, y / 1000] + [random.gauss(0, 2e-5) for _ in range(6)]
         coordinate = {"Vec": vector, "Error": 0.1, "Adjustment": 0, "Height": 1e-4}
         api.put("coordinate/update", {"Node": node.name, "Coord": coordinate})

@@ -54,7 +54,7 @@ def add_history(cluster: Cluster) -> None:
             Gap(reason="start", end=now - 1500 * MINUTE),
             Gap(
                 reason="restart",
-                start=now + MINUTE,
+                start=now,
                 first_index=index + 1,
                 last_index=OPEN,
             ),
@@ -133,6 +133,6 @@ def _samples(name: str, is_leader: bool, now: int) -> bytes:
             now - age * INTERVAL,
             load * random.uniform(4, 6) * (3 if is_leader else 1),
             load * random.uniform(2, 4) if is_leader else MISSING,
-            (118 - age / 900 + random.random()) * 1e6,
+            (86 - age / 1200 + random.random()) * 1e6,
         )
     return samples.encode()

@@ -90,5 +90,18 @@ def test_the_switcher_opens_the_same_page_in_another_datacenter(browser, demo):
     context.close()
 
 
+def test_the_demo_fills_its_pages(demo):
+    def html(path):
+        with urlopen(f"{demo.url}/ui/amsterdam/{path}") as response:
+            return response.read().decode()
+
+    atlas = html("nodes").partition('class="atlas"')[2]
+    assert len(re.findall(r'class="(?:passing|warning|critical)"', atlas)) >= 21
+    assert "<mark>80</mark>" in html("kv/config/?do=history")
+    assert "SMTP_PORT" in html("rollouts/rollouts%252Fmailer")
+    assert "1 of 2 critical" in html("peers/warehouse")
+    assert html("changes").count(">payments-2</a> was updated") == 1
+
+
 def test_a_page_with_the_switcher(browser, demo):
     inspect(browser, f"{demo.url}/ui/london/services/payments", cookies(demo))
