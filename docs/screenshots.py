@@ -17,20 +17,18 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent / "demo"))
 
 SHOTS = [
-    ("overview", "overview", "light", 1280, 860),
+    ("overview", "overview", "light", 1280, 920),
     ("timeline", "changes", "light", 1280, 780),
     ("service", "services/payments", "dark", 1280, 860),
+    ("nodes", "nodes", "light", 1280, 800),
     (
-        "instance",
-        "services/payments/instances/app-ams-c-03/payments-2",
+        "history",
+        "kv/config/prod/checkout/settings.json/edit?do=history",
         "light",
         1280,
-        800,
+        830,
     ),
-    ("nodes", "nodes", "light", 1280, 800),
-    ("keys", "kv/config/", "light", 1280, 560),
     ("routing", "services/payments/routing", "light", 1280, 640),
-    ("phone", "overview", "dark", 390, 780),
 ]
 """The name, URL path, colour scheme, width and height of each screenshot."""
 
@@ -50,7 +48,10 @@ def take(browser: Any, address: str, token: str) -> None:
         cookie = {"name": "consul-ui-token", "value": token, "url": address}
         page.context.add_cookies([cookie])
         page.goto(f"{address}amsterdam/{path}")
-        page.get_by_text("Live", exact=True).wait_for()
+        if page.locator(".live").count():
+            page.get_by_text("Live", exact=True).wait_for()
+        if name == "timeline":
+            page.locator(".track").first.hover(position={"x": 800, "y": 8})
         target = HERE / "images" / f"ui-{name}.png"
         page.screenshot(path=target)
         page.close()
