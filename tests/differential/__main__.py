@@ -50,6 +50,8 @@ def compare_state(runner, options):
         found = runner.run(operations)
         counts["operations"] += len(runner.results)
         counts["accepted"] += sum(status == 200 for status, _ in runner.results)
+        if seed % 50 == 0:
+            print(f"seed {seed}: {counts['operations']} operations", flush=True)
         # Further differences usually follow from the first one.
         for difference in found[:1]:
             kinds[difference.kind] += 1

@@ -108,6 +108,8 @@ def comparable(status, answer):
     if isinstance(answer, list):
         # Only Consul's list of nodes for its UI includes the imported ones.
         answer = [item for item in answer if not item.get("PeerName")]
+        # Only Consul lists a service that is exported to no peer.
+        answer = [item for item in answer if _reduced(item).keys() != {"Service"}]
     if isinstance(answer, dict) and (chain := answer.get("Chain")):
         # The comparison of Envoy resources covers the rest of a chain.
         kept = {key: chain.get(key) for key in _CHAIN_FIELDS}

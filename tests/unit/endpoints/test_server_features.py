@@ -1,6 +1,7 @@
 """Writes with newer fields are rejected while an older server is a member."""
 
 import asyncio
+import json
 
 import pytest
 from captured_consul import snapshot_state
@@ -11,6 +12,7 @@ from newer_snapshots import entry
 
 from pyconsul.endpoints.newer_fields import check_call, storable
 from pyconsul.endpoints.server_features import OlderServers
+from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.serf.consul import ServerTags, lan_tags
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
@@ -84,6 +86,16 @@ def test_a_field_is_accepted_from_its_first_version(field, too_old, first):
     with_server(first).check(field)
     with pytest.raises(BadRequestError, match=field):
         with_server(too_old).check(field)
+
+
+def test_request_normalization_needs_consul_1_20_1():
+    """``make differential`` cannot show this, because its build reports 1.21."""
+    rules = {"Incoming": {"RequestNormalization": {"MergeSlashes": True}}}
+    body = json.dumps({"Kind": "mesh", "HTTP": rules}).encode()
+    request = ConfigEntryRequest(entry=decode_entry(body))
+    check_call(with_server("1.20.1"), "ConfigEntry.Apply", request)
+    with pytest.raises(BadRequestError, match="Request normalization"):
+        check_call(with_server("1.20.0"), "ConfigEntry.Apply", request)
 
 
 def test_only_the_fields_that_a_server_lacks_are_removed():

@@ -80,6 +80,7 @@ def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
                 new = onward_services(kind, fields) - names
                 names |= new
                 todo += sorted(new)
+    names.add(service)
     return loaded | {DEFAULTS: {name: find(DEFAULTS, name) for name in names}}
 
 
@@ -97,8 +98,10 @@ class Chain:
         """The resolvers that Consul loads for the chain, even if it uses only some."""
         router = find(ROUTER, service)
         self._has_router = bool(router)
+        # Only a route without a destination service keeps the spelling of ``service``.
+        own_name: str = router.get("Name", service)
         if router:
-            self._use_protocol(service)
+            self._use_protocol(own_name)
         for route in maps_in(router.get("Routes")):
             destination = as_map(route.get("Destination"))
             name = destination.get("Service") or service
@@ -106,7 +109,7 @@ class Chain:
                 self._resolve(name, subset)
             else:
                 self._split(name)
-        self._split(service)
+        self._split(own_name)
         if self.is_routed and self.protocol not in HTTP_FAMILY:
             raise CommandError(
                 f'discovery chain "{service}" uses a protocol "{self.protocol}" that '

@@ -29,12 +29,11 @@ _ROUTING = (ROUTER, SPLITTER, RESOLVER)
 
 
 def referenced_services(entry: ConfigEntry) -> set[str]:
-    """Return the lowercase names of the services whose changes revalidate an entry."""
+    """Return the case-sensitive names whose changes revalidate an entry."""
     if entry.kind == _INGRESS:
-        return {name.lower() for name, _ in _listened(entry.fields)}
+        return {name for name, _ in _listened(entry.fields)}
     if entry.kind in _ROUTING:
-        own = {entry.name} if entry.kind == ROUTER else set[str]()
-        return set(map(str.lower, own | onward_services(entry.kind, entry.fields)))
+        return onward_services(entry.kind, entry.fields)
     return set()
 
 
@@ -80,7 +79,7 @@ class Entries:
             self._check_chain(name)
             if intentions := self._table.find((_INTENTIONS, name)):
                 self.check(intentions)
-            for other in self._table.where(REFERS_TO_INDEX, name.lower()):
+            for other in self._table.where(REFERS_TO_INDEX, name):
                 self.check(other)
         elif not gone:
             self.check(entry, is_written=True)
@@ -141,8 +140,14 @@ class Entries:
 
     @cached_property
     def _exported(self) -> set[str]:
+        """The services that are exported to a peer, rather than to a partition."""
         services = maps_in(self.find(_EXPORTS, "default").get("Services"))
-        return {str(service.get("Name")) for service in services}
+        return {
+            str(service.get("Name"))
+            for service in services
+            for consumer in maps_in(service.get("Consumers"))
+            if consumer.get("Peer") or consumer.get("SamenessGroup")
+        }
 
     def _check_permissive(self, new: Plain, old: Plain) -> None:
         is_enabled = (
