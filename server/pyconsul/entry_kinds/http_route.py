@@ -289,8 +289,6 @@ def _check_filters(where: str, holder: HTTPRouteRule | HTTPService) -> None:
         check_modifiers(where, None, changes.modifiers)
     if filters.retry_filter:
         check_retry_conditions(f"{where}RetryFilter.", filters.retry_filter.retry_on)
-    if filters.url_rewrite and filters.url_rewrite.path[:1] not in ("", "/"):
-        raise ConsulError(f"{where}URLRewrite.Path must start with '/'")
     if filters.url_rewrite and _NOT_IN_NAMES & set(filters.url_rewrite.path):
         raise ConsulError(f"{where}URLRewrite.Path must not have control characters")
 

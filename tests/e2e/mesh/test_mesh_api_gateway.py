@@ -248,6 +248,7 @@ REWRITES = [  # The table of the Gateway API, and then its neighbors.
     ("/foo", "/foo", "/", "/"),
     ("/foo?a=/b", "/foo/", "/", "/?a=/b"),
     ("/foo/bar?a", "/", "/xyz", "/xyz/foo/bar?a"),
+    ("/foo/bar", "/foo", "xyz", "/xyz/bar"),
     ("/foobar", "/foo", "/xyz", None),
     ("/foo../admin", "/foo", "/xyz/", None),
 ]

@@ -216,7 +216,7 @@ REWRITTEN = {"Name": "a", "Filters": {"URLRewrite": {"Path": "/"}}}
         ({"Filters": {"RetryFilter": {"RetryOn": ["x"]}}}, "RetryOn must be among"),
         ({"Services": [{"Weight": 1}]}, "must have the Name of one service"),
         ({"Services": [{"Name": "a", "TLS": SDS}]}, "needs Hostnames"),
-        ({"Filters": {"URLRewrite": {"Path": "pub"}}}, "must start with '/'"),
+        ({"Filters": {"URLRewrite": {"Path": "/a\n"}}}, "control characters"),
         ({"Services": [REWRITTEN, {"Name": "b"}]}, "move them to the rule's Filters"),
     ],
 )

@@ -112,6 +112,8 @@ def _rule_routes(
     rewrites = [holder.filters.url_rewrite for holder in holders]
     paths = [rewrite.path for rewrite in rewrites if rewrite is not None]
     rewrite = next(filter(None, reversed(paths)), "") if paths else None
+    if rewrite and not rewrite.startswith("/"):  # Consul accepts a relative path.
+        rewrite = f"/{rewrite}"
     outcomes = _outcomes(services, holders, chains)
     if tokens := listener.accepted_tokens(*rule.jwt_levels()):
         outcomes = _with_tokens(outcomes, tokens)
