@@ -42,7 +42,6 @@ from pyconsul.entry_kinds.service_router import (
 )
 from pyconsul.entry_kinds.service_splitter import ServiceSplit, ServiceSplitter
 from pyconsul.mesh.chain_records import (
-    LAMBDA,
     CompiledDiscoveryChain,
     DiscoveryFailover,
     DiscoveryGraphNode,
@@ -56,7 +55,7 @@ from pyconsul.types.catalog_keys import ScopedName
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import NAMESPACE
-from pyconsul.types.proxy_config import MeshGatewayConfig
+from pyconsul.types.proxy_config import MeshGatewayConfig, TransparentProxyConfig
 from pyconsul.types.wire_fields import is_zero
 
 _CONNECT_TIMEOUT = 5 * SECOND
@@ -74,6 +73,7 @@ _NOT_LOCAL = "not_local"
 It cannot clash with a user's subset, because those names cannot contain ``_``.
 """
 _NO_INSTANCES = ServiceResolverSubset(filter='Service.ID == "" and Service.ID != ""')
+_DIALED_DIRECTLY = TransparentProxyConfig(dialed_directly=True)
 _NO_RESOLVER = ServiceResolver()
 """The settings of a service that has no ``service-resolver`` entry."""
 
@@ -184,12 +184,11 @@ class _Compiler:
             self._overridden["protocol"] = wanted
         is_routed = self._entries.find(ServiceResolver, name) is not None
         defaults = self._entries.find(ServiceDefaults, name)
-        extensions = defaults and defaults.envoy_extensions
         return CompiledDiscoveryChain(
             service_name=name,
             default=not (is_routed or self._has_router_or_splitter(name)),
             service_meta=defaults.meta if defaults else None,
-            envoy_extensions=[e for e in extensions or () if e.name == LAMBDA] or None,
+            envoy_extensions=self._entries.envoy_extensions(name) or None,
             namespace=NAMESPACE,
             partition=request.partition,
             datacenter=request.datacenter,
@@ -516,6 +515,7 @@ class _Compiler:
             mode = request.mesh_gateway or own
             if mode != own:
                 self._overridden["gateway"] = mode
+        is_direct = not external and self._entries.is_dialed_directly(target.service)
         self._targets[target.id] = DiscoveryTarget(
             id=target.id,
             service=target.service.name,
@@ -526,6 +526,7 @@ class _Compiler:
             datacenter=target.datacenter,
             mesh_gateway=MeshGatewayConfig(mode=mode),
             subset=_subsets(resolver).get(target.subset) or ServiceResolverSubset(),
+            transparent_proxy=_DIALED_DIRECTLY if is_direct else None,
             connect_timeout=wanted,
             external=bool(external),
             sni=external or name,

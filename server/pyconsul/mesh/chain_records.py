@@ -18,7 +18,7 @@ from pyconsul.entry_kinds.service_splitter import ServiceSplit
 from pyconsul.types.catalog_keys import LOCAL, Scope, ScopedName
 from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import QueryOptions
-from pyconsul.types.proxy_config import MeshGatewayConfig
+from pyconsul.types.proxy_config import MeshGatewayConfig, TransparentProxyConfig
 from pyconsul.types.records import Duration, Record
 from pyconsul.types.wire_fields import Newer, Shown, wire_name
 
@@ -112,6 +112,7 @@ class DiscoveryTarget(Record, frozen=True, kw_only=True):
     datacenter: str = ""
     mesh_gateway: Shown[MeshGatewayConfig] = MeshGatewayConfig()
     subset: Shown[ServiceResolverSubset] = ServiceResolverSubset()
+    transparent_proxy: Newer[TransparentProxyConfig | None] = None
     external: bool = False
     sni: str = wire_name("SNI", "")
     name: str = ""
@@ -138,8 +139,8 @@ class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
     customization_hash: str = ""
     default: Newer[bool] = False
     service_meta: Newer[dict[str, str] | None] = None
-    envoy_extensions: Newer[list[EnvoyExtension] | None] = None
     protocol: Shown[str] = ""
+    envoy_extensions: Newer[list[EnvoyExtension] | None] = None
     start_node: Shown[str] = ""
     nodes: dict[str, DiscoveryGraphNode] | None = None
     targets: dict[str, DiscoveryTarget] | None = None

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import cast
 
 from pyconsul.entry_kinds.base import E, Entry, Find
-from pyconsul.entry_kinds.proxies import Prioritization
+from pyconsul.entry_kinds.proxies import EnvoyExtension, Prioritization
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
+from pyconsul.mesh.chain_records import LAMBDA
 from pyconsul.types.catalog_keys import ScopedName
 
 TCP = "tcp"
@@ -58,6 +59,21 @@ class Entries:
             shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
             own = shared and shared.prioritize_by_locality
         return own if own and own.mode == "failover" else None
+
+    def envoy_extensions(self, service: str) -> list[EnvoyExtension]:
+        """Return the extensions of ``proxy-defaults``, followed by a service's own."""
+        own = self.find(ServiceDefaults, service)
+        shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
+        inherited = (shared and shared.envoy_extensions) or ()
+        # A restored entry must not send every service's requests to one function.
+        extensions = [item for item in inherited if item.name != LAMBDA]
+        return extensions + ((own and own.envoy_extensions) or [])
+
+    def is_dialed_directly(self, service: ScopedName) -> bool:
+        """Return whether a config entry sets ``DialedDirectly`` for a service."""
+        own = self.of(ServiceDefaults, service)
+        shared = self.find(ProxyDefaults, ProxyDefaults.FIXED_NAME)
+        return any(e and e.transparent_proxy.dialed_directly for e in (own, shared))
 
     def gateway_mode(self, service: ScopedName) -> str:
         """Return the mesh gateway mode for a service, or ``""`` if it is not set."""

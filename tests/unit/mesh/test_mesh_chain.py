@@ -175,3 +175,41 @@ def test_what_is_kept_has_a_bound(monkeypatch: pytest.MonkeyPatch):
     chains = [kept.get(question) for question in questions]
     assert kept.get(questions[8]) is chains[8]
     assert kept.get(questions[0]) is not chains[0]
+
+
+def _lua(script: str) -> dict[str, Any]:
+    return {"Name": "builtin/lua", "Arguments": {"Script": script}}
+
+
+def test_a_chain_has_the_shared_extensions_and_then_those_of_its_service():
+    """Observed in Consul 1.20."""
+    entries = http("db")
+    put(entries, Kind="proxy-defaults", Name="global", EnvoyExtensions=[_lua("all")])
+    put(entries, Kind="service-defaults", Name="web", EnvoyExtensions=[_lua("own")])
+    put(entries, Kind="service-resolver", Name="old", Redirect={"Service": "web"})
+    for service, scripts in {"web": ["all", "own"], "old": ["all"]}.items():
+        shown = chain_dict(ask(entries, service).compiled)["EnvoyExtensions"]
+        assert [item["Arguments"]["Script"] for item in shown] == scripts
+
+
+def test_a_function_in_restored_proxy_defaults_does_not_replace_every_service():
+    entries, function = Entries(), {"Name": "builtin/aws/lambda"}
+    put(entries, Kind="proxy-defaults", Name="global", EnvoyExtensions=[function])
+    assert ask(entries, "web").compiled.envoy_extensions is None
+
+
+def test_a_target_shows_whether_it_is_dialed_directly():
+    """Observed in Consul 1.20, whose agents read this field."""
+
+    def shown(service: str) -> dict[str, Any]:
+        (target,) = chain_dict(ask(entries, service).compiled)["Targets"].values()
+        return target["TransparentProxy"]
+
+    entries, direct = Entries(), {"DialedDirectly": True}
+    block = direct | {"OutboundListenerPort": 1234}
+    put(entries, Kind="service-defaults", Name="web", TransparentProxy=block)
+    put(entries, Kind="service-defaults", Name="bank", ExternalSNI="bank.example")
+    put(entries, Kind="service-resolver", Name="old", Redirect={"Service": "web"})
+    assert [*map(shown, ("web", "old", "db"))] == [direct, direct, {}]
+    put(entries, Kind="proxy-defaults", Name="global", TransparentProxy=block)
+    assert [*map(shown, ("db", "bank"))] == [direct, {}]

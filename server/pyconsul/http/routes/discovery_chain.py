@@ -29,6 +29,13 @@ _NAMED_MAX = 50
 """Maximum number of config entries listed in the ``X-Consul-Config-Entries`` header.
 Clients limit the size of headers.
 """
+_EMPTY_EXTENSION: dict[str, Any] = {
+    "Name": "",
+    "Required": False,
+    "Arguments": None,
+    "ConsulVersion": "",
+    "EnvoyVersion": "",
+}
 _OVERRIDES = (
     Field("OverrideMeshGateway", (Field("Mode", "str"),)),
     Field("OverrideProtocol", "str"),
@@ -62,6 +69,8 @@ def chain_dict(chain: CompiledDiscoveryChain) -> dict[str, Any]:
     fields = shown_fields(wire_fields(CompiledDiscoveryChain), plain)
     for target in fields.get("Targets", {}).values():
         target.setdefault("TransparentProxy", {})
+    if extensions := fields.get("EnvoyExtensions"):
+        fields["EnvoyExtensions"] = [_EMPTY_EXTENSION | item for item in extensions]
     fields.setdefault("AutoVirtualIPs", None)
     fields.setdefault("ManualVirtualIPs", [] if chain.auto_virtual_ips else None)
     return fields
