@@ -97,6 +97,9 @@ def test_the_demo_fills_its_pages(demo):
 
     atlas = html("nodes").partition('class="atlas"')[2]
     assert len(re.findall(r'class="(?:passing|warning|critical)"', atlas)) >= 21
+    # An instance fails since its node's check failed.
+    kafka = re.search(r'<tr id="i-kafka-1".*', html("nodes/queue-ams-b-02"))[0]
+    assert ">3 h</time>" in kafka
     assert "<mark>80</mark>" in html("kv/config/?do=history")
     assert "SMTP_PORT" in html("rollouts/rollouts%252Fmailer")
     assert "1 of 2 critical" in html("peers/warehouse")

@@ -63,6 +63,7 @@ def test_only_a_reader_of_acls_sees_the_description_of_the_token(server):
     rules = 'key_prefix "" { policy = "read" }'
     html = server.request("GET", page, token=server.create_token(rules))
     assert ("Pipeline" in html, f"<code>{short}</code>" in html) == (False, True)
+    assert "ACL.TokenRead" not in server.log
     auditor = server.create_token(rules + ' acl = "read"')
     assert "&lt;b&gt;Pipeline" in server.request("GET", page, token=auditor)
     server.delete_token(writer["SecretID"])

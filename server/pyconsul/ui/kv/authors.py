@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from pyconsul.acl.rules import Level
+from pyconsul.calls.token_cell import token_cells
 from pyconsul.types.acl import TokenResponse
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.ui.page import OPTIONAL_READ_TIMEOUT_S, PageRequest
@@ -18,9 +20,20 @@ async def token_descriptions(
     found: dict[str, str] = {}
     with suppress(PermissionDeniedError, TimeoutError):
         async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
+            if await _would_be_denied(visit):
+                return found
             for accessor_id in dict.fromkeys(filter(None, accessor_ids)):
                 found[accessor_id] = await _description(visit, accessor_id)
     return found
+
+
+async def _would_be_denied(visit: PageRequest) -> bool:
+    """Check locally, because a denied read is logged and enters the token's advice."""
+    # A token can have other permissions in another datacenter.
+    if visit.app is None or visit.datacenter != visit.options.datacenter:
+        return False
+    await token_cells(visit.app.resolver, visit.token)
+    return visit.app.resolver.resolve(visit.token).decide("acl").level < Level.READ
 
 
 async def _description(visit: PageRequest, accessor_id: str) -> str:
