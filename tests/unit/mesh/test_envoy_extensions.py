@@ -230,6 +230,27 @@ def test_every_inbound_chain_has_each_required_filter_or_denies(seed):
             version = following
 
 
+def test_the_chains_for_a_destinations_port_get_a_filter_once():
+    """A transparent proxy repeats each upstream's chain for such a port."""
+
+    class Outside(Cluster):
+        def reachable(self, _):
+            return ["api"]
+
+        def destinations(self, _):
+            return ["bank"]
+
+    outside = {"Addresses": ["127.0.0.9"], "Port": 443}
+    cluster = Outside(entry("service-defaults", "bank", Destination=outside))
+    authorizer = {"ListenerType": "outbound", "Config": {"GrpcService": LOCAL}}
+    service = sidecar_with([item("ext-authz", authorizer)], "tcp", Mode="transparent")
+    chains = listeners(cluster, Proxy(service, ""))[-1]["filter_chains"]
+    assert len(chains) >= 3
+    for chain in chains:
+        names = [one["name"].split(".")[-1] for one in chain["filters"]]
+        assert names == ["ext_authz", "tcp_proxy"]
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_restored_arguments_of_any_shape_give_a_listener_that_encodes(seed):
     random = Random(seed)

@@ -184,7 +184,10 @@ def _patched(resource: Plain, items: list[Listed], site: Site) -> Plain:
         if item.extension:
             item.extension.patch(resource, here)
         for chain in filter_chains(resource):
-            filters: list[Plain] = chain.get("filters") or []
+            # Chains can share their filters, which must not be patched twice.
+            filters: list[Plain] = copy.deepcopy(chain.get("filters") or [])
+            if filters:
+                chain["filters"] = filters
             if problem := _patch_chain(item, filters, here):
                 effect = "denies traffic" if item.is_required else "is skipped"
                 site.inputs.report(
