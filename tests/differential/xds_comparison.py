@@ -22,6 +22,10 @@ _SANS = "match_typed_subject_alt_names"
 _HTTP_OPTIONS = "typed_extension_protocol_options"
 _TIMEOUT = "connect_timeout"
 _HASH = re.compile(r"^[0-9a-f]{8}~")
+_LOCAL_SERVER = re.compile(r"_(grpc|http)_\w+_9191$")
+_FILTER_LISTS = ("filters", "http_filters")
+_EXTENSIONS = ("lua", "wasm", "ext_authz")
+_PATCHED_FIELDS = {"per_connection_buffer_limit_bytes", "upstream_connection_options"}
 
 
 def without_certificates(resources):
@@ -65,6 +69,8 @@ def comparable(resources):
         for item in list(maps(listener)):
             if isinstance(item.get("cluster"), str):
                 item["cluster"] = cluster(item["cluster"])
+            if callee := item.get("envoy_grpc"):
+                callee["cluster"] = cluster(callee.pop("cluster_name"))
             for share in item.get("weighted_clusters", {}).get("clusters", ()):
                 share["cluster"] = cluster(share.pop("name"))
             if table := item.get("route_config"):
@@ -78,7 +84,10 @@ def comparable(resources):
         listeners[len(listeners)] = listener
     result = {
         "listeners": _by(listeners.values(), "address"),
-        "clusters": {_HASH.sub("", name): clusters[name] for name in sorted(unused)},
+        "clusters": {
+            _LOCAL_SERVER.sub("", _HASH.sub("", name)): clusters[name]
+            for name in sorted(unused)
+        },
     }
     for item in maps(result):
         for name in _NAMES:
@@ -220,7 +229,7 @@ def settings_that_consul_ignores_are_applied(consul, ours, place):
         del consul[_TIMEOUT], ours[_TIMEOUT]
     # The connection limit also applies to connections without mTLS.
     if place.key == _key({"destination_port": 8080}) and "filters" in ours:
-        del ours["filters"][:-1]
+        _remove_filters(ours, "connection_limit")
     # The minimum version of TLS for incoming connections must be offered.
     if "cipher_suites" in ours or place.key == "tls_params":
         _only_ours(consul, ours, "tls_maximum_protocol_version", "TLSv1_3")
@@ -263,6 +272,79 @@ def destinations_keep_other_traffic_and_use_http2(consul, ours, place):
         ours["listener_filters"] = [
             {"name": item["name"]} for item in ours.get("listener_filters", ())
         ]
+
+
+def _remove_filters(holder, *names):
+    for key in holder.keys() & _FILTER_LISTS:
+        if isinstance(items := holder[key], list):  # A destination has only routes.
+            holder[key] = [f for f in items if f["name"].split(".")[-1] not in names]
+
+
+@intended
+def extensions_cover_all_traffic_except_exposed_paths(consul, ours, place):
+    """Consul treats an exposed path as outbound, and does not patch inline routes."""
+    if re.search(r'"port_value": 220\d0', place.path):
+        _remove_filters(consul, *_EXTENSIONS)
+        for field in _PATCHED_FIELDS - ours.keys():
+            consul.pop(field, None)
+        logs = consul.pop("access_log", ())
+        if kept := [log for log in logs if "open_telemetry" not in _key(log)]:
+            consul["access_log"] = kept
+    if place.key == "clusters" and "local_access_log" not in consul:
+        ours.pop("local_access_log", None)  # Only Consul's exposed path uses it.
+    # Consul leaves the permissive port of an HTTP service unprotected.
+    is_permissive = place.key == _key({"destination_port": 8080})
+    if is_permissive and len(consul.get("filters", ())) == 1:
+        _remove_filters(ours, "ext_authz", "rbac")
+    if place.key == "route_config":
+        _only_ours(consul, ours, "most_specific_header_mutations_wins", True)
+
+
+@intended
+def required_scripts_fail_closed(consul, ours, place):
+    if place.key == "default_source_code":
+        wrapped = f"(function(...) {consul['inline_string']}\nend)()"
+        if ours["inline_string"].startswith(wrapped):
+            consul |= ours
+
+
+@intended
+def extensions_call_an_existing_cluster(consul, ours, place):
+    """Consul omits the hash from the cluster name of a customized upstream."""
+    is_call = place.key in ("envoy_grpc", "server_uri", "http_uri")
+    if is_call and "missing" in consul["cluster"] and "missing" not in ours["cluster"]:
+        consul["cluster"] = copy.deepcopy(ours["cluster"])
+
+
+@intended
+def extensions_have_explicit_defaults(consul, ours, place):
+    kind = str(ours.get("@type"))
+    if kind.endswith(".ExtAuthz"):
+        _only_ours(consul, ours, "status_on_error", {"code": "Forbidden"})
+        _only_ours(consul, ours, "bootstrap_metadata_labels_key", "labels")
+        request = consul.get("http_service", {}).get("authorization_request", {})
+        if "allowed_headers" in request:  # Envoy has deprecated the field there.
+            consul["allowed_headers"] = request.pop("allowed_headers")
+    if place.key == "envoy_grpc" and "authority" not in consul:
+        del ours["authority"]
+    if place.key == "server_uri":
+        consul["uri"] = ours["uri"]  # Envoy uses only the cluster.
+    if place.key in ("grpc_service", "server_uri"):  # 4 s is ext-authz's own Timeout.
+        _only_ours(consul, ours, "timeout", "1s", "4s")
+    if ours.get("type") in ("STATIC", "STRICT_DNS") and ": 9191" in _key(ours):
+        consul[_TIMEOUT] = "5s"  # In Consul, it is the target's Timeout.
+        _only_ours(consul, ours, "dns_lookup_family", "V4_PREFERRED")
+    if "failure_policy" in ours:
+        is_open = consul.pop("fail_open", False)
+        consul["failure_policy"] = "FAIL_OPEN" if is_open else "FAIL_CLOSED"
+    if place.key == "remote":
+        pauses = {"base_interval": "1s", "max_interval": "30s"}
+        default = {"num_retries": 1, "retry_back_off": pauses}
+        _only_ours(consul, ours, "retry_policy", default)
+    if place.key in ("http_service", "config", "vm_config"):
+        text = {"@type": "type.googleapis.com/google.protobuf.StringValue", "value": ""}
+        for field in [*ours]:
+            _only_ours(consul, ours, field, {}, text)
 
 
 def _range(address):

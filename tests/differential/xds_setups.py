@@ -9,6 +9,8 @@ from __future__ import annotations
 import json
 from random import Random
 
+from differential.xds_extensions import Extensions
+
 POD = "pod"
 """The catalog node of agentless proxies."""
 UPSTREAMS = ("api", "db", "cache")
@@ -67,7 +69,7 @@ def generate(seed):
 
 class _Setup:
     def __init__(self, seed):
-        self.random = Random(seed)
+        self.seed, self.random = seed, Random(seed)
         self.is_agentless = seed % 2 == 1
         self.gateway = (self.ingress, self.terminating, self.mesh, self.api)[
             seed // 2 % 4
@@ -459,7 +461,20 @@ class _Setup:
         proxy.pop("MutualTLSMode", None)  # Consul accepts it only in config entries.
         proxy |= self.some(0.1, AccessLogs=self.access_logs())
         proxy |= {"Mode": "transparent"} if self.is_transparent else {}
+        self.extensions(upstreams)
         self.run(sidecar("web", 20000, proxy, **self.some(Address="127.0.6.4")))
+
+    def extensions(self, upstreams):
+        """Add Envoy extensions to the sidecar's ``service-defaults`` entry."""
+        upstream = upstreams[0]
+        has_socket = any("LocalBindSocketPath" in one for one in upstreams)
+        is_plain = "Datacenter" not in upstream and not self.shares_clusters
+        is_plain &= "protocol" not in map(str.lower, upstream["Config"])
+        callee = upstream["DestinationName"] if is_plain else ""
+        if items := Extensions(self.seed, self.protocol, callee, has_socket).build():
+            name = {"Kind": "service-defaults", "Name": "web"}.items()
+            entry = next(body for _, body in self.requests if name <= body.items())
+            entry["EnvoyExtensions"] = items
 
     def run_gateway(self, kind):
         tagged = {"lan": {"Address": "127.0.3.3", "Port": 9445}}
