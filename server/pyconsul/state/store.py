@@ -24,7 +24,7 @@ from pyconsul.lib.timeslice import run_to_end
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state import apply_acl_mesh, commands
 from pyconsul.state.consul_commands import IS_FROM_CONSUL
-from pyconsul.state.memdb.journal import RecordChange
+from pyconsul.state.memdb.journal import Discarded, RecordChange
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import OrderedTable
 from pyconsul.state.memdb.schema import Schema, Table, plain_map
@@ -906,7 +906,7 @@ class StateStore:
         return self._journal.index(*tables)
 
 
-def _free(discarded: list[list[Any] | dict[str, Any]]) -> DeferredWork:
+def _free(discarded: list[Discarded]) -> DeferredWork:
     """Free the rows that a bulk delete removed.
 
     The generator yields after each small batch, so that it does not block the event
@@ -914,6 +914,8 @@ def _free(discarded: list[list[Any] | dict[str, Any]]) -> DeferredWork:
     """
     while discarded:
         rows = discarded.pop()
+        if not isinstance(rows, list | dict):
+            yield from rows
         while isinstance(rows, dict) and rows:
             for _ in range(min(len(rows), _FREE_BATCH)):
                 rows.popitem()

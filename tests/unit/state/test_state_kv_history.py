@@ -1,8 +1,11 @@
 """The exact effect of Raft commands on KV history, which must never change."""
 
+import random
+
 import pytest
 
 from pyconsul.state import commands
+from pyconsul.state.memdb import ordered
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.kv.history import HistoryCommand, Retention
@@ -177,6 +180,46 @@ def test_a_recursive_delete_is_stored_according_to_its_size(
         log.restore()
     log.table.free()
     assert not log.table.prefixes
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_large_deletion_does_not_depend_on_chunks_or_deferred_work(seed, monkeypatch):
+    chance = random.Random(seed)
+    monkeypatch.setattr(ordered, "CHUNK", chance.choice([8, 100, 1024]))
+    log, model, deferred = Log(prefix=".", max_versions=1), {}, []
+    log.state.run_deferred = deferred.append
+    for _ in range(30):
+        prefix = chance.choice([".a/", ".é/", ".pyconsul/", "-", "z"])
+        keys = [f"{prefix}{chance.randrange(900)}" for _ in range(110)]
+        value = bytes(chance.randrange(50))
+        log.write("set", *keys, value=value)
+        model |= dict.fromkeys(keys, value)
+    log.write("delete-tree", "")
+    kept = sorted(item for item in model.items() if item[0][:3] in (".a/", ".é/"))
+
+    def check():
+        (tree,) = log.history.trees.values()
+        entries = [*tree.entries]
+        assert [(entry.key, entry.value) for entry in entries] == kept
+        assert [tree.entries[at] for at in range(len(kept))] == entries
+        low, high = sorted(chance.sample(range(len(kept)), 2))
+        assert tree.entries[low:high] == entries[low:high]
+        assert tree.size == sum(len(key) + len(value) + 400 for key, value in kept)
+
+    check()
+    snapshot = b"".join(log.state.snapshot().chunks())
+    if seed % 2:
+        for work in deferred:
+            list(work)
+        (tree,) = log.history.trees.values()
+        assert {type(part[0]) for part in tree.entries.parts} == {DirEntry}
+        assert b"".join(log.state.snapshot().chunks()) == snapshot
+    while log.command("purge", key=".a/3", recurse=True):
+        pass
+    kept = [item for item in kept if not item[0].startswith(".a/3")]
+    check()
+    log.restore()
+    check()
 
 
 def test_a_history_has_neither_internal_keys_nor_keys_outside_its_prefix():

@@ -21,7 +21,7 @@ def cut(keys: list[str], prefix: str, separator: str) -> list[str]:
 
 
 def filled(model: dict[str, int]) -> OrderedTable[int]:
-    table: OrderedTable[int] = OrderedTable(int)
+    table: OrderedTable[int] = OrderedTable(int, size_of=int)
     for key, value in model.items():
         table.load(key, value)
     return table
@@ -54,6 +54,7 @@ def test_it_agrees_with_a_plain_dict(
             elif step == 8:
                 taken = table.pop_prefix(prefix)
                 assert [key for chunk in taken for key in chunk.keys] == below
+                assert all(chunk.size == sum(chunk.values) for chunk in taken)
                 if index % 2:
                     table.reinsert(taken)
                 else:
@@ -72,6 +73,7 @@ def test_it_agrees_with_a_plain_dict(
             assert found == cut(below, prefix, separator)
             assert table.get(key) == model.get(key)
             assert len(table) == len(model)
+        assert all(part.size == sum(part.values) for part in table.pop_prefix(""))
     finally:
         ordered.CHUNK = chunk
 

@@ -11,7 +11,7 @@ commands, no undo steps are recorded, and the only cost is one check per write.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from pyconsul.state.memdb.watch import Cell, WatchSet
@@ -23,6 +23,7 @@ RecordChange = tuple[str, Any, Any]
 
 The node name is set only for service instances, and is otherwise empty.
 """
+Discarded = list[Any] | dict[str, Any] | Generator[None, None, None]
 
 
 class Journal:
@@ -53,10 +54,11 @@ class Journal:
         self.changes: list[RecordChange] = []
         """The records that the current command changed, for the change history."""
         self.cells: dict[str, Cell] = {}
-        self.discarded: list[list[Any] | dict[str, Any]] = []
+        self.discarded: list[Discarded] = []
         """Rows that a bulk delete removed and that have not been freed yet.
 
-        Freeing many rows is slow, so it is done after the command.
+        Freeing many rows is slow, so it is done after the command. A generator frees
+        a batch in each of its steps.
         """
 
     def index(self, *tables: str) -> int:

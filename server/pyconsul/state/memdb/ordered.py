@@ -21,9 +21,13 @@ _LAST = chr(0x10FFFF)
 class Chunk(Generic[V]):
     """One segment of an ``OrderedTable``, with consecutive keys and their values."""
 
-    __slots__ = ("keys", "max_index", "values")
+    __slots__ = ("keys", "max_index", "size", "values")
 
-    def __init__(self, keys: list[str], values: list[V], newest: int | None) -> None:
+    def __init__(
+        self, keys: list[str], values: list[V], newest: int | None, size: int = 0
+    ) -> None:
+        self.size = size
+        """The sum of the table's ``size_of`` over the values."""
         self.keys = keys
         self.values = values
         self.max_index = newest
@@ -33,12 +37,23 @@ class Chunk(Generic[V]):
 class OrderedTable(Generic[V]):
     """A map with sorted string keys that tracks the highest Raft index of its values.
 
-    ``index_of`` is a function that returns a value's Raft modify index.
+    ``index_of`` is a function that returns a value's Raft modify index. If
+    ``size_of`` is given, each chunk also keeps the total size of its values.
     """
 
-    __slots__ = ("_chunks", "_count", "_first_keys", "_index_of", "_invalidated")
+    __slots__ = (
+        "_chunks",
+        "_count",
+        "_first_keys",
+        "_index_of",
+        "_invalidated",
+        "_size_of",
+    )
 
-    def __init__(self, index_of: Callable[[V], int]) -> None:
+    def __init__(
+        self, index_of: Callable[[V], int], size_of: Callable[[V], int] | None = None
+    ) -> None:
+        self._size_of = size_of
         self._index_of = index_of
         self._chunks: list[Chunk[V]] = []
         self._first_keys: list[str] = []
@@ -61,12 +76,16 @@ class OrderedTable(Generic[V]):
             return
         at = max(bisect_right(self._first_keys, key) - 1, 0)
         chunk = self._chunks[at]
-        keys, index = chunk.keys, self._index_of(value)
+        keys, index, size_of = chunk.keys, self._index_of(value), self._size_of
         offset = bisect_left(keys, key)
         if offset < len(keys) and keys[offset] == key:
             old, chunk.values[offset] = chunk.values[offset], value
+            if size_of is not None:
+                chunk.size += size_of(value) - size_of(old)
             self._replaced(chunk, old, index)
             return
+        if size_of is not None:
+            chunk.size += size_of(value)
         self._count += 1
         keys.insert(offset, key)
         chunk.values.insert(offset, value)
@@ -87,13 +106,23 @@ class OrderedTable(Generic[V]):
             self._count += 1
             last.keys.append(key)
             last.values.append(value)
+            if self._size_of is not None:
+                last.size += self._size_of(value)
             if last.max_index is not None:
                 last.max_index = max(last.max_index, self._index_of(value))
 
     def _append(self, key: str, value: V) -> None:
         self._count += 1
-        self._chunks.append(Chunk([key], [value], self._index_of(value)))
+        self._chunks.append(self._new_chunk([key], [value], self._index_of(value)))
         self._first_keys.append(key)
+
+    def _new_chunk(
+        self, keys: list[str], values: list[V], newest: int | None = None
+    ) -> Chunk[V]:
+        return Chunk(keys, values, newest, self._total_size(values))
+
+    def _total_size(self, values: list[V]) -> int:
+        return 0 if self._size_of is None else sum(map(self._size_of, values))
 
     def remove(self, key: str) -> V:
         """Remove a key and return its value; raises ``KeyError`` if it is missing."""
@@ -105,6 +134,8 @@ class OrderedTable(Generic[V]):
         self._count -= 1
         value = chunk.values.pop(offset)
         del chunk.keys[offset]
+        if self._size_of is not None:
+            chunk.size -= self._size_of(value)
         if not chunk.keys:
             del self._chunks[at], self._first_keys[at]
             return value
@@ -132,7 +163,8 @@ class OrderedTable(Generic[V]):
     def _split(self, at: int, offset: int) -> None:
         """Split the chunk at position ``at`` in two, before the key at ``offset``."""
         chunk = self._chunks[at]
-        rest = Chunk(chunk.keys[offset:], chunk.values[offset:], None)
+        rest = self._new_chunk(chunk.keys[offset:], chunk.values[offset:])
+        chunk.size -= rest.size
         del chunk.keys[offset:], chunk.values[offset:]
         chunk.max_index = None
         self._newest_of(chunk)
@@ -157,7 +189,10 @@ class OrderedTable(Generic[V]):
             if high - low == len(chunk.keys):
                 removed.append(chunk)
                 continue
-            removed.append(Chunk(chunk.keys[low:high], chunk.values[low:high], None))
+            removed.append(
+                self._new_chunk(chunk.keys[low:high], chunk.values[low:high])
+            )
+            chunk.size -= removed[-1].size
             del chunk.keys[low:high], chunk.values[low:high]
             chunk.max_index = None
             self._newest_of(chunk)
@@ -206,6 +241,7 @@ class OrderedTable(Generic[V]):
             elif len(retained) < len(chunk.keys):
                 chunk.keys = [chunk.keys[i] for i in retained]
                 chunk.values = [chunk.values[i] for i in retained]
+                chunk.size = self._total_size(chunk.values)
                 self._first_keys[at] = chunk.keys[0]
             yield
             at = bisect_right(self._first_keys, last)

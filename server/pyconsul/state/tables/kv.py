@@ -14,6 +14,7 @@ from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
 from pyconsul.state.memdb.watch import Read, ReadCell
 from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables.kv_history import KVHistory
+from pyconsul.state.tables.kv_versions import size_of_row
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session, Stamp
@@ -66,7 +67,7 @@ class KVTable:
         self.rules = rules
         self._journal = journal
         self._session = session
-        self.rows: OrderedTable[Row] = OrderedTable(_index_of)
+        self.rows: OrderedTable[Row] = OrderedTable(_index_of, size_of_row)
         """The KV rows by ``to_byte_key(key)``; other classes must not modify them."""
         self._all_ascii = True
         """Whether all keys so far were ASCII, so that listings need no conversion."""

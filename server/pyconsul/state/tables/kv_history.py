@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sized
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from pyconsul.state.tables.kv_versions import (
     PrefixHistory,
     TreeDeletion,
     size_of,
+    size_of_row,
     span,
     written,
 )
@@ -35,7 +35,6 @@ TABLE = "kv-history"
 PREFIXES_MAX = 64
 """The most prefixes with a history; it determines the effect of a Raft command."""
 _SPARE_HINTS = 1024
-_RECORD = attrgetter("record")
 
 
 class KVHistory:
@@ -182,14 +181,19 @@ class KVHistory:
         if count * VERSION_BYTES > history.retention.max_bytes:
             history.add_gap(prefix, True, at)
             return history
-        tree = TreeDeletion(prefix, at, [], [])
-        for chunk, part in parts:  # A chunk is measured while it is in the CPU cache.
-            names, entries = chunk.keys[part], [*map(_RECORD, chunk.values[part])]
+        tree = TreeDeletion(prefix, at)
+        for chunk, part in parts:
+            names, rows, size = chunk.keys, chunk.values, chunk.size
             hidden = span(names, self._hidden, True)
-            del names[hidden], entries[hidden]
+            # Only a chunk at the edge of the prefix is read row by row.
+            if part.stop - part.start < len(names) or hidden.start < hidden.stop:
+                names, rows = names[part], rows[part]
+                hidden = span(names, self._hidden, True)
+                del names[hidden], rows[hidden]
+                size = sum(map(size_of_row, rows))
             tree.names += names
-            tree.entries += entries
-            tree.size += size_of(entries)
+            tree.entries.add_part(rows)
+            tree.size += size
         if len(tree.names) > LARGE_DELETION:
             history.record_tree(tree)
             self._hint(history, at.index, TREE)
@@ -320,7 +324,7 @@ class KVHistory:
             raise ValueError("a KV version precedes its prefix")
         if "Tree" in part:
             ended = from_plain(part["Ended"], Stamp)
-            history.add_tree(TreeDeletion(str(part["Tree"]), ended, [], []))
+            history.add_tree(TreeDeletion(str(part["Tree"]), ended))
             return
         entry = from_plain(part["Entry"], DirEntry)
         if "Ended" not in part:

@@ -13,9 +13,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from pyconsul.state.memdb.journal import Discarded
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import OrderedTable, prefix_end
+from pyconsul.state.tables.kv_deleted import DeletedEntries
 from pyconsul.types.kv.history import Retention
+from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Stamp
 
 # These numbers determine the effect of Raft commands, so they must never change.
@@ -46,8 +49,8 @@ class TreeDeletion(msgspec.Struct, gc=False):
 
     prefix: str
     ended: Stamp
-    names: list[str]
-    entries: list[DirEntry]
+    names: list[str] = []
+    entries: DeletedEntries = msgspec.field(default_factory=DeletedEntries)
     size: int = 0
     position: str = ""
 
@@ -77,6 +80,12 @@ def size_of(entries: Sequence[DirEntry]) -> int:
     return data + VERSION_BYTES * len(entries)
 
 
+def size_of_row(row: Row) -> int:
+    """Return ``size_of`` for the entry of one row of the KV table."""
+    entry: DirEntry = row.record
+    return len(entry.key) + len(entry.value) + VERSION_BYTES
+
+
 def span(names: Sequence[str], name: str, recurse: bool) -> slice:
     """Return the part of sorted ``names`` that a key or a prefix selects."""
     end = prefix_end(name) if recurse else name + "\0"
@@ -103,7 +112,7 @@ class PrefixHistory:
         """Everything in the order in which it ended, keyed by ``position``."""
         self.gaps: dict[tuple[str, bool], Stamp] = {}
         """The point before which a key, or with ``True`` a prefix, lacks versions."""
-        self.discarded: list[list[Any]] = []
+        self.discarded: list[Discarded] = []
         """Batches of removed records, which the caller frees in time slices."""
         self.changes: ChangeList | None = None
         self._count = 0
@@ -148,9 +157,10 @@ class PrefixHistory:
         """Add a measured deletion, unless it would displace the whole history."""
         if tree.size > self.retention.max_bytes:
             self.add_gap(tree.prefix, True, tree.ended)
-            self._discard(tree.entries)
+            self.discarded += tree.entries.parts
             return
         self.add_tree(tree)
+        self.discarded.append(tree.entries.drop_rows())
         same = [other for other in self.trees.values() if other.prefix == tree.prefix]
         for oldest in same[: -self.retention.max_versions]:
             self._forget_tree(oldest)
@@ -176,7 +186,7 @@ class PrefixHistory:
         self.queue.remove(tree.position)
         del self.trees[tree.position]
         self.size -= tree.size
-        self._discard(tree.entries)
+        self.discarded += tree.entries.parts
 
     def _discard(self, records: list[Any]) -> None:
         step = _FREED_TOGETHER
@@ -232,25 +242,26 @@ class PrefixHistory:
     def _purge_tree(self, name: str, recurse: bool) -> int:
         for tree in self.trees.values():
             part = span(tree.names, name, recurse)
-            if not (purged := tree.entries[part]):
+            if not (count := part.stop - part.start):
                 continue
-            if len(purged) == len(tree.entries):
+            if count == len(tree.entries):
                 self._forget_tree(tree)
-                return len(purged)
+                return count
+            purged = tree.entries[part]
             # A snapshot or a query can still be reading the old object.
             size = size_of(purged)
             rest = msgspec.structs.replace(
                 tree,
                 names=tree.names[:],
-                entries=tree.entries[:],
+                entries=tree.entries.without(part),
                 size=tree.size - size,
             )
-            del rest.names[part], rest.entries[part]
+            del rest.names[part]
             self.trees[tree.position] = rest
             self.queue.put(tree.position, rest)
             self.size -= size
             self._discard(purged)
-            return len(purged)
+            return count
         return 0
 
     def drop_changes(self) -> None:
@@ -259,10 +270,10 @@ class PrefixHistory:
             self._discard(self.changes.hints)
             self.changes = None
 
-    def clear(self) -> Iterable[list[Any]]:
+    def clear(self) -> Iterable[Discarded]:
         """Remove everything, and return it in batches that are cheap to free."""
         for tree in self.trees.values():
-            self._discard(tree.entries)
+            self.discarded += tree.entries.parts
         self.trees = {}
         self.drop_changes()
         for table in (self.versions, self.queue):
