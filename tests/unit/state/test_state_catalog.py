@@ -1,8 +1,12 @@
 from __future__ import annotations
 
+import random
+
 import pytest
 from state_help import Log, image
 
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables import catalog
 from pyconsul.types.catalog_keys import node_key, service_key
 from pyconsul.types.errors import CommandError
 from pyconsul.types.records import HealthCheck, NodeService, Weights
@@ -272,3 +276,30 @@ def test_a_check_ends_sessions_however_it_is_spelled():
     log.session(1, "n", node_checks=["uP"])
     log.check("n", "up", "critical")
     assert log.store.all_sessions() == []
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_cached_list_of_services_equals_a_new_one(seed, monkeypatch):
+    monkeypatch.setattr(catalog, "_CHANGED_NAMES_MAX", 2)
+    chance, log, reused, last = random.Random(seed), Log(), 0, None
+    for _ in range(300):
+        node, name = chance.choice("ab"), chance.choice(["web", "Web", "db", "api"])
+        service = NodeService(
+            id=chance.choice([name, name, name, "shared"]),
+            service=name,
+            port=chance.randrange(9),
+            tags=chance.choice([[], [], [], ["x", "y"], ["y", "x"]]),
+        )
+        if chance.random() < 0.15:
+            log.deregister(node, service_id=chance.choice([service.id, name, ""]))
+        else:
+            rolled_back = [HealthCheck(check_id="c", service_id="absent")]
+            checks = rolled_back if chance.random() < 0.1 else None
+            log.register(node, service=service, checks=checks)
+        if chance.random() < 0.7:
+            fresh = StateStore()
+            fresh.restore(list(log.store.snapshot().chunks()))
+            listed = log.store.services(None).value
+            assert [*listed.items()] == [*fresh.services(None).value.items()]
+            reused, last = reused + (listed is last), listed
+    assert reused

@@ -198,7 +198,9 @@ def sorted_map(value: Mapping[str, V] | None) -> dict[str, V] | None:
     """
     if value is None:
         return None
-    return {key: value[key] for key in sorted(value)}
+    keys = sorted(value)
+    # Looking up 10,000 service names that are already in order takes milliseconds.
+    return dict(value) if keys == list(value) else {key: value[key] for key in keys}
 
 
 def addresses_dict(value: Mapping[str, ServiceAddress]) -> dict[str, Any]:

@@ -60,6 +60,7 @@ Such a cell fires when a proxy that has the service as an upstream changes.
 """
 
 R = TypeVar("R", Node, NodeService, HealthCheck)
+_CHANGED_NAMES_MAX = 256
 _Groups = dict[ServiceKey, InstanceGroup]
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
@@ -99,12 +100,14 @@ class Catalog:
         "_node_key",
         "_service_key",
         "by_id",
+        "changed_names",
         "connect",
         "coordinates",
         "downstreams",
         "dropped",
         "groups",
         "journal",
+        "names",
         "nodes",
         "rules",
         "scope",
@@ -124,6 +127,13 @@ class Catalog:
         self.nodes: dict[NodeKey, NodeEntry] = {}
         self.by_id: dict[str, NodeEntry] = {}
         self.groups: _Groups = {}
+        self.names: dict[str, list[str]] = {}
+        """The last listing of all service names with their tags."""
+        self.changed_names: set[str] | None = None
+        """The services whose instances changed since that listing.
+
+        It is ``None`` if there were too many, or if there has been no listing.
+        """
         self.connect: _Groups = {}
         self.downstreams: _Groups = {}
         """The proxy instances, grouped by each registered upstream."""
@@ -525,6 +535,7 @@ class Catalog:
     def _add_to_groups(self, instance: Instance) -> None:
         service = instance.svc
         _join_group(self.groups, self._service_key(service.service), instance)
+        self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
             _join_group(self.connect, destination, instance)
         for upstream in upstream_keys(service, self.scope):
@@ -534,11 +545,18 @@ class Catalog:
     def _remove_from_groups(self, instance: Instance) -> None:
         service = instance.svc
         _leave_group(self.groups, self._service_key(service.service), instance)
+        self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
             _leave_group(self.connect, destination, instance)
         for upstream in upstream_keys(service, self.scope):
             _leave_group(self.downstreams, upstream, instance)
             self._touch_callers(upstream)
+
+    def _note_change(self, name: str) -> None:
+        if self.changed_names is not None:
+            self.changed_names.add(name)
+            if len(self.changed_names) > _CHANGED_NAMES_MAX:
+                self.changed_names = None
 
     def _touch_callers(self, upstream: ServiceKey) -> None:
         watch = self.journal.watch

@@ -57,13 +57,11 @@ class WatchedGroup(NamedTuple):
 class CatalogReads:
     """The ``Catalog`` and ``Health`` queries on the catalog of one scope."""
 
-    __slots__ = ("_agentless", "_catalog", "_names", "_names_at", "_read")
+    __slots__ = ("_agentless", "_catalog", "_read")
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._read = catalog.table_read
-        self._names: dict[str, list[str]] = {}
-        self._names_at = 0
         self._agentless = (0, 0)  # The index of the last count, and its result.
 
     def nodes(self, meta: Meta) -> Read:
@@ -75,11 +73,19 @@ class CatalogReads:
         """Return service names with their distinct tags."""
         if meta:
             return self._read(self._collect(meta), "nodes", "services")
-        read = self._read(self._names, "services")
-        if self._names_at != read.index:
-            read.value = self._names = self._collect(None)
-            self._names_at = read.index
-        return read
+        # Most writes change neither a name nor a tag, so the last result still holds.
+        catalog = self._catalog
+        changed = catalog.changed_names
+        if changed is None or not all(map(self._is_listed, changed)):
+            catalog.names = self._collect(None)
+        catalog.changed_names = set()
+        return self._read(catalog.names, "services")
+
+    def _is_listed(self, name: str) -> bool:
+        """Return whether the cached list has a service's only spelling and its tags."""
+        catalog = self._catalog
+        group = catalog.groups.get(catalog.scope.service_key(name))
+        return group is not None and group.tags() == {name: catalog.names.get(name)}
 
     def _collect(self, meta: Meta) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}
