@@ -206,6 +206,7 @@ def loop_of(text: str) -> Branch:
         '{{ range service "a" }}{{ .ID }}{{ end }}',
         '{{ range $s := service "a" }}{{ $x := $s.ID }}{{ $x = "b" }}{{ $x }}{{ end }}',
         '{{ range tree "a" }}{{ with .Key }}{{ printf "%s" . }}{{ end }}{{ end }}',
+        '{{ range service "a" }}{{ .Tags.Contains "b" }}{{ end }}',
         "{{ range nodes }}{{ if eq .Address `x` }}{{ .ID }}{{ end }}{{ end }}",
     ],
 )
@@ -229,7 +230,7 @@ def test_loops_that_can_be_kept(text: str) -> None:
         '{{ range service "a" }}{{ timestamp }}{{ end }}',
         '{{ range service "a" }}{{ template "t" . }}{{ end }}{{ define "t" }}{{ end }}',
         '{{ range service "a" }}{{ range service .ID }}{{ end }}{{ end }}',
-        '{{ range service "a" }}{{ .Tags.Contains "b" }}{{ end }}',
+        '{{ range service "a" }}{{ .Meta.Set "b" 1 }}{{ end }}',
         '{{ range service "a" }}{{ scratch.Set "a" . }}{{ end }}',
     ],
 )

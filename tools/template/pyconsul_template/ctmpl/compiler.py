@@ -22,6 +22,7 @@ from pyconsul_template.ctmpl.lexer import line_starts
 from pyconsul_template.ctmpl.loop_cache import (
     cache_output,
     cacheable_lookup,
+    has_cacheable_blocks,
     has_loop,
     jumps_of,
 )
@@ -334,6 +335,7 @@ class _Compiler:
             self._cached_range(node, lookup, dot)
             return
         inner, items = self._new("d"), self._new("r")
+        number = self._count
         declared = [f"v{variable.slot}" for variable in node.pipe.declared]
         self._emit(self._mark(node.at, node.pipe.commands[0].text))
         # The variables hold the whole collection until the first iteration, if any.
@@ -341,7 +343,9 @@ class _Compiler:
         source = "R2" if len(declared) == 2 else "R"
         self._emit(f"{items} = {source}({value})")
         target = f"{declared[0]}, {inner}" if len(declared) == 2 else inner
-        self._emit(f"for {target} in {items}:")
+        # `o` is the `append` method of the output list.
+        stale = f"B({number}, {items}, o.__self__)"
+        self._emit(f"for {target} in {stale if has_cacheable_blocks(node) else items}:")
         if declared:
             self._depth += 1
             self._emit(f"{declared[-1]} = {inner}")

@@ -3,7 +3,7 @@
 A loop can be cached if it iterates over a Consul lookup, such as ``service``, and its
 body reads only the loop's items. Its output is then reused until the lookup's result
 changes. For example, if one of a thousand services changes, only that service's loop
-runs again.
+runs again. A loop whose body also calls lookups is cached by ``BlockCache`` instead.
 """
 
 from __future__ import annotations
@@ -45,6 +45,10 @@ PURE_FUNCTIONS = frozenset(
     )
 )
 """Pure functions, whose result depends only on their arguments."""
+_TRACKED_FUNCTIONS = PURE_FUNCTIONS.union(
+    LIST_LOOKUPS, ("key", "keyExists", "keyOrDefault", "ls", "safeLs", "node")
+)
+"""Functions whose result depends only on their arguments and on recorded queries."""
 
 LoopOutputs = dict[Any, tuple[Any, str, int]]
 """The cache of one loop, keyed by the arguments of the lookup that it iterates over.
@@ -78,19 +82,26 @@ def cacheable_lookup(node: Branch) -> Command | None:
 
     Returns ``None`` if the loop's output cannot be cached.
     """
-    if node.kind != "range" or len(node.pipe.commands) != 1:
+    if not _is_over_lookup(node):
         return None
     command = node.pipe.commands[0]
-    first, *rest = command.args
-    is_list = isinstance(first, Function) and first.name in LIST_LOOKUPS
+    if any(isinstance(word, Pipe | Function | Nil) for word in command.args[1:]):
+        return None
+    return command if _Body(node, PURE_FUNCTIONS).nodes(node.body) else None
+
+
+def has_cacheable_blocks(node: Branch) -> bool:
+    """Return whether a loop's body depends only on its item and on Consul lookups."""
+    return _is_over_lookup(node) and _Body(node, _TRACKED_FUNCTIONS).nodes(node.body)
+
+
+def _is_over_lookup(node: Branch) -> bool:
+    pipe = node.pipe
     # A loop with an index variable is not cached: the index must still be counted.
-    if not is_list or len(node.pipe.declared) > 1:
-        return None
-    if any(isinstance(argument, Pipe | Function | Nil) for argument in rest):
-        return None
-    own = {variable.slot for variable in node.pipe.declared}
-    is_own = node.pipe.declares and _nodes(node.body, own)
-    return command if is_own else None
+    if node.kind != "range" or len(pipe.commands) != 1 or len(pipe.declared) > 1:
+        return False
+    first = pipe.commands[0].args[0]
+    return pipe.declares and isinstance(first, Function) and first.name in LIST_LOOKUPS
 
 
 def has_loop(nodes: list[Node]) -> bool:
@@ -117,60 +128,58 @@ def jumps_of(nodes: list[Node]) -> set[str]:
     return jumps
 
 
-def _nodes(nodes: list[Node], own: set[int]) -> bool:
-    """Return whether a loop body depends only on the current item and local variables.
+class _Body:
+    """Checks that a loop's body uses only its item, its variables and ``functions``."""
 
-    ``nodes`` holds the statements of the body. ``own`` holds the numeric IDs of the
-    loop's local variables. This function extends ``own`` with each variable that the
-    body declares.
-    """
-    return all(_node(node, own) for node in nodes)
+    def __init__(self, loop: Branch, functions: frozenset[str]) -> None:
+        self._functions = functions
+        self._own = {variable.slot for variable in loop.pipe.declared}
+        """The slots of the variables that the loop has declared so far."""
 
+    def nodes(self, nodes: list[Node]) -> bool:
+        return all(map(self._node, nodes))
 
-def _node(node: Node, own: set[int]) -> bool:
-    match node:
-        case Text() | Jump():
-            return True
-        case Action():
-            return _pipe(node.pipe, own)
-        case Branch():
-            return (
-                _pipe(node.pipe, own)
-                and _nodes(node.body, own)
-                and _nodes(node.otherwise or [], own)
-            )
-        case Call():
+    def _node(self, node: Node) -> bool:
+        match node:
+            case Text() | Jump():
+                return True
+            case Action():
+                return self._pipe(node.pipe)
+            case Branch():
+                return (
+                    self._pipe(node.pipe)
+                    and self.nodes(node.body)
+                    and self.nodes(node.otherwise or [])
+                )
+            case Call():
+                return False
+            case _:
+                raise AssertionError(type(node))
+
+    def _pipe(self, pipe: Pipe) -> bool:
+        if not all(map(self._command, pipe.commands)):
             return False
-        case _:
-            raise AssertionError(type(node))
+        if pipe.declares:
+            self._own.update(variable.slot for variable in pipe.declared)
+        return all(variable.slot in self._own for variable in pipe.declared)
 
+    def _command(self, command: Command) -> bool:
+        first, *rest = command.args
+        if isinstance(first, Chain) and rest and first.fields[-1] != "Contains":
+            return False  # A method call, other than a test for a tag.
+        return all(map(self._value, command.args))
 
-def _pipe(pipe: Pipe, own: set[int]) -> bool:
-    if not all(_command(command, own) for command in pipe.commands):
-        return False
-    if pipe.declares:
-        own.update(variable.slot for variable in pipe.declared)
-    return all(variable.slot in own for variable in pipe.declared)
-
-
-def _command(command: Command, own: set[int]) -> bool:
-    first, *rest = command.args
-    if isinstance(first, Chain) and rest:
-        return False  # A method call.
-    return all(_value(node, own) for node in command.args)
-
-
-def _value(node: Node, own: set[int]) -> bool:
-    match node:
-        case Literal() | Nil() | Dot():
-            return True
-        case Variable():
-            return node.slot in own
-        case Function():
-            return node.name in PURE_FUNCTIONS
-        case Chain():
-            return _value(node.base, own)
-        case Pipe():
-            return _pipe(node, own)
-        case _:
-            raise AssertionError(type(node))
+    def _value(self, node: Node) -> bool:
+        match node:
+            case Literal() | Nil() | Dot():
+                return True
+            case Variable():
+                return node.slot in self._own
+            case Function():
+                return node.name in self._functions
+            case Chain():
+                return self._value(node.base)
+            case Pipe():
+                return self._pipe(node)
+            case _:
+                raise AssertionError(type(node))

@@ -16,6 +16,7 @@ from pyconsul_template.ctmpl.methods import call_method
 from pyconsul_template.ctmpl.nodes import Tree
 from pyconsul_template.ctmpl.parser import parse
 from pyconsul_template.ctmpl.values import elements, pairs
+from pyconsul_template.data.block_cache import BlockCache
 from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.result import Write
 from pyconsul_template.data.source import Source
@@ -39,6 +40,9 @@ class GoTemplate(CompiledTemplate):
         super().__init__(source, lookups)
         self._iterations = 0
         self._calls = 0
+        self._blocks = BlockCache(
+            lookups, self._iteration_count, self._count_iterations
+        )
         self._environment = Environment(
             lookups=lookups,
             denied=source.denied,
@@ -99,6 +103,7 @@ class GoTemplate(CompiledTemplate):
             "M": call_method,
             "X": _fail,
             **{own: {} for own in program.loops},
+            "B": self._blocks.stale_items,
             "R": self._elements,
             "S": self._count_iterations,
             "N": self._iteration_count,
@@ -114,6 +119,7 @@ class GoTemplate(CompiledTemplate):
 
     def _evaluate(self, variables: Mapping[str, Any]) -> str:
         self._iterations = self._calls = 0
+        self._blocks.begin()
         self._environment.begin()
         self._environment.generated.begin(variables.get("item"))
         pieces: list[str] = []

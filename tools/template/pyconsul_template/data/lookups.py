@@ -125,7 +125,8 @@ class QueryTracker:
 
     def begin(self) -> None:
         """Reset the tracked queries and files for a new render."""
-        self._used: set[Entry] = set()
+        self.used: list[Entry] = []
+        """The query of each lookup that the render has called, in order."""
         self._waiting: set[Entry] = set()
         self._missing: set[Entry] = set()
         self.files: frozenset[Path] = frozenset()
@@ -143,7 +144,7 @@ class QueryTracker:
         Set ``failed`` to mark the render as having raised an error.
         """
         return Outcome(
-            used=frozenset(self._used),
+            used=frozenset(self.used),
             waiting=frozenset(self._waiting),
             missing=frozenset(self._missing),
             failed=failed,
@@ -184,7 +185,7 @@ class QueryTracker:
         item has the form ``key NAME``.
         """
         keys: set[str] = set()
-        for entry in self._used:
+        for entry in set(self.used):
             kind, data = entry.query.kind, entry.view.data
             if data is not None and kind in (Kind.KV_PAIR, Kind.KV_PAIRS):
                 pairs = [data] if kind is Kind.KV_PAIR else data
@@ -192,7 +193,7 @@ class QueryTracker:
         return [f"key {key}" for key in sorted(keys)[:KEYS_SHOWN]]
 
     def _is_ready(self, entry: Entry) -> bool:
-        self._used.add(entry)
+        self.used.append(entry)
         if entry.view.ready:
             return True
         self._waiting.add(entry)
@@ -359,7 +360,7 @@ class Lookups(QueryTracker):
             use = self._services[call_args] = self._service_use(*call_args)
         entry = use.entry
         if use.data is entry.view.data is not None:
-            self._used.add(entry)
+            self.used.append(entry)
             return use.found
         matching = self._read(entry, use.convert)
         if matching is PENDING:
