@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import logging
 import sys
@@ -20,6 +21,7 @@ from pyconsul.config.tls import (
     tls_settings,
     wants_certificate,
 )
+from pyconsul.lib.garbage import CollectionPacer
 from pyconsul.types.errors import ConfigError, ConsulError, format_os_error
 from pyconsul_support.platform import event_loop
 from pyconsul_support.platform import host as platform_host
@@ -52,7 +54,7 @@ GC_THRESHOLDS = (4000, 1, 6000)
 
 A collection of the middle generation scans about 12,000 objects, which takes up to
 10 ms. A full collection takes 100 ms with a thousand Envoys, so the last threshold is
-high to make full collections rare.
+high to make full collections rare. ``CollectionPacer`` enforces these sizes.
 """
 
 OPEN_FILES = 1 << 16
@@ -117,7 +119,8 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
         # garbage, so collecting first would only add 20 ms to startup.
         gc.freeze()
         tune_interpreter()
-        return await life.run()
+        with contextlib.closing(CollectionPacer()):
+            return await life.run()
 
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
