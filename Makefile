@@ -13,6 +13,7 @@
 #   make lowest     the unit tests with the lowest supported dependency versions
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
+#   make test-image builds the container image and runs clusters from it (as root)
 #   make lint       ruff and pyright
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
@@ -34,7 +35,7 @@ RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit own-logic conformance conformance-cluster \
-	conformance-security e2e test-windows differential lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows test-image differential lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -105,6 +106,10 @@ conformance-security: $(VENV)/.dev
 differential: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.xds $(XDS_ARGS)
+
+# This target is not part of CI. It needs root, buildah, debootstrap and iproute2.
+test-image: $(VENV)/.dev
+	$(BIN)/python -m pytest -v --timeout=0 tests/image/check_image.py $(ARGS)
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev

@@ -1,7 +1,10 @@
 # docker build -f contrib/docker/Dockerfile -t pyconsul .
 # See docs/how-to/operate/docker.md.
+# The base image must have apt-get, and Python 3.11 or later with venv.
 # Debian 13 (trixie) has OpenSSL 3.5. TLS handshakes are slow with Debian 12's 3.0.
-FROM python:3.13-slim-trixie AS build
+ARG BASE_IMAGE=python:3.13-slim-trixie
+
+FROM $BASE_IMAGE AS build
 WORKDIR /src
 # Copy only the package sources, so that .git, .venv and test data stay out of the image.
 COPY pyproject.toml README.md LICENSE ./
@@ -10,15 +13,21 @@ COPY client client
 COPY support support
 COPY tools tools
 COPY docs docs
-RUN python -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
+RUN python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install --no-cache-dir '.[mesh,backup]' \
     && ln -s pyconsul /opt/pyconsul/bin/consul
 
-FROM python:3.13-slim-trixie
+FROM $BASE_IMAGE
+# Health checks and scripts that were written for Consul's image use these programs.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates curl jq \
+    && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb
 # /pyconsul is where version 0.1 of this image kept its files.
+# /var/lib/pyconsul is the data_dir that `pyconsul secure-init` configures.
 RUN groupadd --gid 1000 pyconsul \
     && useradd --uid 1000 --gid 1000 --no-create-home --shell /usr/sbin/nologin pyconsul \
     && install -d -o pyconsul -g pyconsul -m 0700 /consul/data /pyconsul/data \
-    && install -d -o pyconsul -g pyconsul -m 0755 /consul/config /pyconsul/config
+    && install -d -o pyconsul -g pyconsul -m 0755 /consul/config /pyconsul/config \
+    && ln -s /consul/data /var/lib/pyconsul
 COPY --from=build /opt/pyconsul /opt/pyconsul
 COPY contrib/docker/entrypoint.sh /usr/local/bin/docker-entrypoint.sh
 ENV PATH=/opt/pyconsul/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
