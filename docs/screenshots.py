@@ -50,6 +50,9 @@ def take(browser: Any, address: str, token: str) -> None:
         page.goto(f"{address}amsterdam/{path}")
         if page.locator(".live").count():
             page.get_by_text("Live", exact=True).wait_for()
+        if name == "nodes":
+            # The servers publish their coordinates some time after they start.
+            page.locator(".atlas .passing").nth(21).wait_for(timeout=90_000)
         if name == "timeline":
             page.locator(".track").first.hover(position={"x": 800, "y": 8})
         target = HERE / "images" / f"ui-{name}.png"
