@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from asyncio import BufferedProtocol
+    from asyncio import BufferedProtocol, Server, StreamReader, StreamWriter
+    from collections.abc import Awaitable
 
 HAS_UNIX_SOCKETS = sys.platform != "win32"
 """Whether Unix sockets work. Python for Windows has none."""
@@ -43,6 +44,37 @@ def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
         raise OSError(NO_UNIX_SOCKETS)
     else:
         return socket.socket(socket.AF_UNIX, kind)
+
+
+async def open_unix_connection(path: str) -> tuple[StreamReader, StreamWriter]:
+    """Connect to a Unix socket. Raises ``OSError``, always on Windows."""
+    if sys.platform == "win32":
+        raise OSError(NO_UNIX_SOCKETS)
+    else:
+        import asyncio
+
+        return await asyncio.open_unix_connection(path)
+
+
+async def start_unix_server(
+    serve: Callable[[StreamReader, StreamWriter], Awaitable[None]],
+    path: str,
+    *,
+    limit: int,
+) -> Server:
+    """Listen on a Unix socket. Raises ``OSError``, always on Windows."""
+    if sys.platform == "win32":
+        raise OSError(NO_UNIX_SOCKETS)
+    else:
+        import asyncio
+
+        return await asyncio.start_unix_server(serve, path, limit=limit)
+
+
+def limit_unacknowledged(sock: socket.socket, milliseconds: int) -> None:
+    """Close a TCP connection whose sent data is not acknowledged in time, on Linux."""
+    if sys.platform == "linux":
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
 
 async def connect_named_pipe(protocol: BufferedProtocol, path: str) -> None:

@@ -1,6 +1,6 @@
 """Open files with ``CreateFile``, which can set a DACL and allow renames."""
 
-# pyright: reportMissingModuleSource=false
+# pyright: reportMissingModuleSource=false, reportUnknownMemberType=false
 from __future__ import annotations
 
 import os

@@ -38,7 +38,9 @@ _jobs: dict[int, Job] = {}
 """The jobs by their first PID, which Windows cannot reuse while its handle is open."""
 _lock = threading.RLock()
 """Guards ``_jobs`` and this process's attachment to a console."""
-_win32job: Any = win32job  # The stubs have few types for this module.
+# The stubs have few types for these modules.
+_win32job: Any = win32job
+_console: Any = win32console
 
 
 class Job:
@@ -54,11 +56,9 @@ class Job:
             if not _has_console():
                 flags |= subprocess.CREATE_NO_WINDOW
                 _inherit_streams(options)
-            self.process: subprocess.Popen[bytes] = subprocess.Popen(
-                line, creationflags=flags, text=False, **options
-            )
+            process: Any = subprocess.Popen(line, creationflags=flags, **options)
+        self.process: subprocess.Popen[bytes] = process
         try:
-            process: Any = self.process
             _win32job.AssignProcessToJobObject(self._handle, int(process._handle))
             psutil.Process(self.process.pid).resume()
         except BaseException:
@@ -159,7 +159,7 @@ def _inherit_streams(options: dict[str, Any]) -> None:
 
 def _has_console() -> bool:
     try:
-        return bool(win32console.GetConsoleCP())
+        return bool(_console.GetConsoleCP())
     except pywintypes.error:
         return False
 
@@ -176,8 +176,7 @@ def _send_break(group: int) -> bool:
                 if not _has_console():
                     win32console.AttachConsole(group)
                     detach.callback(win32console.FreeConsole)
-                event = win32console.CTRL_BREAK_EVENT
-                win32console.GenerateConsoleCtrlEvent(event, group)
+                _console.GenerateConsoleCtrlEvent(win32console.CTRL_BREAK_EVENT, group)
         except pywintypes.error:
             return False
     return True

@@ -1,6 +1,6 @@
 """Read and write the access control lists (DACLs) of Windows files."""
 
-# pyright: reportMissingModuleSource=false
+# pyright: reportMissingModuleSource=false, reportUnknownMemberType=false
 from __future__ import annotations
 
 import sys

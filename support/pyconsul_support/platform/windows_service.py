@@ -170,7 +170,7 @@ def _was_started_by_manager() -> bool:
 
     script = os.path.splitext(os.path.basename(sys.argv[0]))[0].lower()
     launchers = {f"{script}.exe", os.path.basename(sys.executable).lower()}
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):
         process = psutil.Process()
         for _ in range(_LAUNCHERS_MAX + 1):
             process = psutil.Process(process.ppid())

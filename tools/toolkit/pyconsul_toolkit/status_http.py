@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
 from http import HTTPStatus
 
+from pyconsul_support.platform.sockets import start_unix_server
 from pyconsul_support.system.listen import listen_arguments
 
 from .addresses import split_address
@@ -90,7 +91,7 @@ async def serving(
         path, host, port = split_address(address)
         if path:
             _remove_socket(path)
-            server = await asyncio.start_unix_server(serve, path, limit=HEAD_BYTES_MAX)
+            server = await start_unix_server(serve, path, limit=HEAD_BYTES_MAX)
         else:
             where = listen_arguments(host, port)
             server = await asyncio.start_server(serve, **where, limit=HEAD_BYTES_MAX)

@@ -21,6 +21,7 @@ from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.errors import CommandError
 from pyconsul_client.commandline import Flags
 from pyconsul_support.platform.host import has_browser
+from pyconsul_support.platform.sockets import bind_listener
 
 _PATH = "/oidc/callback"
 _FLAG = "oidc-callback-listen-addr"
@@ -29,14 +30,18 @@ _FLAG = "oidc-callback-listen-addr"
 class _Listener(socketserver.ThreadingTCPServer):
     """Receives the browser's redirect from the provider."""
 
-    allow_reuse_address = True
     daemon_threads = True  # Browsers open connections that they never use.
 
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.state = ""
         self.results = queue.SimpleQueue[dict[str, str]]()
-        super().__init__((host, port), _Callback)
+        self._where = host, port
+        super().__init__(self._where, _Callback)
+
+    def server_bind(self) -> None:
+        bind_listener(self.socket, self._where)
+        self.server_address = self.socket.getsockname()
 
 
 class _Callback(BaseHTTPRequestHandler):

@@ -12,8 +12,6 @@ called from the event loop.
 from __future__ import annotations
 
 import logging
-import os
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -33,31 +31,11 @@ from pyconsul.net.disk.store import (
     RecoveredState,
 )
 from pyconsul.raft.messages import Entry, HardState
+from pyconsul_support.platform.host import raise_thread_priority
 from pyconsul_support.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
 _REALTIME_OFF = "performance.raft_realtime_priority is false"
-
-
-def _raise_priority() -> str:
-    """Give the calling thread real-time priority.
-
-    Return an error message, or ``""`` on success. New threads do not inherit the
-    priority.
-
-    The log writer thread runs for only microseconds between disk syncs. At normal
-    priority on a busy machine, it would wait ten times as long for a CPU as for the
-    disk, which would delay every write.
-    """
-    if sys.platform != "linux":
-        return "real-time priority requires Linux"
-    try:
-        os.sched_setscheduler(
-            0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(1)
-        )
-    except OSError as error:
-        return f"{error.strerror}; real-time priority requires LimitRTPRIO=1 or root"
-    return ""
 
 
 class _Job(msgspec.Struct):
@@ -160,7 +138,9 @@ class DiskStore:
     # --- the writer thread ----------------------------------------------------------
 
     def _write_loop(self) -> None:
-        reason = _raise_priority() if self._realtime else _REALTIME_OFF
+        # This thread runs for only microseconds between syncs. At normal priority on a
+        # busy machine, it would wait ten times as long for a CPU as for the disk.
+        reason = raise_thread_priority() if self._realtime else _REALTIME_OFF
         if reason:
             _log.info('raft: log writer started: priority=normal reason="%s"', reason)
         else:

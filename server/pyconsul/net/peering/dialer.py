@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import ssl
 from collections.abc import Callable
 from typing import cast
@@ -28,6 +27,7 @@ from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
+from pyconsul_support.platform.sockets import limit_unacknowledged
 
 CONNECT_TIMEOUT_S = 3.0
 _HANDSHAKE_TIMEOUT_S = 5.0
@@ -137,10 +137,9 @@ class _Call(asyncio.Protocol):
         self.account = open_account(
             transport, lambda why: self._finish(Status.RESOURCE_EXHAUSTED, why.value)
         )
-        with contextlib.suppress(OSError, AttributeError):  # Only Linux has the option.
-            transport.get_extra_info("socket").setsockopt(
-                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS
-            )
+        if sock := transport.get_extra_info("socket"):
+            with contextlib.suppress(OSError):
+                limit_unacknowledged(sock, _UNACKNOWLEDGED_MS)
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pyconsul_support.platform.paths import IGNORES_CASE, with_slashes
+from pyconsul_support.platform.processes import find_program
 from pyconsul_support.system.file_watcher import Stamp, stamp
 
 from .snapshot import BusyError, Severity, Unknown
@@ -244,8 +245,9 @@ class Checkout:
 
     def _git(self, *arguments: str, text: str = "") -> list[str]:
         try:
+            git = find_program("git")  # Windows would prefer the checkout's git.exe.
             result = subprocess.run(
-                ["git", "--no-optional-locks", "-C", self._directory, *arguments],
+                [git, "--no-optional-locks", "-C", self._directory, *arguments],
                 input=os.fsencode(text),
                 capture_output=True,
                 env=environment(),

@@ -7,6 +7,7 @@ import contextlib
 import re
 from collections.abc import AsyncGenerator, Iterator, Mapping
 
+from pyconsul_support.platform.sockets import open_unix_connection
 from pyconsul_template.actions.haproxy import (
     ServerState,
     Update,
@@ -145,7 +146,7 @@ async def _send(address: str, line: str) -> tuple[str, str]:
     During a reload, the old and the new worker might both be listening briefly.
     """
     if address.startswith("/"):
-        reader, writer = await asyncio.open_unix_connection(address)
+        reader, writer = await open_unix_connection(address)
     else:
         reader, writer = await asyncio.open_connection(*split_address(address)[1:])
     try:
