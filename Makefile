@@ -14,7 +14,7 @@
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make test-image builds the container image and runs clusters from it (as root)
-#   make lint       ruff and pyright
+#   make lint       ruff, and pyright for Linux and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
@@ -89,7 +89,7 @@ own-logic: $(VENV)/.dev
 e2e: $(VENV)/.dev
 	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
 
-# It needs Debian's wine64, binutils and micromamba. ARGS=--short runs CI's part.
+# It needs Debian's wine, wine64 and binutils, and micromamba. ARGS=--short runs CI's part.
 test-windows: $(VENV)/.dev
 	$(BIN)/python tests/windows/run.py $(ARGS)
 
@@ -122,10 +122,18 @@ $(LOWEST)/.dev: pyproject.toml
 	  --resolution lowest-direct --editable . --group dev
 	touch $@
 
+# The files whose types can differ on Windows. Test agents and the Raft log need POSIX.
+SYSTEM_MODULES := ctypes|errno|mmap|os|psutil|select|selectors|signal|socket|subprocess
+WINDOWS_TYPED = $(shell grep -rlE --include='*.py' server client support tools \
+	-e '^ *(import|from) ($(SYSTEM_MODULES))\b' -e 'sys\.platform|_unix_|time\.(clock_|tzset)' \
+	| grep -vE '^server/pyconsul/(testing|net/disk)/')
+
 lint: $(VENV)/.dev
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/pyright
+	@echo pyright --pythonplatform Windows
+	@$(BIN)/pyright --pythonplatform Windows $(WINDOWS_TYPED)
 
 format: $(VENV)/.dev
 	$(BIN)/ruff check --fix
