@@ -6,7 +6,6 @@
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import dnslib
 import httpx
 import psutil
 import pytest
@@ -36,6 +36,17 @@ for number in signal.SIGBREAK, signal.SIGINT:
 log("start " + os.environ.get("LIMIT", ""))
 for _ in range(6000):
     time.sleep(0.1)
+"""
+IN_CONSOLE = """
+import subprocess, sys
+streams = {"stdin": 0, "stdout": 1, "stderr": 2}
+flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+sys.exit(subprocess.call(sys.argv[1:], creationflags=flags, **streams))
+"""
+CTRL_C = """
+import ctypes, sys
+pid, kernel = int(open("tool.pid").read()), ctypes.windll.kernel32
+assert kernel.AttachConsole(pid) and kernel.GenerateConsoleCtrlEvent(0, pid)
 """
 
 
@@ -103,8 +114,9 @@ class Program:
 class Host:
     """The Windows machine."""
 
-    def __init__(self, port, token):
-        address = f"127.0.0.1:{port}"
+    def __init__(self, ports, token):
+        self.ports = ports
+        address = f"127.0.0.1:{ports['http']}"
         self.env = wine.environment(PREFIX)
         self.env |= {"CONSUL_HTTP_ADDR": address, "CONSUL_HTTP_TOKEN": token}
         self.api = httpx.Client(
@@ -117,10 +129,20 @@ class Host:
     def start(self, name, *arguments):
         return Program([wine.WINE, wine.program(name), *arguments], self.env)
 
+    def start_in_console(self, name, *arguments):
+        tool = (wine.program(name), "-pid-file=tool.pid", *arguments)
+        return self.start("python", "-c", IN_CONSOLE, *tool)
+
+    def press_ctrl_c(self):
+        self.run("python", "-c", CTRL_C)
+
     def run(self, name, *arguments, status=0):
         with self.start(name, *arguments) as program:
             assert program.wait() == status
         return program.output
+
+    def system(self, *argv):
+        wine.quietly(wine.WINE, *argv, env=self.env, timeout=TIMEOUT_S)
 
     def put(self, key, value):
         assert self.api.put(f"kv/{key}", content=value).json() is True
@@ -142,7 +164,8 @@ def host():
     (WORK / "app.py").write_text(APPLICATION)
     with Program([*LINUX, "secure-init", "-datacenter=shops", "127.0.0.1"]) as init:
         assert init.wait() == 0
-    files, gossip, rpc, http = WORK / "shops", free_port(), free_port(), free_port()
+    files, gossip, rpc = WORK / "shops", free_port(), free_port()
+    ports = {name: free_port() for name in ("serf_lan", "http", "https", "dns")}
     for path in files.glob("*/pyconsul.hcl"):
         text = path.read_text().replace('["127.0.0.1"]', f'["127.0.0.1:{gossip}"]')
         path.write_text(text)
@@ -158,9 +181,9 @@ def host():
         bind_addr="127.0.0.1",
         disable_remote_exec=False,
         enable_script_checks=True,
-        ports={"serf_lan": free_port(), "server": rpc, "http": http},
+        ports=ports | {"server": rpc},
     )
-    host = Host(http, (files / "keep/management.token").read_text().strip())
+    host = Host(ports, (files / "keep/management.token").read_text().strip())
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, WORK, ignore_errors=True)
         stack.enter_context(host.api)
@@ -226,20 +249,16 @@ def test_a_rollout_restarts_a_registered_child_gracefully(host):
     flags = ("-prefix=rolled", "-upcase", "-rollout-lock=rollouts/app")
     port = f"-register-port={host.api.base_url.port}"  # Any port that is open.
     flags += ("-register-name=app", port, "-register-drain=100ms")
-    with host.start("envconsul", *flags, PYTHON, "app.py", "rolled.log") as tool:
+    child = (PYTHON, "app.py", "rolled.log")
+    with host.start_in_console("envconsul", *flags, *child) as tool:
         eventually(lambda: host.get("health/service/app?passing"))
         eventually(lambda: lines("rolled.log") == ["start 1"])
         host.put("rolled/limit", "2")
         eventually(lambda: lines("rolled.log") == ["start 1", "stop", "start 2"])
-        interrupt("-prefix=rolled")
+        host.press_ctrl_c()
         assert tool.wait() == 12
     assert lines("rolled.log")[3:] == ["stop"]
     assert "app" not in host.get("agent/services")
-
-
-def interrupt(word):
-    """Press Ctrl+C for the innermost process of a program."""
-    max(running(word), key=lambda process: process.pid).send_signal(signal.SIGINT)
 
 
 @pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template", "lock"])
@@ -266,12 +285,12 @@ def test_a_template_follows_a_key_and_restarts_its_child(host):
     host.put("follow/limit", "1")
     (WORK / "follow.j2").write_text('{{ key("follow/limit") }}')
     flags = ("-template=follow.j2:follow.txt", f'-exec="{PYTHON}" app.py follow.log')
-    with host.start("pyconsul-template", *flags) as tool:
+    with host.start_in_console("pyconsul-template", *flags) as tool:
         eventually(lambda: lines("follow.log"))
         host.put("follow/limit", "2")
         eventually(lambda: lines("follow.log") == ["start ", "stop", "start "])
         assert lines("follow.txt") == ["2"]
-        interrupt(flags[0])
+        host.press_ctrl_c()
         assert tool.wait() == 0
     assert lines("follow.log")[3:] == ["stop"]
 
@@ -300,9 +319,57 @@ def test_kv_sync_gives_the_keys_and_values_of_linux(host):
 
 
 def test_replicate_copies_a_prefix(host):
-    host.put("original/a", "1")
-    host.run("pyconsul-replicate", "-once", "-prefix=original@shops:copy")
+    (WORK / "source").mkdir()
+    ports = {name: free_port() for name in ("serf_lan", "server", "http")}
+    flags = agent_flags(WORK / "source", datacenter="source", ports=ports)
+    address = f"127.0.0.1:{ports['http']}"
+    with Program([*LINUX, *flags, "-dev"]):
+        url = f"http://{address}/v1/kv/original/a"
+        eventually(lambda: httpx.put(url, content="1", trust_env=False).is_success)
+        flags = (f"-source-addr={address}", "-prefix=original@source:copy")
+        host.run("pyconsul-replicate", "-once", *flags)
     assert host.api.get("kv/copy/a?raw").content == b"1"
+
+
+@pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template", "lock"])
+def test_a_tool_runs_as_a_service_and_stops_its_child_gracefully(host, tool):
+    (WORK / "service.j2").write_text("fixed")
+    log, address = f"{tool}-service.log", host.env["CONSUL_HTTP_ADDR"]
+    child = [PYTHON, *(rf"{WORK_ON_WINDOWS}\{name}" for name in ("app.py", log))]
+    token = rf"{WORK_ON_WINDOWS}\shops\keep\management.token"
+    consul = (f"-consul-addr={address}", f"-consul-token-file={token}")
+    name, *arguments = {
+        "envconsul": ["envconsul", *consul, "-prefix=none", *child],
+        "pyconsul-template": [
+            *("pyconsul-template", *consul),
+            rf"-template={WORK_ON_WINDOWS}\service.j2:{WORK_ON_WINDOWS}\service.txt",
+            f"-exec={subprocess.list2cmdline(child)}",
+        ],
+        "lock": [
+            *("pyconsul", "lock", f"-http-addr={address}", f"-token-file={token}"),
+            *("-shell=false", "locks/service", *child),
+        ],
+    }[tool]
+    line = subprocess.list2cmdline([wine.program(name), *arguments])
+    host.system("sc", "create", tool, "binpath=", line)
+    host.system("net", "start", tool)
+    eventually(lambda: lines(log) == ["start "])
+    host.system("net", "stop", tool)
+    eventually(lambda: not running(child[-1]))
+    assert lines(log) == ["start ", "stop"]
+    output = PREFIX / f"drive_c/ProgramData/pyconsul-{tool}/output.log"
+    assert "Traceback" not in output.read_text()
+
+
+def test_the_agent_serves_https_and_dns(host):
+    roots = host.get("connect/ca/roots")["Roots"]
+    (WORK / "roots.pem").write_text("".join(root["RootCert"] for root in roots))
+    address = f"-http-addr=https://127.0.0.1:{host.ports['https']}"
+    flags = (address, "-ca-file=roots.pem")
+    assert b"web" in host.run("pyconsul", "catalog", "services", *flags)
+    question = dnslib.DNSRecord.question("web.service.consul", "SRV")
+    reply = question.send("127.0.0.1", host.ports["dns"], timeout=30)
+    assert [one.rdata.port for one in dnslib.DNSRecord.parse(reply).rr] == [8080]
 
 
 def test_the_python_client_holds_a_lock(host):

@@ -5,9 +5,9 @@
     python tests/windows/wine.py env DIR      creates a prefix, prints its variables
     python tests/windows/wine.py wheel DIR    installs the wheel into that prefix
 
-It needs Debian's wine64, binutils, micromamba and uv. The cache is the directory in
-PYCONSUL_WINE_CACHE, or else build/wine. Windows Python does not start if one of its
-standard streams is a regular Linux file, so use pipes.
+It needs Debian's wine, wine64 and binutils, micromamba and uv. The cache is the
+directory in PYCONSUL_WINE_CACHE, or else build/wine. Windows Python does not start if
+one of its standard streams is a regular Linux file, so use pipes.
 """
 
 import fcntl

@@ -18,6 +18,8 @@ def _getppid():
 
 
 os.getppid = _getppid
+# Wine gives services another directory than other programs.
+os.environ["PROGRAMDATA"] = r"C:\ProgramData"
 
 
 def _translate_ctrl_break():
@@ -48,3 +50,32 @@ def _translate_ctrl_break():
 
 
 _translate_ctrl_break()
+
+
+def _show_services():
+    """Let a process see that `services.exe` has started it.
+
+    Wine 8 has no session 0, and lacks the call with which psutil reads a name.
+    """
+    import win32ts
+
+    def name(process):
+        import ctypes
+
+        kernel = ctypes.windll.kernel32
+        path, size = ctypes.create_unicode_buffer(1024), ctypes.c_uint32(1024)
+        handle = kernel.OpenProcess(0x1000, False, process.pid)
+        kernel.QueryFullProcessImageNameW(handle, 0, path, ctypes.byref(size))
+        kernel.CloseHandle(handle)
+        return os.path.basename(path.value)
+
+    def session_of(_pid):
+        import psutil
+
+        psutil.Process.name = name
+        return 0
+
+    win32ts.ProcessIdToSessionId = session_of
+
+
+_show_services()

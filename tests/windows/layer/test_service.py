@@ -1,0 +1,80 @@
+"""The agent and a tool under the service control manager."""
+
+import os
+import socket
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from windows_agent import Agent, Service, until
+
+from pyconsul_support.platform import windows_service_log
+from pyconsul_support.platform.service import service_state
+from pyconsul_support.platform.windows_service_log import RotatedLog, log_path
+
+
+def service(module, function, *arguments):
+    """Install an entry point. A service does not inherit PYTHONPATH."""
+    code = (
+        f"import sys; sys.path[:] = {sys.path!r}; import {module} as m; m.{function}()"
+    )
+    argv = [sys.executable, "-c", code, *arguments]
+    return closing(Service(f"test-{os.urandom(4).hex()}", argv))
+
+
+def log_of(installed):
+    return Path(log_path(installed.name)).read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_the_agent_leaves_gracefully_and_restarts_immediately(tmp_path):
+    server = Agent(tmp_path / "server", node_name="server")
+    client = Agent(
+        tmp_path / "client",
+        data_dir=str(tmp_path / "data"),
+        retry_join=[f"127.0.0.1:{server.ports['serf_lan']}"],
+    )
+
+    def serf_status():
+        members = server.get("/v1/agent/members")
+        return {one["Name"]: one["Status"] for one in members}.get("windows")
+
+    with (
+        server.running("-dev"),
+        service("pyconsul.cli.main", "program", *client.arguments) as installed,
+    ):
+        for starts in (1, 2):
+            installed.start()
+            until(lambda n=starts: log_of(installed).count("agent running!") == n)
+            until(lambda: serf_status() == 1)
+            assert service_state(installed.name) == "running"
+            installed.stop()
+            assert log_of(installed).count("Exit code: code=0") == starts
+            with socket.socket() as port:
+                port.bind(("127.0.0.1", client.ports["serf_lan"]))
+            assert installed.status()["Win32ExitCode"] == 0
+            assert serf_status() == 3  # The agent has left, and has not failed.
+        assert "Waiting for data_dir" not in log_of(installed)
+        assert "Traceback" not in log_of(installed)
+
+
+def test_a_failed_start_is_logged_and_reported():
+    with service("pyconsul.cli.main", "program", "agent", "-no-such-flag") as installed:
+        installed.start()
+        until(installed.is_stopped)
+        status = installed.status()
+        assert (status["Win32ExitCode"], status["ServiceSpecificExitCode"]) == (1066, 1)
+        assert "-no-such-flag" in log_of(installed)
+
+
+def test_the_log_keeps_one_older_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(windows_service_log, "ROTATE_BYTES", 4)
+    path = tmp_path / "logs" / "output.log"
+    with closing(RotatedLog(str(path))) as log:
+        for line in (b"one\n", b"two\n", b"three\n"):
+            log.write(line)
+        with path.open("rb"):  # A reader delays the rotation, and nothing is lost.
+            log.write(b"four\n")
+    found = {one.name: one.read_bytes() for one in path.parent.iterdir()}
+    assert found == {"output.log": b"three\nfour\n", "output.log.1": b"two\n"}
