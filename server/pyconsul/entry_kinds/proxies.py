@@ -51,7 +51,9 @@ class PassiveHealthCheck(Record, frozen=True, kw_only=True):
     `MaxFailures`. The default is 100. With 0, these failures never eject an instance.
     """
     max_ejection_percent: Newer[OptionalUint32] = None
-    """The maximum percentage of instances that can be ejected. The default is 10."""
+    """The maximum percentage of instances that can be ejected. The default is 10, with
+    which Envoy ejects none of fewer than ten instances. Set 50 to eject one of two.
+    """
     base_ejection_time: Newer[Annotated[int | None, Trait.NANOSECONDS]] = None
     """How long a failing instance is ejected from load balancing the first time.
     Repeated ejections last longer. The default is 30 s.

@@ -14,7 +14,7 @@ from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
 from pyconsul.mesh.chain_records import LAMBDA
-from pyconsul.mesh.envoy.extensions.base import INBOUND, SIDECAR
+from pyconsul.mesh.envoy.extensions.base import API_GATEWAY, INBOUND, SIDECAR
 from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
 from pyconsul.mesh.envoy.listeners import is_http
 from pyconsul.types.errors import ConsulError
@@ -102,6 +102,12 @@ def unapplied_in(
             yield Guard("an Envoy extension to a terminating gateway", False), place
         if not is_zero(own.get("RateLimits")):
             yield Guard("RateLimits without a sidecar", False), place
+    api_gateways = {name.lower() for kind, name in gateways if kind == API_GATEWAY}
+    for name in defaults.keys() - api_gateways:
+        for item in listed(defaults[name].get("EnvoyExtensions")):
+            if item.proxy_kind == API_GATEWAY:
+                what = f"{item.name} with ProxyType {API_GATEWAY} outside a gateway"
+                yield Guard(what, False), f"service-defaults/{name}"
     for service, place in without_sidecar:
         own = defaults.get(service.lower(), {})
         given = [

@@ -428,6 +428,18 @@ def test_no_typo_port_or_broader_rule_gets_around_a_jwt_requirement(mesh):
         delete(mesh, "http-route", name)
 
 
+def test_a_named_host_inherits_the_jwt_rules_of_its_services(mesh):
+    mesh.route("jwt", to("web", Matches=[path("/admin")], Filters=needs("gone")))
+    address = {"Set": {"x-added": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%"}}
+    mesh.route("same", to("web", Filters={"Headers": [address]}), Hostnames=["same"])
+    mesh.route("other", to("canary"), Hostnames=["other"])
+    wait_for_response(mesh.plain, "/admin", "other", "canary /admin")
+    assert fetch(mesh.plain, "/", "same") == "web / 127.0.0.1"
+    assert fetch(mesh.plain, "/admin", "same") == "401"
+    for name in ("jwt", "same", "other"):
+        delete(mesh, "http-route", name)
+
+
 def test_a_required_authorizer_in_the_entry_of_a_gateway_applies(mesh):
     config = {"HttpService": {"Target": {"Service": {"Name": "nobody"}}}}
     guard = {

@@ -349,3 +349,30 @@ def test_an_extension_that_cannot_be_applied_is_named(given, protocol, expected)
 def test_invalid_rate_limits_are_rejected(limits, error):
     with pytest.raises(ConsulError, match=error):
         entry("service-defaults", "db", RateLimits={"InstanceLevel": limits})
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "target", "is_applied"),
+    [
+        ("proxy-defaults", "global", "db", False),
+        ("proxy-defaults", "global", "db2", True),
+        ("service-defaults", "db", "db", True),
+    ],
+)
+def test_a_default_authorizer_does_not_call_itself(kind, name, target, is_applied):
+    server = {"GrpcService": {"Target": {"Service": {"Name": target}}}}
+    given = [item("ext-authz", {"Config": server})]
+    inputs = Cluster(entry(kind, name, EnvoyExtensions=given))
+    made = listeners(inputs, Proxy(sidecar_with(given, "http"), ""))
+    assert ("http.ext_authz" in str(made)) == is_applied
+
+
+@pytest.mark.parametrize("name", ["edge", "shop"])
+def test_a_gateway_filter_in_the_entry_of_a_service_is_named(name):
+    given = [item("lua", SCRIPT | {"ProxyType": "api-gateway"})]
+    entries = {
+        ("api-gateway", "Edge"): {},
+        ("service-defaults", name): {"EnvoyExtensions": given},
+    }
+    places = [place for _, place in guards.unapplied_in(entries)]
+    assert places == ["service-defaults/shop"] * (name == "shop")

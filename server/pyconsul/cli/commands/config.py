@@ -68,11 +68,21 @@ def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
     if entry.fields.get("EnvoyExtensions") or entry.fields.get("RateLimits"):
         from pyconsul.mesh import guards
 
-        protocol = "http"  # The entry is written, so a failed read is not an error.
+        # The entry is written, so a failed read is not an error.
+        found = guards.unapplied(entry.kind, entry.fields)
         with contextlib.suppress(CommandError):
-            shared = client.get("/v1/config/proxy-defaults", failing="").records()
-            protocol = guards.default_protocol(shared[0] if shared else {})
-        texts += map(str, guards.unapplied(entry.kind, entry.fields, protocol))
+            entries = {
+                (kind, str(other.get("Name"))): other
+                for kind in ("proxy-defaults", "api-gateway")
+                for other in client.get(f"/v1/config/{kind}", failing="").records()
+            }
+            entries[entry.kind, entry.name] = entry.fields
+            found = [
+                guard
+                for guard, place in guards.unapplied_in(entries)
+                if place.partition("/")[2].lower() == entry.name.lower()
+            ]
+        texts += map(str, dict.fromkeys(found))
     for text in texts:
         print(f"Warning: {text}", file=sys.stderr)
 

@@ -29,10 +29,12 @@ from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import jwt_authn, routes
 from pyconsul.mesh.envoy.inputs import Plain, with_fallbacks
 from pyconsul.types.intentions import IntentionJWTProvider
+from pyconsul.types.wire_fields import is_zero
 
 Chains = Mapping[str, CompiledDiscoveryChain]
 """The chains of the valid backends. Requests for any other service get status 500."""
 Attached = tuple[HTTPRoute, APIGatewayListener]
+_Rule = tuple[HTTPRouteRule, APIGatewayListener]
 _ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _TOTAL_WEIGHT = 10_000
 _MILLION = 1_000_000
@@ -84,16 +86,12 @@ def virtual_hosts(
 
     ``port`` is the first of the listeners that share the port.
     """
-    by_host: dict[str, list[tuple[HTTPMatch, Plain]]] = {}
-    for route, listener in sorted(attached, key=lambda pair: pair[0].name):
-        translated = [
+    for host, rules in sorted(_rules_by_host(attached).items()):
+        listed = [
             pair
-            for rule in route.rules or ()
+            for rule, listener in rules
             for pair in _rule_routes(rule, listener, chains)
         ]
-        for host in listener.hostnames(route.hostnames):
-            by_host.setdefault(host, []).extend(translated)
-    for host, listed in sorted(by_host.items()):
         listed.sort(key=lambda pair: _specificity(pair[0]), reverse=True)
         checksum = zlib.crc32(host.encode(errors="replace"))
         yield {
@@ -101,6 +99,35 @@ def virtual_hosts(
             "domains": [host, f"{host}:{port.port}"],
             "routes": [route for _, route in listed],
         }
+
+
+def _rules_by_host(attached: Iterable[Attached]) -> dict[str, list[_Rule]]:
+    """Return the rules of each host name.
+
+    Envoy uses only the most specific host name. That name therefore inherits the
+    wildcard's JWT rules for its services, which it would otherwise bypass.
+    """
+    by_host: dict[str, list[_Rule]] = {}
+    for route, listener in sorted(attached, key=lambda pair: pair[0].name):
+        for host in listener.hostnames(route.hostnames):
+            rules = by_host.setdefault(host, [])
+            rules += [(rule, listener) for rule in route.rules or ()]
+    protected = [
+        (rule, listener)
+        for host, rules in by_host.items()
+        if host.startswith("*")
+        for rule, listener in rules
+        if not all(map(is_zero, rule.jwt_levels()))
+    ]
+    for host, rules in by_host.items():
+        if protected and not host.startswith("*"):
+            served = {name for rule, _ in rules for name in _services(rule)}
+            rules += [pair for pair in protected if served & _services(pair[0])]
+    return by_host
+
+
+def _services(rule: HTTPRouteRule) -> set[str]:
+    return {service.name.lower() for service in rule.services or ()}
 
 
 def _rule_routes(

@@ -12,6 +12,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from pyconsul.entry_kinds.malformed import maps_in
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.mesh.envoy import clusters, endpoints, rbac, routes
@@ -25,7 +26,12 @@ from pyconsul.mesh.envoy.extensions.base import (
     filter_chains,
 )
 from pyconsul.mesh.envoy.extensions.callouts import local_cluster
-from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
+from pyconsul.mesh.envoy.extensions.registry import (
+    Listed,
+    for_gateway,
+    is_among,
+    listed,
+)
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import (
     COMPLETENESS,
@@ -41,6 +47,7 @@ from pyconsul.types.catalog_keys import ScopedName
 from pyconsul_support.bounded import memoize
 
 _INGRESS = "ingress-gateway"
+_PER_REQUEST = ("builtin/ext-authz", "builtin/otel-access-logging")
 
 
 class _Plan(NamedTuple):
@@ -73,6 +80,7 @@ def with_extensions(
         own_entry: Plain = inputs.entry(ServiceDefaults, service).stored or {}
         own_filters = for_gateway(own_entry.get("EnvoyExtensions"))
         given = own_filters if kind == _INGRESS else [*given, *own_filters]
+    given = [item for item in maps_in(given) if not _would_loop(inputs, service, item)]
     if not given:
         return parts
     text = json.dumps(given, sort_keys=True, default=str)
@@ -92,6 +100,19 @@ def with_extensions(
     plan = plan._replace(callouts=tuple(callouts.items()))
     wrapped = [Fragment(_extended, (plan, part)) for part in [*added, *parts]]
     return [*dict.fromkeys(wrapped)]
+
+
+def _would_loop(inputs: Inputs, service: str, stored: Any) -> bool:
+    """Return whether a default extension makes its own authorizer call itself."""
+    if service not in str(stored):  # This avoids decoding the items for every proxy.
+        return False
+    shared: Plain = inputs.entry(ProxyDefaults).stored or {}
+    return is_among(stored, shared.get("EnvoyExtensions")) and any(
+        callout.service == service
+        for item in listed([stored])
+        if item.extension and item.name in _PER_REQUEST and INBOUND in item.directions
+        for callout in item.extension.callouts()
+    )
 
 
 def _callout_upstream(callout: Callout, own: list[Upstream]) -> Upstream:

@@ -70,9 +70,8 @@ def for_gateway(extensions: Any) -> list[dict[str, Any]]:
 
 def check_write(extensions: Any, stored: Any) -> None:
     """Raise ``BadRequestError`` for an invalid item that ``stored`` does not have."""
-    kept = [_identity(item) for item in maps_in(stored)]
     for at, item in enumerate(maps_in(extensions)):
-        if _identity(item) in kept:
+        if is_among(item, stored):
             continue
         found = _item(item)
         unknown = [f"unknown argument {path}" for path in found.unknown_keys]
@@ -81,6 +80,11 @@ def check_write(extensions: Any, stored: Any) -> None:
                 f"invalid EnvoyExtensions[{at}] ({found.name}): {'; '.join(problems)}"
             )
             raise BadRequestError(text)
+
+
+def is_among(item: Any, extensions: Any) -> bool:
+    """Return whether a stored list has an equivalent item."""
+    return _identity(as_map(item)) in map(_identity, maps_in(extensions))
 
 
 def _identity(item: dict[str, Any]) -> tuple[object, ...]:
