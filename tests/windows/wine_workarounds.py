@@ -47,6 +47,21 @@ def _translate_ctrl_break():
     # detaches from it is in the position of a service.
     if not win32console.GetConsoleCP():
         win32console.FreeConsole()
+        _replace_closed_streams()
+
+
+def _replace_closed_streams():
+    """Open NUL in place of a console's handles, whose numbers will be reused."""
+    closed = []
+    for descriptor in range(3):
+        try:
+            os.fstat(descriptor)
+        except OSError:
+            closed.append(descriptor)
+            with suppress(OSError):
+                os.close(descriptor)
+    for _ in closed:
+        os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
 
 
 _translate_ctrl_break()
