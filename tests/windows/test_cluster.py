@@ -31,11 +31,15 @@ import os, signal, sys, time
 def log(text):
     with open(sys.argv[1], "a") as file:
         print(text, file=file)
+signals = []
 for number in signal.SIGBREAK, signal.SIGINT:
-    signal.signal(number, lambda *_: (log("stop"), sys.exit(0)))
+    signal.signal(number, lambda *arguments: signals.append(arguments))
 log("start " + os.environ.get("LIMIT", ""))
 for _ in range(6000):
     time.sleep(0.1)
+    if signals:
+        log("stop")
+        os._exit(0)
 """
 IN_CONSOLE = """
 import subprocess, sys
@@ -355,9 +359,11 @@ def test_a_tool_runs_as_a_service_and_stops_its_child_gracefully(host, tool):
     host.system("net", "start", tool)
     eventually(lambda: lines(log) == ["start "])
     host.system("net", "stop", tool)
+    host.system("sc", "delete", tool)
     eventually(lambda: not running(child[-1]))
     assert lines(log) == ["start ", "stop"]
     output = PREFIX / f"drive_c/ProgramData/pyconsul-{tool}/output.log"
+    print(output.read_text())
     assert "Traceback" not in output.read_text()
 
 

@@ -34,7 +34,9 @@ def _translate_ctrl_break():
 
         assert event == win32console.CTRL_BREAK_EVENT
         # Wine also gives every process its own group.
-        descendants = psutil.Process(group).children(recursive=True)
+        descendants = []
+        with suppress(psutil.NoSuchProcess):
+            descendants = psutil.Process(group).children(recursive=True)
         send(win32console.CTRL_C_EVENT, group)
         for process in descendants:
             with suppress(win32api.error):  # It has exited.
