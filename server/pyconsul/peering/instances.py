@@ -100,6 +100,7 @@ class _Service(Record, frozen=True, kw_only=True):
     proxy: Annotated[_Proxy | None, 11] = None
     connect: Annotated[_Connect | None, 12] = None
     tagged_addresses: Annotated[list[_TaggedAddress] | None, 15] = None
+    socket_path: Annotated[str, 17] = ""
     locality: Annotated[RemoteLocality | None, 19] = None
 
 
@@ -177,6 +178,7 @@ def encode_instance(
                 for tag, a in sorted((service.tagged_addresses or {}).items())
                 if not tag.startswith(ASSIGNED_VIRTUAL)
             ],
+            socket_path="" if peer_meta else service.socket_path,
             locality=_sent_locality(service.locality),
         ),
         checks=checks,
@@ -262,6 +264,7 @@ def _decode_instance(data: bytes | int, name: str) -> _Instance:
     node, service = message.node, message.service
     addresses = [node.address, service.address, *(node.tagged_addresses or {}).values()]
     addresses += (item.value.address for item in service.tagged_addresses or ())
+    addresses.append(service.socket_path)
     for field, is_valid in (
         ("node name", _is_name(node.name)),
         ("node ID", _NODE_ID.fullmatch(node.id)),
@@ -356,6 +359,8 @@ def _imported(message: _Instance, peer: str) -> CheckServiceNode:
             tagged_addresses=tagged or None,
             meta=service.meta,
             port=_signed(service.port),
+            # A peer must not make local proxies dial a local socket.
+            socket_path="" if service.kind else service.socket_path,
             weights=Weights() if weights_problem(weights) else weights,
             enable_tag_override=bool(service.enable_tag_override),
             proxy=proxy,

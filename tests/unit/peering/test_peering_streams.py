@@ -21,6 +21,7 @@ from pyconsul.endpoints.peering.exports import local_trust_bundle
 from pyconsul.endpoints.peering.import_budget import ImportBudget
 from pyconsul.endpoints.peering.peer import stream_secrets
 from pyconsul.endpoints.peering.stream import Stream
+from pyconsul.lib import protobuf
 from pyconsul.lib.grpc import Status, framed
 from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.lib.timeslice import run_to_end
@@ -531,3 +532,18 @@ def test_the_gauges_follow_the_stream(monkeypatch):
             assert (shown["healthy"], shown["data_age_seconds"]) == (healthy, age_s)
 
     run(main)
+
+
+def test_a_socket_path_is_imported_except_for_a_proxy():
+    def imported(name, body):
+        [found] = run_to_end(decode_service(name, body, "west", pytest.fail))
+        return found.service.socket_path
+
+    assert imported("web", instance(socket_path="/run/web")) == "/run/web"
+    name, proxy = "web-sidecar-proxy", {"DestinationServiceName": "web"}
+    sent = instance(name, peer_meta=PeerMeta(), kind="connect-proxy", proxy=proxy)
+    [(_, fields)] = protobuf.each_field(sent)
+    parts = dict(protobuf.each_field(fields))
+    service = parts[2] + protobuf.text(17, "/run/admin")
+    body = protobuf.message(1, parts[1]) + protobuf.message(2, service)
+    assert imported(name, protobuf.message(1, body)) == ""
