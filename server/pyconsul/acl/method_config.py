@@ -16,8 +16,8 @@ def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
     """Decode an auth method's ``Config`` map into the struct type ``kind``.
 
     As in Consul, field names are case-insensitive, and a string is accepted in place of
-    a one-element list. Auth methods that were created in Consul might depend on these
-    two rules. Raises ``ConsulError`` if the map is invalid.
+    a one-element list, a number or a boolean. Auth methods that were created in Consul
+    might depend on these rules. Raises ``ConsulError`` if the map is invalid.
     """
     fields = {info.encode_name.lower(): info for info in msgspec.structs.fields(kind)}
     known: dict[str, Any] = {}
@@ -29,6 +29,6 @@ def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
             is_scalar = field.type == list[str] and isinstance(value, str)
             known[field.encode_name] = [value] if is_scalar else value
     try:
-        return msgspec.convert(known, kind)
+        return msgspec.convert(known, kind, strict=False)
     except msgspec.ValidationError as error:
         raise ConsulError(f"error decoding config: {error}") from None

@@ -15,6 +15,8 @@ from pyconsul.config.key_types import (
 )
 from pyconsul.config.schema import SCHEMA
 
+_LOGINS = {"authmethod", "token"}
+
 
 def unsupported_key_errors(raw: Mapping[str, Any]) -> Iterator[str]:
     """Yield an error for each Enterprise key that is unsafe to ignore."""
@@ -31,7 +33,14 @@ def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
 
     There is no warning for a key whose value is false, empty or negative.
     """
-    if raw.get("connect", {}).get("ca_provider") == "aws-pca":
+    connect: Mapping[str, Any] = raw.get("connect", {})
+    ca_keys = {key.replace("_", "").lower() for key in connect.get("ca_config") or ()}
+    if connect.get("ca_provider") == "vault" and ca_keys & _LOGINS == {"authmethod"}:
+        yield (
+            "connect.ca_config.auth_method has no effect: pyconsul's Vault CA provider "
+            "cannot log in, so a new cluster cannot issue certificates; set token"
+        )
+    if connect.get("ca_provider") == "aws-pca":
         yield (
             'connect.ca_provider = "aws-pca": pyconsul does not support the AWS '
             'Private CA, so a new cluster cannot issue certificates; use "consul" or '

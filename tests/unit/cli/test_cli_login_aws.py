@@ -36,6 +36,7 @@ def test_the_flags_are_signed(log_in, monkeypatch):
     assert "/eu-west-1/sts/" in identity.headers["authorization"]
     assert identity.headers["x-amz-security-token"] == "session"
     assert b"RoleName=web" in entity.body
+    assert "X-Consul-Iam-Getentity-Method" in sent[0].headers
 
 
 @pytest.mark.parametrize("flags", [(), ("-aws-use-metadata",)])

@@ -19,6 +19,11 @@ def jwt_method(**config):
     return record(27, {"Name": "login", "Type": "jwt", "Config": config})
 
 
+def iam_method(**config):
+    config |= {"BoundIAMPrincipalARNs": "arn:aws:iam::111122223333:role/app"}
+    return record(27, {"Name": "login", "Type": "aws-iam", "Config": config})
+
+
 @pytest.mark.parametrize(
     ("item", "status", "text"),
     [
@@ -27,6 +32,8 @@ def jwt_method(**config):
             2,
             "without effect: rate-limit config entries (1)",
         ),
+        (iam_method(MaxRetries="2"), 0, ""),
+        (iam_method(MaxRetries="many"), 2, "auth methods can fail"),
         (virtual_ip("web", 1), 0, "The data needs Consul 1.11 or later"),
         (bound_gateway(), 0, "The data needs Consul 1.15 or later"),
         (record(65, {"Name": "team"}), 3, "would be rejected"),
@@ -42,7 +49,7 @@ def jwt_method(**config):
         (record(15, {"Provider": "vault", "Config": {"AuthMethod": {}}}), 3, "a Token"),
         (record(15, {"Provider": "vault", "Config": {"token": "t"}}), 0, ""),
     ],
-    ids=range(15),
+    ids=range(17),
 )
 def test_snapshot_findings(run, tmp_path, item, status, text):
     path = tmp_path / "a.snap"
@@ -56,6 +63,11 @@ def test_snapshot_findings(run, tmp_path, item, status, text):
     ("settings", "status", "text"),
     [
         ('connect { ca_provider = "aws-pca" }', 2, "AWS Private CA"),
+        (
+            'connect { ca_provider = "vault", ca_config { auth_method {} } }',
+            2,
+            "cannot log in",
+        ),
         ('retry_join = ["provider=triton"]', 3, "would not start"),
         ("unknown = 1", 3, "invalid config key unknown"),
         ("server = true bootstrap_expect = 3", 0, "note: bootstrap_expect"),
@@ -88,7 +100,7 @@ def test_a_source_that_cannot_be_read_is_an_error(agent, run, tmp_path):
         ([f"-snapshot={tmp_path / 'missing'}"], "no such file"),
         ([f"-config-dir={tmp_path / 'missing'}"], "no such file"),
         (["a.snap"], "Use -snapshot"),
-        ([], "needs a management token"),
+        ([], "use a management token"),
     ]:
         status, out, error = run("migrate", "check", *flags)
         assert (status, out, text in error) == (1, "", True), error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import ssl
+import string
 from typing import Any
 from urllib.parse import urlencode
 
@@ -42,7 +43,9 @@ def bearer_token(flags: Flags) -> str:
 
     def signed(extra: dict[str, str]) -> aws_iam.SignedRequest:
         sent = aws_signing.sign_form(credentials, "sts", region, url, body, extra)
-        return aws_iam.SignedRequest(url, sent, body)
+        # Consul finds some headers only in Go's canonical spelling.
+        canonical = {string.capwords(name, "-"): sent[name] for name in sent}
+        return aws_iam.SignedRequest(url, canonical, body)
 
     if flags.switch("aws-include-entity"):
         headers |= _entity_headers(credentials, _identify(signed({})))

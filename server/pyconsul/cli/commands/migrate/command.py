@@ -11,12 +11,11 @@ from typing import BinaryIO, cast
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import command, wants_json
-from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed, one_line
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul.config.flags import AGENT_FLAGS, settings
 from pyconsul_client.commandline import FILE, Flag, Flags
-from pyconsul_support.system.terminal import printable
 
 _CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
 _ALIVE, _FAILED = 1, 4
@@ -59,7 +58,7 @@ def _check(flags: Flags) -> int:
     for source, reported in results.items():
         line(f"Checked the {source}:" if reported else f"Checked the {source}.")
         for finding in reported:
-            line(f"  {_label(finding):<7}  {printable(finding.message, '')}")
+            line(f"  {_label(finding):<7}  {one_line(finding.message)}")
     line(_VERDICTS[worst])
     return worst.value
 
@@ -106,7 +105,7 @@ def _check_cluster(client: AgentClient) -> Iterator[Finding]:
     from pyconsul.cli.commands.migrate.members import Tags, check_members
 
     # The snapshot is first, because a token that can read it can also see all members.
-    failing = "Error reading the cluster's data, which needs a management token"
+    failing = "Error saving a snapshot (if it is denied, use a management token)"
     with tempfile.TemporaryFile() as archive:
         with closing(client.stream("/v1/snapshot", {}, failing=failing)) as chunks:
             archive.writelines(chunks)

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, cast
 from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.usage import read_usage
+from pyconsul.endpoints.authmethod import validators
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.mesh import guards
@@ -23,6 +24,7 @@ from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
 from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.state.unused_records import describe_unused, imported_from
+from pyconsul.types.acl import ACLAuthMethod
 from pyconsul.types.errors import ConsulError
 
 _CHUNK_BYTES = 1 << 20
@@ -162,6 +164,12 @@ def _problems(number: int, body: Any) -> Iterator[tuple[Finding, str]]:
         config = as_map(fields.get("Config"))
         if config.get("JWTSupportedAlgs") and not config.get("OIDCDiscoveryURL"):
             yield _JWT_ALGORITHMS, str(fields.get("Name"))
+        if (kind := str(fields.get("Type"))) in validators.TYPES:
+            try:
+                validators.sample_identity(ACLAuthMethod(type=kind, config=config))
+            except ConsulError as error:
+                text = f"Logins with these auth methods can fail ({error})"
+                yield Finding(Severity.WARNING, text), str(fields.get("Name"))
     else:
         try:
             rules.parse(str(fields.get("Rules") or ""))

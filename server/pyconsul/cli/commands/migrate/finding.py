@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import enum
+import re
 from dataclasses import dataclass
+
+from pyconsul_support.system.terminal import printable
 
 
 class Severity(enum.Enum):
@@ -29,3 +32,8 @@ def listed(names: list[str], shown: int = 5) -> str:
     """List the first ``shown`` names alphabetically, as in ``a, b and 3 more``."""
     more = len(names) - shown
     return ", ".join(sorted(names)[:shown]) + (f" and {more} more" if more > 0 else "")
+
+
+def one_line(message: str) -> str:
+    """Join the lines of a message, and escape its control characters."""
+    return printable(re.sub(r"(?:\n[ \t]*)+", " ", message))

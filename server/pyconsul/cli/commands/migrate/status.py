@@ -26,7 +26,7 @@ from pyconsul.cli.commands.migrate.datacenter import (
     dotted,
     read_datacenter,
 )
-from pyconsul.cli.commands.migrate.finding import listed
+from pyconsul.cli.commands.migrate.finding import listed, one_line
 from pyconsul.cli.commands.migrate.next_step import Evidence, Step, next_step
 from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
 from pyconsul.cli.commands.migrate.usage import Usage, read_usage
@@ -35,7 +35,6 @@ from pyconsul.cli.output import STATES, line, print_json, table
 from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
 from pyconsul.types.gomsgpack import MsgpackError
 from pyconsul_client.commandline import BOOL, Flag, Flags
-from pyconsul_support.system.terminal import printable
 
 _CHUNK_BYTES = 1 << 20
 _SHOWN = 20
@@ -229,7 +228,7 @@ def _print_report(report: _Report) -> None:
         flags = " ".join(f"-ignore={name}" for name in names)
         lines.append(f"To accept the risk instead, add: {flags}")
     for text in ("", *lines):
-        line(printable(text, ""))
+        line(one_line(text))
 
 
 def _as_json(report: _Report) -> dict[str, object]:
