@@ -90,7 +90,12 @@ ROWS = [
         "KV GET, HTTPS, at a server",
         wrk(KV, tls=True, at_server=True),
         "server",
-        warm_up=3 * KEYS,
+        warm_up=6 * KEYS,
+    ),
+    Row(
+        "KV GET, HTTPS, 1,000 tokens, at a server",
+        wrk(KV, token=f"R({TOKENS})", tls=True, at_server=True),
+        warm_up=4 * TOKENS,
     ),
     Row(
         "KV GET, HTTP/2, at a server",

@@ -121,6 +121,8 @@ def wrk(
 
     def load(cluster: Cluster, seconds: int) -> Completed:
         agent = cluster.server if at_server else cluster.client
+        # Unlike a Go client, ``wrk.format`` orders the headers differently in each
+        # process. The response cache, whose key is the request's bytes, would miss.
         cluster.load_file.write_text(f"""
             math.randomseed({random.randrange(1 << 30)})
             local n = {random.randrange(1 << 30)}
@@ -128,12 +130,13 @@ def wrk(
             request = function()
                 n = n + 1
                 local token = string.format("%08x{ROOT_TOKEN[8:]}", {token})
-                local headers = {{
-                    ["X-Consul-Token"] = token,
-                    ["Accept-Encoding"] = "gzip",
-                    ["User-Agent"] = "Go-http-client/1.1",
-                }}
-                return wrk.format("{method}", {path}, headers, {body})
+                local body = {body}
+                return "{method} " .. {path} .. " HTTP/1.1\\r\\n"
+                    .. "Host: " .. wrk.headers.Host .. "\\r\\n"
+                    .. "User-Agent: Go-http-client/1.1\\r\\n"
+                    .. (body and "Content-Length: " .. #body .. "\\r\\n" or "")
+                    .. "X-Consul-Token: " .. token .. "\\r\\n"
+                    .. "Accept-Encoding: gzip\\r\\n\\r\\n" .. (body or "")
             end""")
         scheme, port = ("https", agent.https_port) if tls else ("http", agent.http_port)
         output = _run(
