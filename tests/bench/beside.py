@@ -54,25 +54,33 @@ from run import (
 
 KEYS = 1000
 SECONDS = 1
-_VALUE = "v" * 64
-# Requests are made once, so that the load costs the same for all.
-_MADE = """
-local made, at = {}, 0
-function init() for i = 0, %d do made[i] = %s end end
-function request() at = (at * 421 + 17) %% %d return made[at] end
-"""
-PUT = _MADE % (
-    KEYS - 1,
-    f'wrk.format("PUT", "/v1/kv/put/" .. i, nil, "{_VALUE}")',
-    KEYS,
-)
-_names = ",".join(f'"{base64.b64encode(b"put/%d" % i).decode()}"' for i in range(KEYS))
-_body = f'\'","value":"{base64.b64encode(_VALUE.encode()).decode()}"}}\''
-ETCD_PUT = f"local names = {{{_names}}}\n" + _MADE % (
-    KEYS - 1,
-    f'wrk.format("POST", "/v3/kv/put", nil, \'{{"key":"\' .. names[i + 1] .. {_body})',
-    KEYS,
-)
+# Each key alternates between two values, because pyconsul skips an unchanged one.
+_VALUES = b"v" * 64, b"w" * 64
+
+
+def _script(method: str, requests: list[tuple[str, str]]) -> str:
+    """Return a wrk script that cycles through requests, each a path and a body.
+
+    The requests are built once, so that the load costs the same for all programs.
+    """
+    made = ",".join(
+        f"wrk.format({method!r}, {path!r}, nil, {body!r})" for path, body in requests
+    )
+    return f"""
+        local made, at = nil, 0
+        function init() made = {{{made}}} end
+        function request() at = (at * 421 + 17) % #made return made[at + 1] end
+    """
+
+
+def _etcd_body(key: bytes, value: bytes) -> str:
+    encoded = (base64.b64encode(part).decode() for part in (key, value))
+    return '{{"key":"{}","value":"{}"}}'.format(*encoded)
+
+
+_WRITES = [(b"put/%d" % number, value) for value in _VALUES for number in range(KEYS)]
+PUT = _script("PUT", [(f"/v1/kv/{k.decode()}", v.decode()) for k, v in _WRITES])
+ETCD_PUT = _script("POST", [("/v3/kv/put", _etcd_body(*write)) for write in _WRITES])
 
 Load = Callable[[], tuple[float, float, int]]
 """Measures once: the rate, the 99th percentile in ms (or 0), the requests."""
