@@ -33,6 +33,15 @@ def collection_paused() -> Generator[None]:
             gc.enable()
 
 
+def promote_all() -> None:
+    """Move every object, also a frozen one, to the oldest generation without a scan.
+
+    After a pause, the next young collection would otherwise scan all that was built.
+    """
+    gc.freeze()
+    gc.unfreeze()
+
+
 class CollectionPacer:
     """Starts collections by the real sizes of the generations, on the running loop.
 

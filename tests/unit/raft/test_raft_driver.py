@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import os
 import threading
 import time
@@ -391,6 +392,36 @@ def test_a_start_reads_its_snapshot_beside_the_loop(tmp_path: Path) -> None:
         await driver.stop()
         assert len(fsm.freed_in) == 1
         assert threading.get_ident() not in fsm.read_in + fsm.freed_in
+
+    go(main())
+
+
+def test_no_young_collection_scans_a_restored_state(tmp_path: Path) -> None:
+    class Large(PreparedRows):
+        def prepare(self, chunks):
+            self.records = [[] for _ in range(100_000)]
+            return super().prepare(chunks)
+
+    scanned = []
+
+    def note(phase, info):
+        if phase == "start":
+            scanned.append(len(gc.get_objects(0)) + len(gc.get_objects(1)))
+
+    async def main() -> None:
+        driver = await lone(DiskStore(tmp_path), Large())
+        await driver.propose(b"kept")
+        await driver.snapshot()
+        await driver.stop()
+        gc.collect(1)
+        gc.callbacks.append(note)
+        try:
+            driver = await lone(DiskStore(tmp_path), fsm := Large())
+            gc.collect(1)
+        finally:
+            gc.callbacks.remove(note)
+        await driver.stop()
+        assert fsm.records and max(scanned) < 50_000
 
     go(main())
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
+from pyconsul.lib.garbage import promote_all
 from pyconsul.lib.operations import Operation, OperationGroup
 from pyconsul.net.disk.snapshots import SnapshotWriter
 from pyconsul.net.disk.store import RETRY_S, TEMPORARY_ERRORS, LogStore
@@ -405,6 +406,7 @@ class RaftSnapshots:
             try:
                 return await asyncio.to_thread(self._fsm.prepare, chunks)
             finally:
+                promote_all()
                 gc.enable()
                 self._meters.last_restore_s = self._clock() - began
         return partial(self._fsm.restore, chunks)
