@@ -421,7 +421,8 @@ def test_no_young_collection_scans_a_restored_state(tmp_path: Path) -> None:
         finally:
             gc.callbacks.remove(note)
         await driver.stop()
-        assert fsm.records and max(scanned) < 50_000
+        assert fsm.records
+        assert max(scanned) < 50_000
 
     go(main())
 
