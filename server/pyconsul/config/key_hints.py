@@ -17,10 +17,11 @@ _FLAG_NAMES = {
     "advertise_wan": "advertise_addr_wan",
     "bind": "bind_addr",
     "client": "client_addr",
+    "enable_ui": "ui_config",
     "node": "node_name",
     "rejoin": "rejoin_after_leave",
 }
-"""Flags whose top-level key has a name that is too different to be found otherwise."""
+"""Flags and guesses whose top-level key is too different to be found otherwise."""
 
 
 def suggest_key(key: str, block: Obj) -> str:
@@ -28,11 +29,15 @@ def suggest_key(key: str, block: Obj) -> str:
     word = key[:_LONGEST_KEY].lower().replace("-", "_")
     if block is SCHEMA:
         word = _FLAG_NAMES.get(word, word)
-    if hint := did_you_mean(word, {name: name for name in block.fields}, _SIMILAR):
-        return hint
-    # The key can be spelled correctly and be in the wrong block.
-    paths = [".".join(path) for path in _paths(SCHEMA, ()) if path[-1] == word]
-    return did_you_mean(word, {word: paths[0]}) if len(paths) == 1 else ""
+    # The key can be in the wrong block, or have its block's name as a prefix.
+    paths = [
+        ".".join(path)
+        for path in _paths(SCHEMA, ())
+        if word in (path[-1], "_".join(path))
+    ]
+    if len(paths) == 1 and word not in block.fields:
+        return did_you_mean(word, {word: paths[0]})
+    return did_you_mean(word, {name: name for name in block.fields}, _SIMILAR)
 
 
 def _paths(spec: Spec, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:

@@ -313,6 +313,9 @@ def test_the_flag_in_an_address_error_fixes_it(addresses: list[str]) -> None:
         ("services = [{ check { intervall = 1 } }]", "interval"),
         ("enable_token_persistence = 1", "acl.enable_token_persistence"),
         ("acl { retry_join = 1 }", "retry_join"),
+        ("default_policy = 1", "acl.default_policy"),
+        ("acl_enabled = 1", "acl.enabled"),
+        ("enable_ui = 1", "ui_config"),
         ("colour = 1", ""),
     ],
 )
