@@ -82,6 +82,8 @@ def test_only_a_reader_of_acls_sees_the_description_of_the_token(server):
         ("dc1/nodes/{node}/round-trip-time", "dc1/nodes/{node}#near"),
         ("dc1/peers/east/exported-services", "dc1/peers/east#exported-services"),
         ("dc1/acls/auth-methods/ci/binding-rules", "dc1/acls/auth-methods/ci"),
+        ("dc1/intentions/:default:a::default:b", "dc1/intentions/a/b"),
+        ("dc1/intentions/default:a:default:b", "dc1/intentions/a/b"),
         ("settings", "colours.html"),
     ],
 )

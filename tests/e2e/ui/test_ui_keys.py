@@ -144,8 +144,12 @@ def test_a_deleted_prefix_is_restored_from_its_history(browser, shop):
     page.get_by_role("link", name="Undo from here").first.click()
     assert "hunter2" not in page.content()
     inspect(browser, page.url)
+    put(shop, **{"undo/late": b"1"})
     page.get_by_role("button", name="Roll back").click()
-    page.get_by_text("Rolled back: 2 written").wait_for()
+    page.get_by_text("A key changed after the preview").wait_for()
+    assert value(shop, "undo/late") == b"1"
+    page.get_by_role("button", name="Roll back").click()
+    page.get_by_text("Rolled back: 2 written, 1 deleted").wait_for()
     assert value(shop, "undo/port") == b"8080"
     page.goto(f"{shop}kv/undo/port/edit?do=history")
     page.get_by_role("link", name="Restore").last.click()

@@ -293,3 +293,23 @@ def test_addresses_of_consuls_own_ui(browser: Any, shop: str) -> None:
         page.goto(shop + old)
         assert page.url == shop + new
     page.close()
+
+
+def test_a_live_update_keeps_the_causes_of_one_check(browser, agents):
+    base = f"http://127.0.0.1:{agents('-dev').ports['http']}/ui/dc1/"
+
+    def fail(node, service, status):
+        check = {"CheckID": service, "Name": "up", "ServiceID": service}
+        body = {"Node": node, "Address": "127.0.0.2", "Service": {"Service": service}}
+        put(base, "catalog/register", body | {"Check": check | {"Status": status}})
+
+    fail("a", "web", "critical")
+    fail("b", "web", "warning")
+    page = browser.new_page()
+    page.goto(f"{base}overview")
+    page.get_by_text("Live", exact=True).wait_for()
+    fail("c", "other", "warning")
+    page.get_by_text("There are 3 causes").wait_for()
+    assert page.locator(".causes tr.critical").count() == 1
+    assert page.locator(".causes tr.warning").count() == 2
+    page.close()

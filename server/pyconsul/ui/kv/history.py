@@ -40,6 +40,10 @@ _CHANGES, _DIFFERENCES = 25, 20
 _BRIEF, _WHOLE = (16, 240), (400, 1000)
 """The number of lines and their width, for a diff in a list and for a single one."""
 _ROLLBACK = (100, 240)
+_CHANGED = (
+    "A key changed after the preview. If you confirm again, the rollback also undoes "
+    "any further changes."
+)
 _COMPARING_S = 0.5
 """The CPU time after which a page leaves its remaining diffs to their own pages."""
 
@@ -136,11 +140,25 @@ def _row(
     }
 
 
+async def _newest_change(visit: PageRequest, name: str, is_prefix: bool) -> str:
+    """Return the index of the newest change, which a confirmation must match."""
+    page: KeyChanges = await visit.read(
+        "KVS.History",
+        **_selection(name, is_prefix),
+        limit=1,
+        follow=False,
+        rule=rule(name, "read"),
+    )
+    return str(page.changes[0].stamp.index if page.changes else 0)
+
+
 async def preview(
     visit: PageRequest, name: str, is_prefix: bool, problem: str = ""
 ) -> Outcome:
     """Show what a rollback to ``?at`` would change."""
     point = parse_point(visit.query.get("at"), "at")
+    # Otherwise, a prefix that changes all the time could never be rolled back.
+    seen = "" if problem == _CHANGED else await _newest_change(visit, name, is_prefix)
     page: Differences = await visit.read(
         "KVS.Diff",
         **_selection(name, is_prefix),
@@ -161,6 +179,7 @@ async def preview(
             "point": time_text(point.time) if point.time else f"index {point.index}",
             "is_prefix": is_prefix,
             "problem": problem,
+            "seen": seen,
         }
 
     return TemplateResponse("key_rollback.html", make, 409 if problem else 200)
@@ -180,6 +199,9 @@ async def roll_back(
     visit: PageRequest, name: str, is_prefix: bool, form: Form
 ) -> Outcome:
     """Roll a key or prefix back to ``?at``."""
+    seen = form.get("seen")
+    if seen and seen != await _newest_change(visit, name, is_prefix):
+        return await preview(visit, name, is_prefix, _CHANGED)
     written = deleted = 0
     while True:
         try:

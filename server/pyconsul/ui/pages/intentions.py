@@ -260,8 +260,9 @@ async def redirect_consul_url(visit: PageRequest) -> Outcome:
     """
     wanted = visit.names[0]
     parts = wanted.split(":")
-    if len(parts) == 4:
-        return Redirect(visit.link("intentions", parts[1], parts[3]))
+    if len(parts) in (4, 6):  # Each name follows a namespace, and maybe a partition.
+        source, destination = parts[len(parts) // 2 - 1], parts[-1]
+        return Redirect(visit.link("intentions", source, destination))
     for rule in await _all(visit):
         if rule.id == wanted:
             return Redirect(
