@@ -408,6 +408,7 @@ class Components:
         self._systemd.stopping()
         has_peers = self._pools.alive() > 1
         await self._delegate.prepare_to_leave()
+        self._agent.sync.leave()
         await self._pools.leave()
         if has_peers:
             await self._delegate.drain()

@@ -528,6 +528,30 @@ def test_the_sync_task_pushes_what_changes() -> None:
     asyncio.run(run())
 
 
+def test_an_agent_that_has_left_registers_nothing() -> None:
+    async def run() -> None:
+        agent, catalog = agent_of()
+        task = asyncio.ensure_future(agent.run())
+        await agent.register_service(
+            ServiceDefinition(name="web"), "", replace_checks=False
+        )
+        assert catalog.registered()
+        agent.sync.leave()
+        before = len(catalog.registered())
+        agent.local.add_check(HealthCheck(check_id="c"), 0.0)
+        agent.sync.request_full_sync()
+        await agent.register_service(
+            ServiceDefinition(name="db"), "", replace_checks=False
+        )
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert len(catalog.registered()) == before
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    asyncio.run(run())
+
+
 def test_what_is_registered_again_comes_back_to_the_catalog() -> None:
     async def run() -> None:
         now = 100.0

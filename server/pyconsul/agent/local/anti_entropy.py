@@ -93,7 +93,7 @@ class AntiEntropy:
         """Called with ``True`` when a full sync has reached the servers, and with
         ``False`` when a change of a service does not reach them.
         """
-        self._is_synced = self._is_running = False
+        self._is_synced = self._is_running = self._has_left = False
         self._listed: set[str] | None = None
         """The IDs of this node's services in the catalog, unless ACLs hide some."""
         self._is_denied = False
@@ -167,6 +167,13 @@ class AntiEntropy:
         self._paused -= 1
         if self._paused == 0:
             self.trigger()
+
+    def leave(self) -> None:
+        """Stop syncing permanently, because a sync would register the node again."""
+        self._has_left = True
+        self.on_synced = lambda is_synced: None
+        self.pause()
+        self._pusher.stop()
 
     async def run(self) -> None:
         """Sync the local state to the catalog until cancelled.
@@ -291,6 +298,8 @@ class AntiEntropy:
 
         Return whether all RPCs succeeded.
         """
+        if self._has_left:
+            return False
         self._watch_progress()
         ok = await self._pusher.push()
         if ok:
