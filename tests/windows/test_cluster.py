@@ -351,7 +351,7 @@ def test_a_tool_runs_as_a_service_and_stops_its_child_gracefully(host, tool):
         ],
         "lock": [
             *("pyconsul", "lock", f"-http-addr={address}", f"-token-file={token}"),
-            *("-shell=false", "locks/service", *child),
+            *("locks/service", *child),
         ],
     }[tool]
     line = subprocess.list2cmdline([wine.program(name), *arguments])

@@ -111,12 +111,16 @@ def join(argv: Sequence[str]) -> str:
 def join_operands(words: Sequence[str]) -> str:
     """Join a command's operands with spaces, as Consul does, for the shell.
 
-    On Windows, a program whose path has a space is quoted, because PowerShell removes
-    the quotes that the user typed.
+    On Windows, where paths often have spaces, a word with a space gets back the quotes
+    that the user typed. A first word that is not a file remains a command line.
     """
-    if sys.platform == "win32" and words and " " in words[0]:
-        if os.path.isfile(words[0]):
-            return " ".join((f'"{words[0]}"', *words[1:]))
+    if sys.platform == "win32" and words:
+        kept = 0 if os.path.isfile(words[0]) else 1
+        quoted = (
+            join([word]) if " " in word and '"' not in word else word
+            for word in words[kept:]
+        )
+        return " ".join((*words[:kept], *quoted))
     return " ".join(words)
 
 

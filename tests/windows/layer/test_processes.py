@@ -154,6 +154,14 @@ def test_the_shell_gets_the_command_as_typed(tmp_path):
     assert output_of([str(script.with_suffix("")), "c d"]).startswith(b"[c d]")
 
 
+def test_joined_operands_keep_their_spaces(tmp_path):
+    script = tmp_path / "my script.bat"
+    script.write_bytes(b"@echo [%~1]\r\n")
+    for first in (str(script), f'call "{script}"'):
+        command = shell.join_operands([first, r"C:\My App\a.py", "&&", "echo", "done"])
+        assert output_of(shell_argv(command)) == b"[C:\\My App\\a.py]\r\ndone\r\n"
+
+
 @pytest.mark.parametrize("word", ['a"&calc', "%PATH%", "a\nb"])
 def test_data_cannot_become_a_command_of_a_batch_file(tmp_path, word):
     (tmp_path / "plugin.cmd").write_text("@echo %1")
