@@ -7,6 +7,7 @@ import contextlib
 import json
 import signal
 import time
+from urllib.parse import quote
 
 from foreign import eventually
 from light_envoy import LightEnvoy, plain
@@ -53,7 +54,7 @@ class Datacenters:
         finally:
             for path, body in reversed(requests):
                 if path == "/v1/config":
-                    name = body.get("Name", "mesh")
+                    name = quote(body.get("Name", "mesh"))
                     agent.request("DELETE", f"{path}/{body['Kind']}/{name}")
                 elif path == "/v1/catalog/register":
                     agent.put("/v1/catalog/deregister", {"Node": body["Node"]})
