@@ -227,6 +227,9 @@ def settings_that_consul_ignores_are_applied(consul, ours, place):
     is_direct = '"127.0.5.' in place.path
     if is_direct and consul.get(_TIMEOUT) == "5s" and _TIMEOUT in ours:
         del consul[_TIMEOUT], ours[_TIMEOUT]
+    # A gateway's envoy_dns_discovery_type also applies to destinations.
+    if '"destination.' in place.path and ours.get("type") == "STRICT_DNS":
+        consul["type"] = consul["type"].replace("LOGICAL", "STRICT")
     # The connection limit also applies to connections without mTLS.
     if place.key == _key({"destination_port": 8080}) and "filters" in ours:
         _remove_filters(ours, "connection_limit")
