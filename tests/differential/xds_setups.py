@@ -459,7 +459,10 @@ class _Setup:
         proxy = {"Upstreams": upstreams, "Config": self.spelled(config), **local}
         proxy |= self.proxy_fields(22020)
         proxy.pop("MutualTLSMode", None)  # Consul accepts it only in config entries.
-        proxy |= self.some(0.1, AccessLogs=self.access_logs())
+        logs = self.some(0.1, AccessLogs=self.access_logs())
+        # Consul merges this block with the central one, where pyconsul replaces it.
+        if not any("AccessLogs" in body for _, body in self.requests):
+            proxy |= logs
         proxy |= {"Mode": "transparent"} if self.is_transparent else {}
         self.extensions(upstreams)
         self.run(sidecar("web", 20000, proxy, **self.some(Address="127.0.6.4")))

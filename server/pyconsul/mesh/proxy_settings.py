@@ -120,9 +120,13 @@ def _upstream(upstream: Plain, settings: _Settings) -> Plain:
 
 def _with_settings(upstream: Plain, central: Plain) -> Plain:
     settings = {name: value for name, value in central.items() if name != _GATEWAY}
+    own: Plain = upstream.get("Config") or {}
+    # Only for this key does any spelling override the central one in Consul (observed).
+    if "protocol" in map(str.lower, own):
+        settings.pop("protocol", None)
     return {
         **upstream,
-        "Config": {**settings, **(upstream.get("Config") or {})},
+        "Config": settings | own,
         "MeshGateway": upstream.get("MeshGateway") or central.get(_GATEWAY),
     }
 

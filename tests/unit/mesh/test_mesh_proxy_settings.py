@@ -24,6 +24,13 @@ def settings(name: str, **config: Any) -> OpaqueUpstreamConfig:
     return OpaqueUpstreamConfig(upstream=ServiceID(id=name), config=config)
 
 
+def test_an_upstreams_protocol_overrides_the_central_one_in_any_spelling():
+    given = proxy(Upstreams=[{"DestinationName": "db", "Config": {"Protocol": "tcp"}}])
+    config = ServiceConfig(upstream_id_configs=[settings("db", protocol="http")])
+    [upstream] = configured(given, config).proxy["Upstreams"]
+    assert upstream["Config"] == {"Protocol": "tcp"}
+
+
 def test_a_registration_counts_more_than_entries():
     given = proxy(
         Config={"x": 2},
