@@ -137,7 +137,8 @@ HTTP = entry("service-defaults", "web", Protocol="http")
 L7 = {"Name": "ui", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}
 JWT = entry("service-intentions", "web", JWT={"Providers": [{"Name": "idp"}]})
 PROVIDER = entry("jwt-provider", "idp")
-EXPORT = entry("exported-services", "default", Services=[{"Name": "web"}])
+EXPORTED = {"Name": "web", "Consumers": [{"Peer": "east"}]}
+EXPORT = entry("exported-services", "default", Services=[EXPORTED])
 TO_DB = resolver("web", Failover={"*": {"Targets": [{"Service": "db"}]}})
 LISTENER = {"Port": 1, "Protocol": "tcp", "Services": [{"Name": "web"}]}
 INGRESS = entry("ingress-gateway", "edge", Listeners=[LISTENER])
