@@ -360,14 +360,18 @@ class Catalog:
         be renamed to it only if ``self.rules.renames_replace_dead_nodes`` is true.
         """
         holder = self.nodes.get(self._node_key(node.node))
-        if holder is None or not holder.node.id or holder is known:
+        if holder is None or holder is known:
             return
         other = holder.node
+        # Consul also protects a live node without an ID from a rename (observed).
+        if not other.id and (known is None or not self.journal.as_consul):
+            return
         if other.id.lower() == node.id.lower():
             return
         check = holder.check(SERF_CHECK)
         is_dead = check is None or check.status == "critical"
-        if is_dead and (known is None or self.rules.renames_replace_dead_nodes):
+        can_replace = not other.id or self.rules.renames_replace_dead_nodes
+        if is_dead and (known is None or can_replace):
             return
         label = f'"{node.id}"'
         if known is not None:
