@@ -23,6 +23,7 @@ def unacceptable_records(state: StateStore, datacenter: str) -> Iterator[str]:
         try:
             entries.check(row.record)
             check_nested_headers(state, row.record)
+            _check_cycle(state, row.record)
         except CommandError as error:
             yield f'{row.record.kind} "{row.record.name}": {error}'
     spellings: dict[str, str] = {}
@@ -57,6 +58,31 @@ def check_nested_headers(state: StateStore, written: ConfigEntry) -> None:
                     f'the splitters "{name}" and "{nested}" must both use Add, or both '
                     "use Set, in the headers that they modify"
                 )
+
+
+def _check_cycle(state: StateStore, entry: ConfigEntry) -> None:
+    """Raise ``CommandError`` if a splitter is in a cycle when case is ignored.
+
+    A Consul leader stores such a cycle, and can then reject unrelated entries.
+    """
+    if entry.kind != SPLITTER:
+        return
+    entries = [row.record for row in state.config_entries(SPLITTER).value]
+    splits = {e.name.lower(): maps_in(e.fields["Splits"]) for e in entries}
+    start = entry.name.lower()
+    todo, seen = [start], {start}
+    while todo:
+        for split in splits.get(name := todo.pop(), ()):
+            nested = str(split.get("Service") or name).lower()
+            if nested == name or split.get("ServiceSubset"):
+                continue
+            if nested == start:
+                raise CommandError(
+                    f'it forms a cycle with "{name}", because names ignore case'
+                )
+            if nested not in seen:
+                seen.add(nested)
+                todo.append(nested)
 
 
 def _have_other_maps(*splits: Plain) -> bool:

@@ -7,6 +7,7 @@ from state_help import Log, image
 
 from pyconsul.lib.protobuf import message, number, text
 from pyconsul.state import commands
+from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot_records import split_state
 from pyconsul.state.store import StateStore
@@ -179,6 +180,19 @@ def test_the_last_entry_is_rejected_only_if_consul_wrote_and_rejects_it(
             command = b"\x16" + pack(pack(kind) + pack(body | sent))
             results.append(log.apply(command) is True)
         assert results == [True] * (len(requests) - 1) + [is_accepted or not datacenter]
+
+
+@pytest.mark.parametrize(("last", "count"), [("db", 2), ("api", 0)])
+def test_a_splitter_cycle_that_consul_stored_is_named(last, count):
+    log = Log()
+    requests = [entry("proxy-defaults", "global", Config={"protocol": "http"})]
+    for name, service in (("db", "Web"), ("web", "Web"), ("web", last)):
+        splits = [{"Weight": 100, "Service": service}]
+        requests.append(entry("service-splitter", name, Splits=splits))
+    for kind, body in requests:
+        sent = {"Entry": body["Entry"] | {"Hash": 7}, "Datacenter": "dc1"}
+        assert log.apply(b"\x16" + pack(pack(kind) + pack(body | sent))) is True
+    assert len([*unacceptable_records(log.store, "dc1")]) == count
 
 
 def test_resources_follow_their_check_and_set_commands():

@@ -99,7 +99,9 @@ def _repair(leader: Agent) -> str:
     # Writing a record again is no repair: a leader skips a write or deletion that
     # would not change its own data. A new server would replay the same log.
     return (
-        "Remove no server that has the correct data: the servers disagree. To give "
+        "Remove no server that has the correct data: the servers disagree. A restore "
+        "cannot repair a field that a Consul server's version lacks, and Consul loses "
+        "manual virtual IPs in it, so note them first and set them again. To give "
         f"every server the data of the leader {leader.name}, pause the applications "
         "that write, and run: pyconsul snapshot save repair.snap && pyconsul snapshot "
         "restore repair.snap"
