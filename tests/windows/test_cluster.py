@@ -5,12 +5,13 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import dnslib
@@ -22,6 +23,7 @@ from running_agent import free_port
 
 PREFIX = Path(os.environ["WINEPREFIX"])
 WORK, WORK_ON_WINDOWS = PREFIX / "drive_c/My Apps", r"C:\My Apps"
+TOKEN_FILE = rf"{WORK_ON_WINDOWS}\shops\keep\management.token"
 LINUX = [sys.executable, "-m", "pyconsul.cli.main"]
 PYTHON = wine.program("python")
 TIMEOUT_S = float(os.environ.get("WINDOWS_TIMEOUT_S", 180))
@@ -146,7 +148,30 @@ class Host:
         return program.output
 
     def system(self, *argv):
-        wine.quietly(wine.WINE, *argv, env=self.env, timeout=TIMEOUT_S)
+        with Program([wine.WINE, *argv], self.env) as program:
+            assert program.wait() == 0
+        return program.output
+
+    def start_service(self, name, *arguments):
+        label = f"test-{os.urandom(4).hex()}"
+        line = subprocess.list2cmdline([wine.program(name), *arguments])
+        self.system("sc", "create", label, "binpath=", line)
+        self.system("net", "start", label)
+        return label
+
+    @contextmanager
+    def service(self, name, *arguments):
+        """Run a program as a service, and wait for its end after the stop."""
+        label = self.start_service(name, *arguments)
+        log = PREFIX / f"drive_c/ProgramData/pyconsul-{label}/output.log"
+        try:
+            yield log
+            assert running(arguments[-1])
+            self.system("net", "stop", label)
+            eventually(lambda: not running(arguments[-1]))
+        finally:
+            print(log.read_text())
+        assert "Traceback" not in log.read_text()
 
     def put(self, key, value):
         assert self.api.put(f"kv/{key}", content=value).json() is True
@@ -322,7 +347,7 @@ def test_kv_sync_gives_the_keys_and_values_of_linux(host):
     assert host.api.get("kv/sync/a b/é?raw").content == b"1\r\n2\n"
 
 
-def test_replicate_copies_a_prefix(host):
+def test_replicate_copies_a_prefix_as_a_service(host):
     (WORK / "source").mkdir()
     ports = {name: free_port() for name in ("serf_lan", "server", "http")}
     flags = agent_flags(WORK / "source", datacenter="source", ports=ports)
@@ -331,8 +356,10 @@ def test_replicate_copies_a_prefix(host):
         url = f"http://{address}/v1/kv/original/a"
         eventually(lambda: httpx.put(url, content="1", trust_env=False).is_success)
         flags = (f"-source-addr={address}", "-prefix=original@source:copy")
-        host.run("pyconsul-replicate", "-once", *flags)
-    assert host.api.get("kv/copy/a?raw").content == b"1"
+        consul = f"-consul-addr={host.env['CONSUL_HTTP_ADDR']}"
+        token = f"-consul-token-file={TOKEN_FILE}"
+        with host.service("pyconsul-replicate", consul, token, *flags):
+            eventually(lambda: host.api.get("kv/copy/a?raw").content == b"1")
 
 
 @pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template", "lock"])
@@ -340,8 +367,7 @@ def test_a_tool_runs_as_a_service_and_stops_its_child_gracefully(host, tool):
     (WORK / "service.j2").write_text("fixed")
     log, address = f"{tool}-service.log", host.env["CONSUL_HTTP_ADDR"]
     child = [PYTHON, *(rf"{WORK_ON_WINDOWS}\{name}" for name in ("app.py", log))]
-    token = rf"{WORK_ON_WINDOWS}\shops\keep\management.token"
-    consul = (f"-consul-addr={address}", f"-consul-token-file={token}")
+    consul = (f"-consul-addr={address}", f"-consul-token-file={TOKEN_FILE}")
     name, *arguments = {
         "envconsul": ["envconsul", *consul, "-prefix=none", *child],
         "pyconsul-template": [
@@ -350,21 +376,46 @@ def test_a_tool_runs_as_a_service_and_stops_its_child_gracefully(host, tool):
             f"-exec={subprocess.list2cmdline(child)}",
         ],
         "lock": [
-            *("pyconsul", "lock", f"-http-addr={address}", f"-token-file={token}"),
+            *("pyconsul", "lock", f"-http-addr={address}", f"-token-file={TOKEN_FILE}"),
             *("locks/service", *child),
         ],
     }[tool]
-    line = subprocess.list2cmdline([wine.program(name), *arguments])
-    host.system("sc", "create", tool, "binpath=", line)
-    host.system("net", "start", tool)
-    eventually(lambda: lines(log) == ["start "])
-    host.system("net", "stop", tool)
-    host.system("sc", "delete", tool)
+    with host.service(name, *arguments):
+        eventually(lambda: lines(log) == ["start "])
     eventually(lambda: not running(child[-1]))
     assert lines(log) == ["start ", "stop"]
-    output = PREFIX / f"drive_c/ProgramData/pyconsul-{tool}/output.log"
-    print(output.read_text())
-    assert "Traceback" not in output.read_text()
+
+
+def test_a_service_that_loses_its_lock_reports_a_failure(host):
+    flags = (f"-http-addr={host.env['CONSUL_HTTP_ADDR']}", f"-token-file={TOKEN_FILE}")
+    files = (rf"{WORK_ON_WINDOWS}\{name}" for name in ("app.py", "lost.log"))
+    label = host.start_service("pyconsul", "lock", *flags, "locks/b", PYTHON, *files)
+    eventually(lambda: lines("lost.log"))
+    (entry,) = host.get("kv/locks/b/.lock")
+    host.api.put(f"session/destroy/{entry['Session']}").raise_for_status()
+    eventually(lambda: b"STOPPED" in host.system("sc", "query", label))
+    assert re.search(rb"SERVICE_EXIT_CODE +: 2 ", host.system("sc", "query", label))
+
+
+def test_kv_sync_and_watch_run_as_services(host):
+    (WORK / "live").mkdir()
+    (WORK / "live/a").write_text("1")
+    flags = (f"-http-addr={host.env['CONSUL_HTTP_ADDR']}", f"-token-file={TOKEN_FILE}")
+    sync = ("kv", "sync", *flags, "-watch", rf"{WORK_ON_WINDOWS}\live", "live")
+    watch = ("watch", *flags, "-type=key", "-key=live/a", PYTHON, "-m", "json.tool")
+    with host.service("pyconsul", *sync), host.service("pyconsul", *watch) as log:
+        eventually(lambda: '"MQ=="' in log.read_text())
+        (WORK / "live/a").write_text("2")
+        eventually(lambda: '"Mg=="' in log.read_text())
+
+
+def test_envoy_is_not_started(host):
+    flags = ("-proxy-id=web-proxy", f"-grpc-addr={host.env['CONSUL_HTTP_ADDR']}")
+    proxy = {"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
+    host.api.put(
+        "agent/service/register", json=proxy | {"Name": "web-proxy", "Port": 21000}
+    ).raise_for_status()
+    assert b"-bootstrap" in host.run("pyconsul", "connect", "envoy", *flags, status=1)
 
 
 def test_the_agent_serves_https_and_dns(host):

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 HAS_WINDOWS_SERVICES = sys.platform == "win32"
 """Whether ``service_state`` works."""
+_is_service = False
 
 
 def run_program(main: Callable[[], int]) -> int:
@@ -23,9 +24,16 @@ def run_program(main: Callable[[], int]) -> int:
         from .windows_service import connect, use_utf8_streams
 
         if service := connect():
+            global _is_service
+            _is_service = True
             return service.run(main)
         use_utf8_streams()
     return main()
+
+
+def is_windows_service() -> bool:
+    """Return whether this process is a service, which restarts only after a failure."""
+    return _is_service
 
 
 def service_state(name: str) -> str:

@@ -13,6 +13,7 @@ from subprocess import list2cmdline
 
 from . import shell
 
+_CMD = ("cmd", "cmd.exe")
 _BATCH = (".bat", ".cmd")
 _EXTENSIONS = (".com", ".exe", *_BATCH)
 
@@ -34,6 +35,8 @@ def find_program(name: str) -> str:
 
 def command_line(argv: Sequence[str]) -> str:
     """Return the command line for ``argv``; raise FileNotFoundError or ValueError."""
+    if len(argv) == 3 and argv[0].lower() in _CMD and argv[1].lower() == "/c":
+        argv = shell.system_argv(argv[2])  # cmd does not understand escaped quotes.
     command = shell.command_of(argv)
     if command is None:
         words = [find_program(argv[0]), *argv[1:]]

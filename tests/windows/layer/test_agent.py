@@ -75,6 +75,14 @@ def test_network_checks_pass_and_fail(agent):
     assert result(agent, H2PING=grpc, H2PingUseTLS=False)[0] == "passing"
 
 
+def test_an_alias_check_follows_a_ttl_check(agent):
+    service = {"Name": "job", "Check": {"CheckID": "ttl", "TTL": "10m"}}
+    agent.put("/v1/agent/service/register", service)
+    agent.put("/v1/agent/check/register", {"Name": "alias", "AliasService": "job"})
+    agent.put("/v1/agent/check/warn/ttl")
+    until(lambda: agent.get("/v1/agent/checks")["alias"]["Status"] == "warning")
+
+
 def test_a_script_check_reports_its_exit_status(agent):
     status, output = result(agent, Args=["cmd", "/C", "echo low disk& exit 1"])
     assert (status, output.strip()) == ("warning", "low disk")

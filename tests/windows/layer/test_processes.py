@@ -151,6 +151,7 @@ def test_the_shell_gets_the_command_as_typed(tmp_path):
         b"[a b] [x]",
         b"done",
     ]
+    assert output_of(["cmd", "/C", f'"{script}" "e f"']).startswith(b"[e f]")
     assert output_of([str(script.with_suffix("")), "c d"]).startswith(b"[c d]")
 
 

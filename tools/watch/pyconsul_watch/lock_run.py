@@ -15,6 +15,7 @@ from pyconsul_client import Client, ClientError, LockRules
 from pyconsul_client.locks import now
 from pyconsul_client.process import Child, Outcome, StartError
 from pyconsul_support.platform import signals, watchdog
+from pyconsul_support.platform.service import is_windows_service
 
 from .messages import fail, fail_with_advice
 
@@ -142,6 +143,8 @@ class LockHolder:
             verb = "running" if outcome.started else "starting"
             fail(f"Error {verb} handler: {outcome}")
         status = CHILD_FAILED if self._settings.child_code and not outcome.ok else 0
+        if is_windows_service() and (self._lost or not outcome.ok):
+            status = CHILD_FAILED  # A requested stop still counts as a success.
         try:
             await self._lock.release()
         except ClientError as error:

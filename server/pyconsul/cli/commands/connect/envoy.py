@@ -398,8 +398,8 @@ def _run(binary: str, bootstrap_json: str, operands: list[str]) -> NoReturn:
 
     if not processes.CAN_EXEC:
         raise CommandError(
-            "Directly running Envoy is not supported on Windows",
-            "Save the output of -bootstrap in a file, and start Envoy with that file.",
+            "Directly running Envoy is not supported on Windows. Save the output of "
+            "-bootstrap in a file, and start Envoy with that file."
         )
     if shutil.which(binary) is None:
         raise CommandError(
