@@ -33,6 +33,8 @@ _FIELDS: dict[str, tuple[str, ...]] = {
 }
 """The unsupported restrictions of each kind, whose traffic is denied."""
 KINDS = tuple(_FIELDS)
+CONTEXT_KINDS = ("proxy-defaults", *(k for k in KINDS if k.endswith("-gateway")))
+"""The kinds that decide whether the restrictions of another entry can apply."""
 _FREE_FORM = ("Meta", "Config", "EnvoyExtensions", "Add", "Set", "LegacyMeta")
 
 
@@ -144,6 +146,9 @@ def unapplied(kind: str, fields: Plain, protocol: str = "http") -> list[Guard]:
         guards.append(Guard("RateLimits", denies=False))
     if _has_unusable_jwt(kind, fields):
         guards.append(Guard("JWT", denies=True))
+    if kind == APIGateway.KIND and _has_conflicting_listeners(fields):
+        name = "each of the different TLS or JWT settings of a shared port"
+        guards.append(Guard(name, denies=False))
     known = _FIELDS.get(kind, ())
     guards += [Guard(key, denies=True) for key in _set_keys(fields) if key in known]
     return list(dict.fromkeys(guards))
@@ -167,6 +172,22 @@ def _has_unusable_jwt(kind: str, fields: Plain) -> bool:
         or ()
         for provider in listener.accepted_tokens()
     )
+
+
+def _has_conflicting_listeners(fields: Plain) -> bool:
+    """Return whether listeners share a port, on which only one policy can apply."""
+    given = {key: fields.get(key) for key in ("Listeners", "TLS")}
+    gateway = decode_block(given, APIGateway)
+    first: dict[tuple[int, str], object] = {}
+    for listener in gateway.listeners or ():
+        tls = gateway.uses_tls(listener), gateway.tls_versions(listener)
+        policies: dict[str, object] = {"tls": tls}
+        if listener.accepted_tokens():
+            policies["jwt"] = listener.default, listener.override
+        for what, policy in policies.items():
+            if first.setdefault((listener.port, what), policy) != policy:
+                return True
+    return False
 
 
 def _is_valid(rate_limits: Plain) -> bool:

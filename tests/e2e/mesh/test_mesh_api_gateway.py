@@ -405,8 +405,17 @@ def test_tokens_are_checked_by_listener_and_rule(mesh):
     port = mesh.listen(Override=needs("corp", role="root"))
     eventually(lambda: ask(port, "/admin", role="root") == "canary /admin")
     assert ask(port, "/admin", role="admin") == 403
+    # A route for any host adds its requirement to that of the named host.
+    teams = [to("canary", Matches=[path("/admin/x")], Filters=needs("corp", team="b"))]
+    mesh.route("teams", *teams)
+    shared = mesh.listen()
+    eventually(lambda: ask(shared, "/admin/x", role="admin") == 403)
+    assert ask(shared, "/admin/x", role="admin", team="b") == "canary /admin/x"
+    assert ask(shared, "/admin/x", team="b") == 403
+    assert get(shared, "/admin/x", "jwt")[0] == 401
+    delete(mesh, "http-route", "teams")
     delete(mesh, "jwt-provider", "corp")
-    eventually(lambda: ask(port, "/", role="root") == 401)
+    eventually(lambda: ask(shared, "/admin", role="admin") == 401)
     delete(mesh, "http-route", "jwt")
     wait_for_response(mesh.listen(), "/", "jwt", "web /")
 

@@ -15,11 +15,14 @@ from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.endpoints.newer_fields import check_call
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.entry_kinds.api_gateway import APIGateway
+from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE
 from pyconsul.entry_kinds.registry import written_fields
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.mesh import guards
 from pyconsul.mesh.api_gateways import reconcile
+from pyconsul.mesh.envoy.api_gateway import _Port
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.store import StateStore
@@ -255,3 +258,20 @@ def test_an_older_server_blocks_only_the_kinds_that_it_lacks():
     route = ConfigEntryRequest(entry=valid("http-route", "r"))
     with pytest.raises(BadRequestError, match=r'API gateway cannot be used.* "old"'):
         check_call(older, "ConfigEntry.Apply", route)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_strictest_listener_of_a_shared_port_applies(order):
+    policy = {"JWT": {"Providers": [{"Name": "corp"}]}}
+    strict = {"Name": "strict", "Override": policy, "TLS": {"MinVersion": "TLSv1_3"}}
+    listeners = [HTTP | {"Default": policy}, HTTP | strict][::order]
+    stored = valid("api-gateway", "edge", Listeners=listeners, TLS={"Enabled": True})
+    gateway = APIGateway.of(stored)
+    port = _Port(gateway, gateway.listeners[0])
+    for listener in gateway.listeners:
+        port.add(listener, [HTTPRoute(name="r")])
+    assert port.secured.name == port.routes["r"][1].name == "strict"
+    [guard] = guards.unapplied("api-gateway", stored.fields)
+    assert "shared port" in guard.name
+    same = [HTTP | {"Default": policy}, HTTP | {"Name": "other"}]
+    assert guards.unapplied("api-gateway", {"Listeners": same}) == []

@@ -65,7 +65,7 @@ def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
     from pyconsul.mesh.unused_settings import warnings
 
     texts = [*warnings(entry.kind, entry.fields)]
-    if entry.fields.get("EnvoyExtensions") or entry.fields.get("RateLimits"):
+    if any(map(entry.fields.get, ("EnvoyExtensions", "RateLimits", "Listeners"))):
         from pyconsul.mesh import guards
 
         # The entry is written, so a failed read is not an error.
@@ -73,15 +73,14 @@ def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
         with contextlib.suppress(CommandError):
             entries = {
                 (kind, str(other.get("Name"))): other
-                for kind in ("proxy-defaults", "api-gateway")
+                for kind in guards.CONTEXT_KINDS
                 for other in client.get(f"/v1/config/{kind}", failing="").records()
             }
+            entries.pop((entry.kind, entry.name), None)
+            earlier = {*guards.unapplied_in(entries)}
             entries[entry.kind, entry.name] = entry.fields
-            found = [
-                guard
-                for guard, place in guards.unapplied_in(entries)
-                if place.partition("/")[2].lower() == entry.name.lower()
-            ]
+            added = (one for one in guards.unapplied_in(entries) if one not in earlier)
+            found = [guard for guard, _ in added]
         texts += map(str, dict.fromkeys(found))
     for text in texts:
         print(f"Warning: {text}", file=sys.stderr)

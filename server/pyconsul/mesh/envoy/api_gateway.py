@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from pyconsul.entry_kinds.api_gateway import (
     HEADERS_KB_MAX,
@@ -55,22 +55,28 @@ class _Port:
         self.listener = listener
         self.is_http = listener.protocol == "http"
         self.secured: APIGatewayListener | None = None
-        """The first listener that uses TLS, which has the port's TLS settings."""
+        """The listener that has the port's TLS settings: the first of those with the
+        highest minimum version.
+        """
         self.certificates: dict[ResourceReference, None] = {}
         self.headers_kb = 0
         self.routes: dict[str, tuple[Route, APIGatewayListener]] = {}
 
     def add(self, listener: APIGatewayListener, served: Iterable[Route]) -> None:
         """Add a listener and its routes."""
-        if self.secured is None and self.gateway.uses_tls(listener):
-            self.secured = listener
+        if self.gateway.uses_tls(listener):
+            self.secured = max(self.secured or listener, listener, key=self._min_tls)
         self.certificates |= dict.fromkeys(listener.tls.certificates or ())
         self.headers_kb = max(self.headers_kb, listener.max_request_headers_kb or 0)
         for route in served:
             # Requests cannot be told apart by listener, so a JWT policy must win.
             _, first = self.routes.setdefault(route.name, (route, listener))
-            if listener.accepted_tokens() and not first.accepted_tokens():
+            if _jwt_rank(listener) > _jwt_rank(first):
                 self.routes[route.name] = route, listener
+
+    def _min_tls(self, listener: APIGatewayListener) -> str:
+        version = self.gateway.tls_versions(listener).min_version
+        return version if version.startswith("TLSv") else "TLSv1_2"  # Envoy's default
 
     def services(self) -> list[str]:
         """Return the services of all routes."""
@@ -110,6 +116,11 @@ class _Port:
                 taken |= hosts
             if hosts or not self.is_http:
                 yield merged, sorted(hosts)
+
+
+def _jwt_rank(listener: APIGatewayListener) -> tuple[bool, bool]:
+    overrides = replace(listener, default=None).accepted_tokens()
+    return bool(overrides), bool(listener.accepted_tokens())
 
 
 def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -38,6 +40,8 @@ _Rule = tuple[HTTPRouteRule, APIGatewayListener]
 _ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _TOTAL_WEIGHT = 10_000
 _MILLION = 1_000_000
+_DENIALS_MAX = 256
+"""An inherited rule with more combinations of claims denies all of its requests."""
 _VARIABLE = re.compile(r"%[A-Z0-9_]+[%(:]")
 _UNUSUAL_VARIABLE = re.compile(
     r"%(?!(?:REQ|RESP|START_TIME|PROTOCOL|HOSTNAME|(?:DOWN|UP)STREAM_(?:LOCAL|REMOTE)"
@@ -86,27 +90,6 @@ def virtual_hosts(
 
     ``port`` is the first of the listeners that share the port.
     """
-    for host, rules in sorted(_rules_by_host(attached).items()):
-        listed = [
-            pair
-            for rule, listener in rules
-            for pair in _rule_routes(rule, listener, chains)
-        ]
-        listed.sort(key=lambda pair: _specificity(pair[0]), reverse=True)
-        checksum = zlib.crc32(host.encode(errors="replace"))
-        yield {
-            "name": f"{gateway}-{port.name}-{checksum:x}",
-            "domains": [host, f"{host}:{port.port}"],
-            "routes": [route for _, route in listed],
-        }
-
-
-def _rules_by_host(attached: Iterable[Attached]) -> dict[str, list[_Rule]]:
-    """Return the rules of each host name.
-
-    Envoy uses only the most specific host name. That name therefore inherits the
-    wildcard's JWT rules for its services, which it would otherwise bypass.
-    """
     by_host: dict[str, list[_Rule]] = {}
     for route, listener in sorted(attached, key=lambda pair: pair[0].name):
         for host in listener.hostnames(route.hostnames):
@@ -119,11 +102,36 @@ def _rules_by_host(attached: Iterable[Attached]) -> dict[str, list[_Rule]]:
         for rule, listener in rules
         if not all(map(is_zero, rule.jwt_levels()))
     ]
-    for host, rules in by_host.items():
+    for host, rules in sorted(by_host.items()):
+        listed = [pair for rule in rules for pair in _rule_routes(*rule, chains)]
+        # Envoy uses only the most specific host, which would bypass the wildcard's JWT.
         if protected and not host.startswith("*"):
             served = {name for rule, _ in rules for name in _services(rule)}
-            rules += [pair for pair in protected if served & _services(pair[0])]
-    return by_host
+            for rule, listener in protected:
+                if served & _services(rule):
+                    listed += _matching(rule, _denials(rule, listener), None)
+        listed.sort(key=lambda pair: _specificity(pair[0]), reverse=True)
+        checksum = zlib.crc32(host.encode(errors="replace"))
+        yield {
+            "name": f"{gateway}-{port.name}-{checksum:x}",
+            "domains": [host, f"{host}:{port.port}"],
+            "routes": [route for _, route in listed],
+        }
+
+
+def _denials(rule: HTTPRouteRule, listener: APIGatewayListener) -> list[Plain]:
+    """Return the outcomes for requests without an accepted JWT; others match none."""
+    tokens = listener.accepted_tokens(*rule.jwt_levels())
+    alternatives = [jwt_authn.route_conditions(provider) for provider in tokens]
+    if math.prod(map(len, alternatives)) > _DENIALS_MAX:
+        return [_FORBIDDEN]
+    # One condition of each provider must fail. The first ones mean "no valid token".
+    return [
+        (_FORBIDDEN if at else _UNAUTHORIZED)
+        | {"match": {"dynamic_metadata": [one | {"invert": True} for one in failing]}}
+        for at, failing in enumerate(itertools.product(*alternatives))
+        if failing
+    ]
 
 
 def _services(rule: HTTPRouteRule) -> set[str]:
@@ -133,7 +141,7 @@ def _services(rule: HTTPRouteRule) -> set[str]:
 def _rule_routes(
     rule: HTTPRouteRule, listener: APIGatewayListener, chains: Chains
 ) -> Iterator[tuple[HTTPMatch, Plain]]:
-    """Yield a rule's Envoy routes in order, each with the match that it implements."""
+    """Return a rule's Envoy routes in order, each with the match that it implements."""
     services = rule.services or []
     holders = [rule, *services] if len(services) == 1 else [rule]
     rewrites = [holder.filters.url_rewrite for holder in holders]
@@ -144,6 +152,13 @@ def _rule_routes(
     outcomes = _outcomes(services, holders, chains)
     if tokens := listener.accepted_tokens(*rule.jwt_levels()):
         outcomes = _with_tokens(outcomes, tokens)
+    return _matching(rule, outcomes, rewrite)
+
+
+def _matching(
+    rule: HTTPRouteRule, outcomes: list[Plain], rewrite: str | None
+) -> Iterator[tuple[HTTPMatch, Plain]]:
+    """Yield an Envoy route for each of a rule's matches and each outcome."""
     for match in rule.matches or [_ANY_REQUEST]:
         # One invalid pattern would make Envoy reject all routes of the port.
         if any(map(pattern_problem, match.patterns())):
