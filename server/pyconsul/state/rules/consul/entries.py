@@ -77,8 +77,9 @@ class Entries:
                 self.check(other)
         elif kind in (DEFAULTS, *_ROUTING):
             self._check_chain(name)
-            if intentions := self._table.find((_INTENTIONS, name)):
-                self.check(intentions)
+            for other in self._table.all():
+                if other.kind == _INTENTIONS:  # Also those of unrelated services.
+                    self.check(other)
             for other in self._table.where(REFERS_TO_INDEX, name):
                 self.check(other)
         elif not gone:
@@ -116,6 +117,12 @@ class Entries:
                     f'service "{entry.name}" has protocol "{chain.protocol}", which '
                     "is incompatible with L7 intentions permissions" + chain.hint
                 )
+        elif entry.kind == _INTENTIONS and self._has_routing(entry.name):
+            self._check_chain(entry.name)
+
+    def _has_routing(self, service: str) -> bool:
+        """Return whether a service has any entry that can make its chain invalid."""
+        return any(self.find(kind, service) for kind in _ROUTING)
 
     def _check_chain(self, service: str) -> Chain:
         if service not in self._chains:
