@@ -384,6 +384,35 @@ def test_reload_takes_new_files_and_keeps_states() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_a_reload_gives_each_check_the_owner_in_its_file(seed: int) -> None:
+    async def run() -> None:
+        random = Random(seed)
+        agent, _ = agent_of()
+        agent.load(CONFIG)
+        for _ in range(60):
+            names = random.sample("abc", random.randint(0, 3))
+            ids = random.sample("wxyz", random.randint(0, 4))
+            owners = {check_id: random.choice(["", *names]) for check_id in ids}
+            checks = {
+                name: [
+                    CheckDefinition(check_id=check_id, name=check_id, ttl=MINUTE)
+                    for check_id in ids
+                    if owners[check_id] == name
+                ]
+                for name in ("", *names)
+            }
+            services = [ServiceDefinition(name=n, checks=checks[n]) for n in names]
+            agent.reconfigure(
+                with_changes(CONFIG, services=(*services,), checks=(*checks[""],))
+            )
+            found = {key: check.service_id for key, check in agent.checks().items()}
+            assert found == owners
+        agent.stop_checks()
+
+    asyncio.run(run())
+
+
 def with_sidecar(name: str, port: int) -> ServiceDefinition:
     sidecar = ServiceDefinition(check=CheckDefinition(ttl=30 * SECOND))
     return ttl_service(

@@ -98,13 +98,18 @@ class Agent(Registrations):
                 continue
             with explain_service_errors(service):
                 plans = self._plan_services(service, service.token)
-            for check_id in _check_ids(old_plans) - _check_ids(plans):
-                if check_id in self._configured_checks:
-                    self._remove_check(check_id)
             for plan in plans:
                 self._drop_overridden(plan.service.id, _check_ids([plan]))
                 self._add_service(plan, configured=True)
             self._file_services[service_id] = service, plans
+            self._remove_file_checks(_check_ids(old_plans) - _check_ids(plans))
+
+    def _remove_file_checks(self, check_ids: set[str]) -> None:
+        """Remove configured checks, unless they have moved to a service in a file."""
+        for _, plans in self._file_services.values() if check_ids else ():
+            check_ids -= _check_ids(plans)
+        for check_id in check_ids & self._configured_checks:
+            self._remove_check(check_id)
 
     def _is_in_effect(self, plan: PlannedService) -> bool:
         """Return whether a service is still registered as its file defines it.
@@ -140,10 +145,10 @@ class Agent(Registrations):
             )
             for definition in config.checks
         }
-        for check_id in self._file_checks.keys() - fresh.keys():
+        dropped = self._file_checks.keys() - fresh.keys()
+        for check_id in dropped:
             del self._file_checks[check_id]
-            if check_id in self._configured_checks:
-                self._remove_check(check_id)
+        self._remove_file_checks(dropped)
         for check_id, check in fresh.items():
             with explain_check_errors(check):
                 plan = self._plan_check(check, check.token)
