@@ -119,7 +119,8 @@ class Service:
             return
         accepted = _ACCEPTED if state == win32service.SERVICE_RUNNING else 0
         hint = _STOP_HINT_MS if state == win32service.SERVICE_STOP_PENDING else 0
-        codes = (_ERROR_SERVICE_SPECIFIC, status & 0x7FFFFFFF) if status else (0, 0)
+        signed = (status + 2**31) % 2**32 - 2**31  # pywin32 takes a 32-bit C long.
+        codes = (_ERROR_SERVICE_SPECIFIC, signed) if status else (0, 0)
         kind = win32service.SERVICE_WIN32_OWN_PROCESS
         with suppress(pywintypes.error):  # The SCM is gone during a shutdown.
             _api.SetServiceStatus(

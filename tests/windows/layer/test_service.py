@@ -68,6 +68,15 @@ def test_a_failed_start_is_logged_and_reported():
         assert "-no-such-flag" in log_of(installed)
 
 
+@pytest.mark.slow
+def test_a_service_reports_all_32_bits_of_its_status():
+    program = "run_program(lambda: 0xC0000005) or str"
+    with service("pyconsul_support.platform.service", program) as installed:
+        installed.start()
+        until(installed.is_stopped)
+        assert installed.status()["ServiceSpecificExitCode"] % 2**32 == 0xC0000005
+
+
 def test_the_log_keeps_one_older_file(tmp_path, monkeypatch):
     monkeypatch.setattr(windows_service_log, "ROTATE_BYTES", 4)
     path = tmp_path / "logs" / "output.log"
