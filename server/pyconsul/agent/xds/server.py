@@ -203,6 +203,7 @@ class XdsServer:
             await self._peers.stop()
         if self._thread is not None:
             await asyncio.to_thread(self._thread.stop)
+        self._listener.close_unauthorized()
         if self._sources is not None:
             self._sources.stop()
 

@@ -57,6 +57,13 @@ class GrpcListener:
         """Close the listening sockets."""
         await self._tasks.stop()
 
+    def close_unauthorized(self) -> None:
+        """Close the sockets whose tasks were cancelled before they could start."""
+        with self._lock:
+            for sock in [*self._addresses]:
+                self._forget(sock)
+                sock.close()
+
     def release(self, sock: socket.socket) -> None:
         """Stop counting an authorized connection; any thread can call this."""
         with self._lock:
