@@ -120,7 +120,8 @@ class MemberTable:
             state.member = member
             self.failed.pop(node.name, None)
             self.left.pop(node.name, None)
-        self._emit(MemberEvent(kind="join", members=[state.member]))
+        # An earlier leave is refuted without an event, so the event must say *alive*.
+        self._emit(MemberEvent(kind="join", members=[member]))
 
     def departed(self, node: Node, now: float) -> None:
         """Handle a node that memberlist reports as gone.

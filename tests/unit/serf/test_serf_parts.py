@@ -229,6 +229,8 @@ def test_intents_about_unknown_members_wait_for_them() -> None:
     assert not table.join_intent(JoinIntent(ltime=7, node="x"), 0.0)
     table.joined(node("x"))
     assert world.status is Status.LEAVING
+    # A client uses a server only if this event says so, and a refutation has no event.
+    assert world.events[-1].members[0].status is Status.ALIVE
     table.departed(node("x"), 1.0)
     assert world.status is Status.LEFT
     # One that is five minutes old does not count any more.
