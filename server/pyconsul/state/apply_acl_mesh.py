@@ -8,7 +8,7 @@ Consul's format, so either program can restore the other's snapshots.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -182,14 +182,25 @@ def _check_links(tables: Tables, record: Plain) -> None:
 
 def _delete_batch(number: int, field: str) -> Apply:
     def apply(tables: Tables, index: int, body: Plain) -> object:
-        for key in cast("list[str]", body.get(field) or ()):
-            tables.declared[number].delete(index, key)
+        table, as_consul = tables.declared[number], tables.journal.as_consul
+        for given in cast("list[str]", body.get(field) or ()):
+            key = _stored_spelling(table, given) if as_consul else given
+            table.delete(index, key)
             if number == AUTH_METHODS.number:
                 keep = bool(body.get(KEEP_GLOBAL_TOKENS))
                 _delete_method_records(tables, index, key, keep_global=keep)
         return True
 
     return apply
+
+
+def _stored_spelling(table: Table[Any], key: str) -> str:
+    """Return the key that Consul would delete, since it ignores case."""
+    if table.schema is AUTH_METHODS:
+        others = sorted(name for name in table.rows if name.lower() == key.lower())
+    else:
+        others = [key.lower(), key.upper()]
+    return next((one for one in (key, *others) if table.find(one) is not None), key)
 
 
 def _delete_method_records(

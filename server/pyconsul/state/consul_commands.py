@@ -8,7 +8,14 @@ from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.state import commands
 from pyconsul.state.rules.entries_consul import is_from_consul
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
-from pyconsul.state.tables.declared import INTENTIONS, ROLES, TOKENS
+from pyconsul.state.tables.declared import (
+    AUTH_METHODS,
+    BINDING_RULES,
+    INTENTIONS,
+    POLICIES,
+    ROLES,
+    TOKENS,
+)
 from pyconsul.types.gomsgpack import unpack
 
 
@@ -37,6 +44,11 @@ IS_FROM_CONSUL: dict[int, Callable[[bytes], bool]] = {
     INTENTIONS.number: _has_peer_or_token,
     ROLES.number: _CHECKS_LINKS,
     TOKENS.number: _CHECKS_LINKS,
+    # Both programs encode a deletion alike, and a revoked record must not survive.
+    **{
+        kind.number + 1: lambda _: True
+        for kind in (AUTH_METHODS, BINDING_RULES, POLICIES, ROLES, TOKENS)
+    },
 }
 """For each command type that has such rules, whether Consul wrote a command."""
 

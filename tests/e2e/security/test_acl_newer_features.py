@@ -486,3 +486,15 @@ def test_the_recovery_token_can_be_set_by_its_current_name(agent):
     assert agent.request("GET", "/v1/agent/self", token="rescue")["Member"]
     _, text = failure(agent, "GET", "agent/host", token="rescue")
     assert text == "Permission denied: token lacks permission 'operator:read'"
+
+
+def test_a_clone_omits_deleted_policies_and_roles(agent):
+    links = {
+        field: [{"ID": agent.request("PUT", f"/v1/acl/{kind}", {"Name": "gone"})["ID"]}]
+        for field, kind in (("Policies", "policy"), ("Roles", "role"))
+    }
+    token = agent.request("PUT", "/v1/acl/token", links)
+    agent.request("DELETE", f"/v1/acl/policy/{links['Policies'][0]['ID']}")
+    agent.request("DELETE", f"/v1/acl/role/{links['Roles'][0]['ID']}")
+    clone = agent.request("PUT", f"/v1/acl/token/{token['AccessorID']}/clone", {})
+    assert not any(map(clone.get, links))

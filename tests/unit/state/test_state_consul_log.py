@@ -7,13 +7,21 @@ from state_help import Log, image
 
 from pyconsul.lib.protobuf import message, number, text
 from pyconsul.state import commands
+from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
 from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot_records import split_state
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables.declared import CA_CONFIG, FEDERATION_STATES, SYSTEM_METADATA
+from pyconsul.state.tables.declared import (
+    AUTH_METHODS,
+    CA_CONFIG,
+    FEDERATION_STATES,
+    SYSTEM_METADATA,
+    TOKENS,
+)
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.state.tables.resources import RESOURCES
+from pyconsul.types.acl import ACLAuthMethod, ACLToken
 from pyconsul.types.catalog_keys import LOCAL, Scope
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import pack, to_plain, unpack
@@ -218,3 +226,20 @@ def test_resources_follow_their_check_and_set_commands():
     assert store.table(RESOURCES).all() == []
     with pytest.raises(UnknownCommandError, match="resource operation 3"):
         store.apply(9, b"\x2a" + number(1, 3))
+
+
+@pytest.mark.parametrize(
+    ("kind", "record", "key"),
+    [
+        (TOKENS, ACLToken(accessor_id="0A-B", secret_id="s"), "0a-b"),
+        (TOKENS, ACLToken(accessor_id="0a-b", secret_id="s"), "0A-b"),
+        (AUTH_METHODS, ACLAuthMethod(name="Corp"), "cORP"),
+    ],
+)
+@pytest.mark.parametrize("is_old_log", [False, True])
+def test_the_deletion_of_an_acl_record_ignores_case(kind, record, key, is_old_log):
+    store = StateStore()
+    store.consul_rules_since = 3 if is_old_log else 1
+    store.apply(1, acl_write_command(kind, [record]))
+    store.apply(2, acl_delete_command(kind, [key]))
+    assert len(store.table(kind).rows) == is_old_log

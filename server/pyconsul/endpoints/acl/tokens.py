@@ -294,6 +294,9 @@ def clone(
         accessor_id=str(uuid.uuid4()),
         secret_id=str(uuid.uuid4()),
         description=args.acl_token.description or stored.description,
+        # These omit the policies and roles that were deleted.
+        policies=with_policy_names(server, stored.policies),
+        roles=with_role_names(server, stored.roles),
         create_time=Time(server.clock.now_ns()),
     )
     return store(server, new, authz)
