@@ -186,8 +186,11 @@ def test_federation(agents, tmp_path, primary_kind, secondary_kind):
         one.run("web", upstream | {"MeshGateway": {"Mode": "local"}})
         wait_for_response(port, "/", "db", "dc2 db /")
         for side, kind in ((one, primary_kind), (two, secondary_kind)):
-            if kind is RunningAgent:
-                assert "mesh gateway" not in side.findings()
+            # A datacenter publishes its gateways at most every 5 seconds.
+            deadline = time.monotonic() + 60
+            while kind is RunningAgent and "mesh gateway" in (found := side.findings()):
+                assert time.monotonic() < deadline, found
+                time.sleep(0.5)
 
         if primary_kind is secondary_kind:
             replace_all_gateways(one, two)
