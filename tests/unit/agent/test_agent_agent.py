@@ -225,7 +225,7 @@ def test_what_was_registered_is_there_after_a_restart(tmp_path: Path) -> None:
         silent = CheckDefinition(name="silent", ttl=MINUTE, status="passing")
         await agent.register_check(silent, "")
         await agent.node_maintenance(True, "why", "")
-        agent.update_ttl("service:web", "passing", "fine", "")
+        await agent.update_ttl("service:web", "passing", "fine", "")
         await agent.register_service(
             ServiceDefinition(name="gone"), "", replace_checks=False
         )
@@ -242,7 +242,7 @@ def test_what_was_registered_is_there_after_a_restart(tmp_path: Path) -> None:
         assert checks["service:web"].status == "passing"
         assert checks["silent"].status == "critical"
         assert checks["_node_maintenance"].notes == "why"
-        agent.update_ttl("service:web", "warning", "", "")
+        await agent.update_ttl("service:web", "warning", "", "")
         agent.stop_checks()
 
     asyncio.run(first())
