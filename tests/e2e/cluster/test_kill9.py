@@ -164,9 +164,11 @@ def _pipeline(port: int, number: int, count: int) -> None:
 
 def _size(folder: Path) -> int:
     total = 0
-    for path in folder.rglob("*"):
-        try:
-            total += path.stat().st_blocks * 512
-        except FileNotFoundError:
-            continue  # a segment was dropped while we looked
+    # Unlike rglob, os.walk skips a directory that is renamed during the walk.
+    for directory, _, names in os.walk(folder):
+        for name in names:
+            try:
+                total += Path(directory, name).stat().st_blocks * 512
+            except FileNotFoundError:
+                continue  # a segment was dropped while we looked
     return total

@@ -71,6 +71,7 @@ MASKS = {
     ],
     # A server's time in its state grows between the requests.
     "/ui/dc1/overview": [r'<td class="num soft">\d+ (s|min)\b'],
+    "/ui/dc1/cluster*": [r'"healthy for">[^<]*'],
     # The log is the agent's own, and the last contact changes all the time.
     "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>', r'"last contact">[^<]*'],
 }
