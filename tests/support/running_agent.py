@@ -60,6 +60,8 @@ class RunningAgent:
     """A ``pyconsul agent`` process; ``ports`` has http, dns, serf_lan, ..."""
 
     PROGRAM: tuple[str, ...] = (sys.executable, "-m", "pyconsul.cli.main")
+    management_token = ""
+    """The token of ``request`` and ``run``, if the agent has ACLs."""
 
     def __init__(self, folder: Path, *flags: str, node: str = "n1") -> None:
         names = ("http", "dns", "serf_lan", "serf_wan", "server", "grpc")
@@ -110,7 +112,9 @@ class RunningAgent:
         )
         try:
             data = body if isinstance(body, bytes | None) else json.dumps(body)
-            connection.request(method, path, data)
+            token = self.management_token
+            headers = {"X-Consul-Token": token} if token else {}
+            connection.request(method, path, data, headers)
             answer = connection.getresponse()
             text = answer.read().decode()
         finally:
@@ -145,9 +149,12 @@ class RunningAgent:
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command of the same program against this agent."""
+        environ = os.environ | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{self.ports['http']}"}
+        if self.management_token:
+            environ["CONSUL_HTTP_TOKEN"] = self.management_token
         return subprocess.run(
             [*self.PROGRAM, *words],
-            env=os.environ | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{self.ports['http']}"},
+            env=environ,
             capture_output=True,
             text=True,
             timeout=60,
