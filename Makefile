@@ -26,6 +26,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 ARGS ?=
+SCALE ?= full
 # The tests start hundreds of programs, which start faster with cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 # Many tests wait for other processes, so more workers than cores are faster.
@@ -81,10 +82,10 @@ test: unit conformance
 test-all: own-logic e2e conformance-cluster conformance-security
 
 unit: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not (slow or own_logic or odd_seed)'
+	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not long'
 
 own-logic: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not slow and own_logic'
+	$(BIN)/python $(RUN_TESTS) $(UNIT) -m long
 
 e2e: $(VENV)/.dev
 	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
@@ -113,7 +114,7 @@ test-image: $(VENV)/.dev
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
 lowest: $(LOWEST)/.dev
-	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not (slow or own_logic or even_seed)'
+	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not long'
 
 $(LOWEST)/.dev: pyproject.toml
 	test -x $(LOWEST)/bin/uv || { $(PYTHON) -m venv $(LOWEST) && \
@@ -160,14 +161,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/soak_doors.py
 	$(BIN)/python tests/simulation/fuzz_parsers.py
 	$(BIN)/python tests/simulation/acl_writes.py
-	FEED_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/net/test_net_subscription_feed.py
-	ALERT_SEEDS=500 $(BIN)/python -m pytest -q tests/simulation/test_simulation_alerts.py
-	CLOCK_SEEDS=1000 $(BIN)/python -m pytest -q tests/unit/endpoints/test_kv_clock_steps.py
-	INDEX_SEEDS=200 $(BIN)/python -m pytest -q tests/unit/endpoints/test_read_indexes.py
-	MODEL_EXAMPLES=$${MODEL_EXAMPLES:-200} $(BIN)/python -m pytest -q --timeout=0 tests/e2e/kv/test_kv_model.py
-	XDS_CASES=32 $(BIN)/python -m pytest -q tests/e2e/mesh/test_mesh_recorded_xds.py
-	SYNC_SEEDS=500 $(BIN)/python -m pytest -q tests/unit/replicate/test_kv_sync_*.py
-	ROLLOUT_SEEDS=1000 $(BIN)/python -m pytest -q --timeout=0 tests/unit/rollout
+	$(BIN)/python -m pytest -q --scale=$(SCALE) tests
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py

@@ -22,7 +22,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 programs.install()
 
-pytest_plugins = ["log_check"]
+pytest_plugins = ["log_check", "scale"]
 
 # How long an example takes is a matter of what else the machine does.
 settings.register_profile(
@@ -31,13 +31,10 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark seeds, so that ``make test`` and ``make lowest`` each run half of them."""
-    for item in items:
-        seed = getattr(getattr(item, "callspec", None), "params", {}).get("seed")
-        if isinstance(seed, int) and item.nodeid.startswith("tests/unit/"):
-            item.add_marker("odd_seed" if seed % 2 else "even_seed")
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the quick tests if the command line has neither a path nor ``-m``."""
+    if config.args_source is config.ArgsSource.TESTPATHS and not config.option.markexpr:
+        config.option.markexpr = "not long"
 
 
 def pytest_collection_finish() -> None:

@@ -1,12 +1,11 @@
 """The real sender of `watch alerts` on two hosts, in virtual time.
 
 Processes are killed and stopped, the cluster and the receivers fail, and services fail
-in several ways. `ALERT_SEEDS` sets the number of runs.
+in several ways.
 """
 
 import asyncio
 import json
-import os
 from collections import Counter, defaultdict
 from random import Random
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ from types import SimpleNamespace
 import anyio
 import jumping_time
 import pytest
+from scale import scaled
 
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
@@ -24,7 +24,7 @@ from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.receivers import Receiver
 
 FOR, LAG, END = 8, 3, 400
-SEEDS = int(os.environ.get("ALERT_SEEDS", "8"))
+SEEDS = scaled(8, 500)
 RULES = HealthRules(minimums=parse_minimums(["db=2"]))
 QUIET = SimpleNamespace(info=str, warn=str, error=str)
 

@@ -43,7 +43,7 @@ from pyconsul.testing import Agent, Cluster
 from pyconsul.types.messages import KVSRequest, RegisterRequest, Reply, SessionRequest
 from pyconsul.types.records import DirEntry, Session
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
 Break = Callable[[pytest.MonkeyPatch, Run], None]
 FOUND = sorted((DATA / "found").glob("*.txt"))

@@ -1,16 +1,16 @@
 """Peered clusters converge after random writes, cut links, elections and CA changes.
 
 Each cluster has one log. An election stops and restarts the leader's routines while
-their proposals are in flight. ``PEERING_SEEDS`` sets the number of seeds.
+their proposals are in flight.
 """
 
 import asyncio
-import os
 from random import Random
 
 import pytest
 from endpoints_fakes import run
 from peering_world import peered, until
+from scale import scaled
 
 from pyconsul.endpoints.peering.exports import local_trust_bundle
 from pyconsul.mesh.certificates import make_key
@@ -57,7 +57,7 @@ async def disturb(random, site, peer, network, exported):
         )
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("PEERING_SEEDS", "8"))))
+@pytest.mark.parametrize("seed", range(scaled(8, 500)))
 def test_peers_converge(seed):
     async def main():
         random = Random(seed)

@@ -56,8 +56,7 @@ def main():
             wine.start(prefix)
             wine.install_wheel(prefix)
             if options.short:
-                return run_layer(prefix, ["-m", "not slow", *arguments])
-            arguments = ["-m", "slow or not slow", *arguments]
+                return run_layer(prefix, ["-m", "not long", *arguments])
             return max(run_layer(prefix, arguments), run_cluster(prefix, arguments))
         finally:
             wine.stop(prefix)

@@ -3,14 +3,12 @@
 In each test clients set, cas and get a few keys and take a lock through every
 node while something breaks. Afterwards: the histories are linearizable (so no
 acknowledged write is lost and no read was stale), a lock had one holder at a
-time, and the cluster serves again by itself. Longer runs:
-``PYCONSUL_LEADER_KILLS=30``.
+time, and the cluster serves again by itself.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import time
 from pathlib import Path
@@ -19,12 +17,13 @@ from typing import Any
 import pytest
 from cluster import Namespaces, running
 from cluster_load import STAY, under_load
+from scale import scaled
 
 # Longer than a follower waits for its leader before it stands itself.
 CUT_S = 1.5
 # It takes a second or two; the cores may be busy with other tests.
 PATIENCE_S = 60
-LEADER_KILLS = int(os.environ.get("PYCONSUL_LEADER_KILLS", "3"))
+LEADER_KILLS = scaled(3, 30)
 
 needs_namespaces = pytest.mark.skipif(
     not Namespaces.possible(), reason="may not make network namespaces"

@@ -13,6 +13,7 @@ import pytest
 from cluster import Namespaces, running
 from cluster_load import STAY, under_load
 from lossy_link import LossyLink
+from scale import soak_only
 
 SHARE = 0.3
 PACKETS = {"tcp": 1000, "udp": 40}
@@ -42,7 +43,7 @@ def wait_for_traffic(link: LossyLink, seconds: float = 150) -> dict[str, list[in
 
 @pytest.mark.parametrize(
     "direction",
-    ["from the leader", pytest.param("to the leader", marks=pytest.mark.slow)],
+    ["from the leader", pytest.param("to the leader", marks=soak_only())],
 )
 def test_a_share_of_packets_is_lost_one_way(tmp_path: Path, direction: str) -> None:
     network = Namespaces()
@@ -69,7 +70,7 @@ def test_a_share_of_packets_is_lost_one_way(tmp_path: Path, direction: str) -> N
         cluster.settle()
 
 
-@pytest.mark.slow
+@soak_only()
 def test_a_follower_hears_little_and_says_all(tmp_path: Path) -> None:
     network = Namespaces()
     with (

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from scale import scaled
 
-ROUNDS = int(os.environ.get("PYCONSUL_KILLS", "50"))
+ROUNDS = scaled(50, 50)
 WRITERS = 4
 KEYS_A_WRITER = 25
 
@@ -110,9 +111,9 @@ def test_the_data_directory_stays_bounded(
 ) -> None:
     """Overwriting few keys many times does not grow the directory.
 
-    The full million of writes runs with ``PYCONSUL_WRITES=1000000``.
+    The full million of writes runs with ``--scale=full``.
     """
-    writes = int(os.environ.get("PYCONSUL_WRITES", "60000"))
+    writes = scaled(60000, 1_000_000)
     folder = tmp_path / "data"
     settings = tmp_path / "settings.json"
     settings.write_text('{"raft_snapshot_interval": "1s"}')

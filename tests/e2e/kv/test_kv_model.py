@@ -8,7 +8,7 @@ three servers and a client agent with ACLs. The guarantees:
 - A key or session never expires before its TTL, and does expire after it.
 - One wrong clock changes none of this, and no read by time.
 
-``MODEL_EXAMPLES`` is the number of clusters, and ``MODEL_SEED`` selects other steps.
+``--scale`` sets the number of clusters, and ``MODEL_SEED`` selects other steps.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 from kv_model import Entry, Keys, Model, Op, contents
+from scale import scaled
 
 from pyconsul.testing import KINDS, Agent, run_cluster
 from pyconsul_client import ApiError, TransportError
 
-EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "4"))
+EXAMPLES = scaled(4, 200)
 CLUSTER_S = 300
 """The time limit for the steps on one cluster, which take 25 s on an idle machine."""
 PATIENCE_S = 60.0

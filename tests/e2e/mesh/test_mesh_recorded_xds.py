@@ -3,7 +3,6 @@
 import contextlib
 import json
 import lzma
-import os
 
 import pytest
 from differential.xds import RECORDING, problems
@@ -11,9 +10,10 @@ from differential.xds_comparison import compare
 from differential.xds_runs import DEADLINE_S, Datacenters
 from real_envoy import ENVOY
 from recorded_xds import maps
+from scale import scaled
 
 CASES = json.loads(lzma.decompress(RECORDING.read_bytes()))
-COUNT = int(os.environ.get("XDS_CASES", "16"))
+COUNT = scaled(16, 32)
 """Any eight consecutive cases have each kind of proxy with and without an agent."""
 
 

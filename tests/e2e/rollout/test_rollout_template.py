@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 
 import pytest
 from envconsul_process import put
 from rollout_hosts import PREFIX, app, rollout, until_statuses
 from running_agent import free_port
+from scale import scaled
 from template_process import PROGRAM, Process, until
 
 TEMPLATE = '{{ key "app/mode" }}{{ range service "db" }} {{ .Port }}{{ end }}'
@@ -120,7 +120,7 @@ def test_a_child_is_drained_restarted_and_rolled_back(agent, start):
 
 
 def test_thousands_of_separately_read_keys_roll_out(agent, start):
-    count = int(os.environ.get("ROLLOUT_KEYS", "1500"))
+    count = scaled(1500, 10_000)
     folder = "app/" + "long-name-" * 40 * (count < 10_000)
     keys = [f"{folder}{number}" for number in range(count)]
     for at in range(0, count, 64):

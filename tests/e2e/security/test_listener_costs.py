@@ -1,13 +1,12 @@
 """No input on any listener stalls an agent or makes it use much memory.
 
-``FLOOD_SECONDS=30 pytest -s tests/e2e/security/test_listener_costs.py -k flood`` runs
+``pytest --scale=full -s tests/e2e/security/test_listener_costs.py -k flood`` runs
 the long form of the flood and prints its figures.
 """
 
 from __future__ import annotations
 
 import itertools
-import os
 import socket
 import sys
 import threading
@@ -21,11 +20,12 @@ import pytest
 from listener_inputs import FLOOD, INPUTS, UNFINISHED, Input, parser_cases
 from metered_agent import MeteredAgent
 from running_agent import free_port
+from scale import scaled
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 CPU_S = 1.5
-FLOOD_SECONDS = float(os.environ.get("FLOOD_SECONDS", "3"))
+FLOOD_SECONDS = scaled(3, 30)
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ def names(rng: random.Random) -> str:
     return "".join(rng.choice("ab/é") for _ in range(rng.randrange(5)))
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 def test_decisions_are_those_of_the_model() -> None:
     rng = random.Random(14)
     for _ in range(ROUNDS):

@@ -163,7 +163,7 @@ def trust_domain(agent: Agent) -> str:
     return roots["TrustDomain"]
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_proxy_is_told_what_consul_tells_it(name: str) -> None:
     scenario = SCENARIOS[name]

@@ -273,7 +273,7 @@ def default_of(path: str) -> Any:
     return getattr(record, name, None)
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 @pytest.mark.parametrize("path", [p for p in WORKING if p not in ELSEWHERE])
 def test_a_key_that_works_reaches_who_it_is_for(path: str) -> None:
     along = dict(ALONG.get(path, {}))
@@ -285,7 +285,7 @@ def test_a_key_that_works_reaches_who_it_is_for(path: str) -> None:
     assert given(before) != given(after)
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 def test_every_setting_is_read_somewhere() -> None:
     """Outside ``config`` and the page that shows all of them."""
     server = Path(pyconsul.__file__).parent

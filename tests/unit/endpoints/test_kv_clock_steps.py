@@ -1,11 +1,11 @@
 """A single server's clock steps: no read by time is wrong, and nothing is lost."""
 
 import asyncio
-import os
 from random import Random
 
 import pytest
 from endpoints_fakes import run
+from scale import scaled
 from test_kv_history import History, op, with_history
 
 from pyconsul.lib.cluster_clock import SETTLE_TIME
@@ -19,7 +19,7 @@ from pyconsul.types.records import ClockReading, Session
 
 YEAR_S = 365 * 86400
 SETTLE_S = SETTLE_TIME / SECOND
-SEEDS = int(os.environ.get("CLOCK_SEEDS", "12"))
+SEEDS = scaled(12, 1000)
 
 
 def true_time(cluster):

@@ -1,7 +1,7 @@
 """Every change of a result raises its index, wakes its query and clears its caches.
 
 A server applies random writes, and each read method is checked after each write.
-``INDEX_SEEDS=200`` runs more seeds, and ``INDEX_SEED=7`` repeats one.
+``--scale`` runs more seeds, and ``INDEX_SEED=7`` repeats one.
 
 Two changes keep the index, for the reasons in ``docs/design/state.md``: other
 permissions of the request's token, and another order of a ``?near`` result.
@@ -23,6 +23,7 @@ from endpoints_fakes import Cluster, run
 from msgspec.structs import replace
 from random_writes import NARROW, ROOT, RandomWrites
 from read_variants import DNS_NAMES, EXEMPT, URLS, VARIANTS
+from scale import scaled
 
 from pyconsul.calls.method_spec import Flag
 from pyconsul.calls.methods import METHODS, READ_METHODS
@@ -45,7 +46,7 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import Reply, Row, TombstoneRequest
 
-SEEDS = range(int(os.environ.get("INDEX_SEEDS", "7")))
+SEEDS = range(scaled(7, 200))
 if "INDEX_SEED" in os.environ:
     SEEDS = [int(os.environ["INDEX_SEED"])]
 WRITES = 80
@@ -338,7 +339,7 @@ def test_every_read_method_is_checked_or_has_a_reason_to_be_exempt():
     assert all(EXEMPT.values())
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 @pytest.mark.timeout(60 * len(SEEDS))
 def test_a_changed_result_has_a_higher_index_and_is_in_no_cache():
     counts, failures = Counter(), {}

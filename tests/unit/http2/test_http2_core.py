@@ -1,7 +1,6 @@
 """The HTTP/2 core, with the ``h2`` package as its peer and oracle."""
 
 import contextlib
-import os
 import random
 from collections import defaultdict
 
@@ -10,6 +9,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
+from scale import scaled
 
 from pyconsul_support.http2 import core, frames, hpack
 from pyconsul_support.http2.errors import ErrorCode, RemoteProtocolError
@@ -19,7 +19,7 @@ GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"a")]
 GET += [(b":path", b"/")]
 OK = [(b":status", b"200")]
 WHOLE = END_HEADERS | END_STREAM
-FUZZ_SEEDS = int(os.environ.get("HTTP2_SEEDS", "3000"))
+FUZZ_SEEDS = scaled(3000, 100_000)
 
 
 class Recorder:

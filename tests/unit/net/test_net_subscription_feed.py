@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import os
 import time
 from random import Random
 
 import pytest
 from jumping_time import run
+from scale import scaled
 from slice_clock import limit_slices
 from subscription_fakes import READ_ALL, ROOT, idle, streaming_server
 
@@ -29,7 +29,7 @@ from pyconsul.types.messages import DeregisterRequest, TxnOp, TxnRequest, TxnSer
 from pyconsul.types.records import NodeService
 from pyconsul_support.limits import Limit
 
-SEEDS = int(os.environ.get("FEED_SEEDS", "4"))
+SEEDS = scaled(4, 500)
 NARROW = """
 node_prefix "" { policy = "read" }
 node "n1" { policy = "deny" }

@@ -115,7 +115,7 @@ def test_extensions_survive_reopening_and_say_nothing_of_the_type(
     store.close()
 
 
-@pytest.mark.own_logic
+@pytest.mark.long
 def test_each_truncation_of_the_tail_keeps_the_synced_prefix(tmp_path: Path) -> None:
     base = tmp_path / "base"
     store, _ = opened(base)

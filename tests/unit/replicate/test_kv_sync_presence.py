@@ -1,9 +1,8 @@
 """`kv sync` prunes a key only if its file is known to be absent.
 
-Set SYNC_SEEDS to generate more repositories.
+Use ``--scale`` to generate more repositories.
 """
 
-import os
 import random
 import shutil
 import subprocess
@@ -12,6 +11,7 @@ import sys
 import pytest
 from foreign import needs
 from git_repositories import commit, git, git_home, write  # noqa: F401
+from scale import scaled
 
 from pyconsul_replicate.sync import directory as directory_module
 from pyconsul_replicate.sync import writers
@@ -20,7 +20,7 @@ from pyconsul_replicate.sync.selection import Selection
 from pyconsul_replicate.sync.snapshot import BusyError, SourceError
 
 pytestmark = [needs("git"), pytest.mark.usefixtures("git_home")]
-SEEDS = int(os.environ.get("SYNC_SEEDS", "18"))
+SEEDS = scaled(18, 500)
 FOLDERS = ("", "a/", "a/deep/", "b c/", "é/")
 FORMATS = {".yaml": "{}: {}\n", ".json": '{{"{}": "{}"}}', ".properties": "{}={}\n"}
 VIEWS = ("full", "plain", "cone", "patterns", "stale", "archive", "empty", "gitless")

@@ -1,17 +1,17 @@
 """`kv sync` and `kv import` keep the spelling of each scalar, at every depth."""
 
 import json
-import os
 import random
 
 import pytest
+from scale import scaled
 
 from pyconsul.config.kv_files import entries
 from pyconsul.types.records import DirEntry
 from pyconsul.ui.kv.bulk import encode_export
 from pyconsul_replicate.sync.documents import expand
 
-ROUNDS = 20 * int(os.environ.get("SYNC_SEEDS", "18"))
+ROUNDS = 20 * scaled(18, 500)
 JSON_WORDS = ["true", "false", "3.10", "-0", "1E5", "1234e56", "1e999", "9" * 50]
 YAML_WORDS = "NO no Off yes True 01234 0x1F 0o17 1_000 +1 .5 1. .inf .NaN 2026-01-05 é"
 

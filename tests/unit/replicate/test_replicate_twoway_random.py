@@ -26,7 +26,7 @@ from pyconsul_replicate.model import CONFLICT_DIR, Rules
 from pyconsul_replicate.twoway import merge
 from pyconsul_replicate.twoway.sync import TwoWayJob
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
 RULES = Rules(status_dir="status", allow_mass_delete=True)
 SEEDS = st.integers(0, 2**32)

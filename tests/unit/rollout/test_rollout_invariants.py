@@ -1,13 +1,13 @@
-"""Random histories of a fleet. ``ROLLOUT_SEEDS`` sets their number."""
+"""Random histories of a fleet. ``--scale`` sets their number."""
 
 from __future__ import annotations
 
-import os
 from random import Random
 
 import pytest
 from rollout_fleet import SESSION_TTL, Fleet, OlderHost, Violation, is_bad
 from rollout_tools import COUNTED, EXTRA, ROTATED, VERSIONED
+from scale import scaled
 
 from pyconsul_envconsul import held_variables
 from pyconsul_template.data import held
@@ -16,9 +16,9 @@ from pyconsul_toolkit.rollout.health import AgentChecks
 from pyconsul_toolkit.rollout.host.view import View
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
-SEEDS = int(os.environ.get("ROLLOUT_SEEDS", "9"))
+SEEDS = scaled(9, 1000)
 FOUND_FAULTS = 417, 525, 871, 924
 PLANS = [(), (Step(1, bake_s=20),), (Step(1, bake_s=10), Step(50, True, 15))]
 

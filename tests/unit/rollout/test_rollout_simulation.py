@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import math
-import os
 from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet, OlderHost
 from rollout_tools import APP, COUNTED, EXTRA, ROTATED, VERSIONED
+from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
-IS_SOAK = "ROLLOUT_SEEDS" in os.environ
 QUICK = Rules(limit=1, timeout_s=10, stable_s=1)
 CANARY = replace(QUICK, limit=4, steps=(Step(1, bake_s=60),))
 STEPS = replace(
@@ -65,7 +64,7 @@ def test_the_number_of_writes_is_linear_in_the_hosts():
     steps = (Step(1, bake_s=10), Step(10, True, 10))
     rules = Rules(limit=5, is_percent=True, steps=steps, timeout_s=40, stable_s=2)
     per_host = {}
-    small, large = 40, 1000 if IS_SOAK else 150
+    small, large = 40, scaled(150, 1000)
     for size in (small, large):
         fleet = Fleet(size, rules, probe_s=3)
         roll_out(fleet, "good 1", 1200)
@@ -75,7 +74,7 @@ def test_the_number_of_writes_is_linear_in_the_hosts():
     assert per_host[large] < min(12, 1.5 * per_host[small]), per_host
 
 
-@pytest.mark.parametrize("size", [1000 if IS_SOAK else 100])
+@pytest.mark.parametrize("size", [scaled(100, 1000)])
 def test_kills_and_partitions_stay_within_the_limit(size):
     rules = replace(CANARY, limit=5, is_percent=True, timeout_s=40)
     fleet = Fleet(size, rules, probe_s=3)

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from random import Random
 
 import pytest
 from rollout_fleet import Fleet
 from rollout_tools import APP
+from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 from pyconsul_toolkit.rollout.stamps import Mark, stamp_of_pairs
 from pyconsul_toolkit.rollout.verdict import judge
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
-SEEDS = int(os.environ.get("ROLLOUT_SEEDS", "12"))
+SEEDS = scaled(12, 1000)
 RULES = Rules(limit=2, timeout_s=10, stable_s=1, steps=(Step(1, bake_s=5),))
 
 

@@ -14,7 +14,7 @@ from pyconsul_template.ctmpl.lexer import Kind, tokens
 from pyconsul_template.ctmpl.printf import printf
 from pyconsul_template.errors import TemplateError
 
-pytestmark = pytest.mark.own_logic
+pytestmark = pytest.mark.long
 
 PIECES = st.sampled_from(
     [

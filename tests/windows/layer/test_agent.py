@@ -156,7 +156,7 @@ def test_a_reload_starts_a_watch(agent):
     assert json.loads(until(seen.read_text))["Value"] == "MQ=="
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_cli_writes_the_same_bytes_as_on_linux(agent):
     address = f"-http-addr={agent.address}"
     assert run("kv", "put", address, "ключ", "~ * %PATH% ☃").returncode == 0
@@ -164,7 +164,7 @@ def test_the_cli_writes_the_same_bytes_as_on_linux(agent):
     assert shown == "ключ:~ * %PATH% ☃\n".encode()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -181,7 +181,7 @@ def test_a_setting_that_cannot_work_is_rejected(tmp_path, settings, message):
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_joins_keeps_its_registrations_and_leaves(agent, tmp_path):
     client = Agent(
         tmp_path,

@@ -27,7 +27,7 @@ def log_of(installed):
     return Path(log_path(installed.name)).read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_agent_leaves_gracefully_and_restarts_immediately(tmp_path):
     server = Agent(tmp_path / "server", node_name="server")
     client = Agent(
@@ -68,7 +68,7 @@ def test_a_failed_start_is_logged_and_reported():
         assert "-no-such-flag" in log_of(installed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_service_reports_all_32_bits_of_its_status():
     program = "run_program(lambda: 0xC0000005) or str"
     with service("pyconsul_support.platform.service", program) as installed:
