@@ -30,7 +30,7 @@ def test_the_readme_works_in_one_shell_and_cleans_up(tmp_path: Path) -> None:
     assert done.returncode == 0, (done.stdout, done.stderr)
     for expected in (
         "\n1 1 8080 ",
-        "  server web 127.0.0.1:8080\n",
+        "  server web1 127.0.0.1:8080\n",
         "the limit is 10\n",
         '"Service": "web"',
         ": Linux\n",
@@ -192,7 +192,7 @@ def test_the_tutorial(tmp_path: Path) -> None:
     assert "app/limit:10\n" in done.stdout
     assert "one at a time in the whole cluster\n" in done.stdout
     assert "reload haproxy here\n" in done.stdout
-    assert "server web 127.0.0.1:8080" in (tmp_path / "haproxy.cfg").read_text()
+    assert "server web1 127.0.0.1:8080" in (tmp_path / "haproxy.cfg").read_text()
     assert "the limit is 10\n" in done.stdout
     assert "127.0.0.1 8080\n" in done.stdout
     assert "Saved and verified snapshot to index " in done.stdout
