@@ -198,8 +198,12 @@ def omission(
     # An unreadable key is denied, so an empty result means that it does not exist.
     if has_token or is_key or headers.get("x-consul-default-acl-policy") != "deny":
         return ""
-    is_empty = len(body) < 8 and body.strip() in (b"", b"[]", b"{}", b"null")
-    return ANONYMOUS if is_empty else ""
+    return ANONYMOUS if is_empty_body(body) else ""
+
+
+def is_empty_body(body: bytes) -> bool:
+    """Return whether a response body is an empty list or map, ``null`` or nothing."""
+    return len(body) < 8 and body.strip() in (b"", b"[]", b"{}", b"null")
 
 
 def describe_omission(kind: str, path: str) -> str:

@@ -49,6 +49,16 @@ class ApiError(ClientError):
         return f"Unexpected response code: {self.status} ({self.text})"
 
 
+class HiddenError(ApiError):
+    """ACLs hid every item of a list, which counts as status 403."""
+
+    def __init__(self, status: int = 403, text: str = "ACLs hide all results") -> None:
+        super().__init__(status, text)
+
+    def __str__(self) -> str:
+        return self.text
+
+
 def ends_single_read(error: ClientError) -> bool:
     """Return whether a one-time read should give up on ``error`` instead of retrying.
 

@@ -72,9 +72,13 @@ def stream(
     """
     options = options or resolve()
     for _ in range(MAX_REDIRECTS):
+        token = options.issued_token()
         status, response_headers, chunks = _exchange(
             method, target, body, headers or {}, options, timeout
         )
+        if status == 403 and isinstance(body, bytes) and options.has_newer_token(token):
+            chunks.close()
+            continue
         location = response_headers.get("location", "")
         if method not in ("GET", "HEAD") or status not in _REDIRECTS or not location:
             return status, response_headers, chunks

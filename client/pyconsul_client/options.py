@@ -158,17 +158,33 @@ class Options:
             self.token = token
 
     def issued_token(self) -> str:
-        """Return the token of ``token_source``, or ``""`` if there is no source."""
-        return "" if self.token_source is None else self.token_source.token()
+        """Return the token if it can change, because it has a source or a file.
+
+        Call this before a request, and pass the result to ``should_repeat``.
+        """
+        if self.token_source is not None:
+            return self.token_source.token()
+        return self.token if self.token_file else ""
+
+    def has_newer_token(self, denied: str) -> bool:
+        """Reread the token; return whether it differs from the ``denied`` one."""
+        # A file that is rewritten in place can keep its size and modification time.
+        seen, self._token_seen = self._token_seen, ()
+        self.renew_token()
+        self._token_seen = self._token_seen or seen
+        return self.issued_token() != denied
 
     async def should_repeat(self, status: int, body: bytes, issued_token: str) -> bool:
         """Return whether a request was denied with a token that has been replaced.
 
-        This happens when a token expires during a blocking query.
+        This happens when a token expires or is rotated during a blocking query. A token
+        file is reread, and a login is repeated if its token no longer exists.
         """
-        if status != 403 or self.token_source is None or b"not found" not in body:
+        if status != 403:
             return False
-        return await self.token_source.is_replaced(issued_token)
+        if self.token_source is not None and b"not found" in body:
+            return await self.token_source.is_replaced(issued_token)
+        return self.has_newer_token(issued_token)
 
     def ssl_context(self) -> ssl.SSLContext:
         """Create a TLS context; raise OptionsError if a TLS file cannot be loaded."""

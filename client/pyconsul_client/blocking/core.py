@@ -9,7 +9,11 @@ It plans each blocking query and evaluates each response by these rules:
   because a rebuilt cluster can have other data at the same index.
 - A result that has become empty is confirmed with a ``consistent`` read, because a
   newly elected server can return empty results.
-- If a stale response is too old, the query is repeated on the leader.
+- If a stale response is too old, the query is repeated on the leader. A response that
+  is recent enough is accepted even if its server has no leader.
+- A result is complete, partly hidden or unknown (``Trust``). A list that ACLs have
+  hidden entirely is an error like status 403, unless probes show that the token's own
+  part of the list is really empty. ``trust.py`` has these rules.
 - Requests are limited to ``rate`` per second.
 - After an error, the loop backs off exponentially with jitter, resets the index and
   keeps the data.
@@ -21,15 +25,28 @@ consul-template.
 from __future__ import annotations
 
 import enum
+import hashlib
 import math
 import random
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..advice import is_single_key
 from ..backoff import backoff_delay
-from ..http.responses import Freshness
+from ..errors import HiddenError
+from ..http.responses import Freshness, Response, error_of, freshness_of
+from ..queries import Query, decode
+from .trust import Trust as Trust
+from .trust import is_empty, is_too_stale, probe_passes, probes_for
+from .trust import trust_of as trust_of
+
+if TYPE_CHECKING:
+    from .trust import Request
+
+PROBE_INTERVAL_S = 30.0
+"""Seconds for which successful probes apply to a list that stays empty."""
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,7 +68,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     max_stale: float = 2.0
     """Maximum staleness of a response before it is read again from the leader.
 
-    Infinity accepts any response, even from a server that has no leader.
+    The limit also applies while there is no leader. Infinity accepts any response.
     """
     rate: float = 10.0
     """Sustained limit on each live query's requests per second."""
@@ -93,6 +110,12 @@ class Ask(msgspec.Struct, frozen=True):
     mode: Mode
     hash: str = ""
     """Content hash to block on instead of the index, if set."""
+    probe: Query | None = None
+    """A read to send instead of the query, to check the token's permissions."""
+
+    def target(self, query: Query) -> str:
+        """Return the URL path and query string of this request for ``query``."""
+        return (self.probe or query).target(self.params())
 
     def params(self) -> list[tuple[str, str]]:
         """Return the URL query parameters for this request."""
@@ -120,18 +143,22 @@ class Verdict(enum.Enum):
 class ViewCore:
     """Sans-IO state machine for the blocking-query loop of one live query (``View``).
 
-    Call ``ask`` to plan a request, then ``answered`` or ``failed`` with its outcome.
+    Call ``ask`` to plan a request, then ``received`` or ``failed`` with its outcome.
     ``now`` is always monotonic time in seconds.
     """
 
     __slots__ = (
+        "_asked_at",
         "_digest",
         "_failures",
         "_hash",
+        "_last_item",
         "_mode",
         "_must_retry",
         "_not_before",
         "_pending",
+        "_probed_until",
+        "_probes",
         "_random",
         "_refilled_at",
         "_tokens",
@@ -141,6 +168,7 @@ class ViewCore:
         "monotonic",
         "ready",
         "rules",
+        "trust",
     )
 
     def __init__(
@@ -159,6 +187,12 @@ class ViewCore:
         self.data: Any = None
         self.ready = False
         """Whether a response has been accepted yet."""
+        self.trust = Trust.UNKNOWN
+        """How far ``data`` can be trusted now; it is unknown after any failure."""
+        self._last_item: Any = None
+        self._probes: tuple[Request, ...] = ()
+        self._probed_until = -math.inf
+        self._asked_at = 0.0
         self._random = rng
         self._digest = b""
         self._hash = ""
@@ -196,9 +230,74 @@ class ViewCore:
         delay = backoff + self._take_token(now + backoff)
         wait = min(self.rules.wait, max_wait) if index else 0.0
         timeout = wait + wait / 16 + self.rules.margin
-        mode = self._mode
-        self._pending = Ask(index, delay, timeout, wait, mode, self._hash)
+        probe = Query(*self._probes[0]) if self._probes else None
+        self._asked_at = now
+        self._pending = Ask(index, delay, timeout, wait, self._mode, self._hash, probe)
         return self._pending
+
+    def remember(self, data: Any) -> None:
+        """Note a result that is in use, so that its loss must be explained."""
+        if data and hasattr(data, "__iter__"):
+            self._last_item = next(iter(data))
+            self._probed_until = -math.inf
+
+    def received(
+        self,
+        query: Query,
+        response: Response,
+        *,
+        has_token: bool = True,
+        decoded: Callable[[], Any] | None = None,
+    ) -> Verdict:
+        """Process the response to the pending request, and decide on its ``Trust``.
+
+        ``decoded`` replaces the decoder of the query's ``Kind``. Raises ClientError for
+        an error response, and HiddenError if ACLs hide everything. The caller must then
+        call ``failed``.
+        """
+        status, headers, body = response.status, response.headers, response.body
+        if self._probes:
+            return self._probed(response)
+        if status != 200 and not (status == 404 and query.missing_is_data):
+            raise error_of(response)
+        trust = trust_of(query.path, headers, body, has_token=has_token)
+        if trust is not Trust.COMPLETE and is_single_key(query.path, query.params):
+            trust = Trust.COMPLETE  # An unreadable key is denied, not hidden.
+        if trust is not Trust.COMPLETE and is_empty(query.path, body):
+            if self._starts_probing(query, trust):
+                return self._discard(Mode.CONSISTENT if self.data else self._mode)
+            trust = Trust.PARTIAL
+        verdict = self.answered(
+            freshness_of(headers),
+            hashlib.blake2b(body, digest_size=16, salt=b"%d" % status).digest(),
+            decoded or (lambda: decode(query, status, body)),
+        )
+        if verdict is not Verdict.DISTRUSTED:
+            self.trust = trust
+            self.remember(self.data)
+        return verdict
+
+    def _starts_probing(self, query: Query, trust: Trust) -> bool:
+        """Plan the probes for an empty list, and return whether there are any."""
+        if self._asked_at < self._probed_until:
+            return False
+        # Without a token, filtering is not reported, so only a loss is suspicious.
+        if trust is Trust.PARTIAL and self._last_item is None:
+            return False
+        probes = probes_for((query.path, query.params), self._last_item)
+        if probes is None and trust is Trust.UNKNOWN:
+            raise HiddenError
+        self._probes = tuple(probes or ())
+        return bool(probes)
+
+    def _probed(self, response: Response) -> Verdict:
+        if not probe_passes(response.status, response.headers, response.body):
+            raise HiddenError
+        self._probes = self._probes[1:]
+        if not self._probes:
+            self._probed_until = self._asked_at + PROBE_INTERVAL_S
+        # The list is read again, because the token might have changed since.
+        return self._discard(self._mode)
 
     def answered(
         self,
@@ -261,6 +360,8 @@ class ViewCore:
         minimum delay. ``retry_after`` is the delay that the agent requested, if any.
         """
         self._pending = None
+        self.trust = Trust.UNKNOWN
+        self._probes, self._probed_until = (), -math.inf
         self._failures += 1
         self.index = 0
         self._must_retry = False
@@ -285,11 +386,8 @@ class ViewCore:
         self._pending = None
 
     def _too_old(self, freshness: Freshness, mode: Mode) -> bool:
-        if mode is not Mode.STALE or self.rules.max_stale == math.inf:
-            return False
-        return (
-            not freshness.known_leader or freshness.last_contact > self.rules.max_stale
-        )
+        max_stale = self.rules.max_stale
+        return mode is Mode.STALE and is_too_stale(freshness.last_contact, max_stale)
 
     def _discard(self, mode: Mode) -> Verdict:
         self.index = 0

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -14,10 +13,9 @@ import anyio
 
 from ..advice import is_denied, is_single_key, omission
 from ..errors import ApiError, ClientError, ConnectionRefusedByLimitError
-from ..http.responses import error_of, freshness_of
-from ..queries import Query, decode
+from ..queries import Query
 from ..transport import HttpTransport
-from .core import Ask, Verdict, ViewCore
+from .core import Ask, Trust, Verdict, ViewCore
 
 if TYPE_CHECKING:
     from ..http.responses import Response
@@ -93,6 +91,11 @@ class View:
     def index(self) -> int:
         """The data's Raft index; 0 before the first response and after an error."""
         return self.core.index
+
+    @property
+    def trust(self) -> Trust:
+        """Whether the data is complete, partly hidden by ACLs, or of unknown state."""
+        return self.core.trust
 
     async def wait_ready(self) -> None:
         """Wait until the first result has arrived and :attr:`ready` is true."""
@@ -188,7 +191,7 @@ class View:
 
         ``ask`` supplies the blocking query and consistency parameters of that request.
         """
-        return self.query.target(ask.params())
+        return ask.target(self.query)
 
     async def _send(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:
         target = self.target(ask)
@@ -211,13 +214,12 @@ class View:
         except ClientError as error:
             self.fail(error)
             return
+        if verdict is Verdict.DISTRUSTED:
+            return
         self._end_errors()
         self.error = None
-        core = self.core
-        if core.ready:  # Otherwise, the view keeps any inherited data.
-            self.ready, self.data = True, core.data
-        if verdict is not Verdict.DISTRUSTED:
-            self._note_omission(response)
+        self.ready, self.data = True, self.core.data
+        self._note_omission(response)
         if verdict is Verdict.CHANGED:
             for waiter in self._waiters:
                 waiter.set()
@@ -259,12 +261,7 @@ class View:
         The verdict says whether the data changed, stayed the same, or the response was
         discarded. Raises ClientError if the response reports an error.
         """
-        status, body = response.status, response.body
-        if status != 200 and not (status == 404 and self.query.missing_is_data):
-            raise error_of(response)
-        digest = hashlib.blake2b(body, digest_size=16, salt=b"%d" % status).digest()
-        return self.core.answered(
-            freshness_of(response.headers),
-            digest,
-            lambda: decode(self.query, status, body),
-        )
+        if not self.core.ready:
+            self.core.remember(self.data)  # The view might have inherited data.
+        has_token = self._options is None or bool(self._options.token)
+        return self.core.received(self.query, response, has_token=has_token)

@@ -257,7 +257,7 @@ def test_replicate_with_its_documented_policy(secured):
 
 def test_filtered_results_are_reported_once(secured):
     env = secured.local | secured.token('service "web" { policy = "read" }')
-    warning = 'lacks service:read on "web" and node:read on its nodes'
+    warning = 'needs service:read on "web" and node:read on its nodes'
     assert secured.render(BACKEND, "-once", env=env).stderr.count(warning) == 1
     assert warning in secured.render(BACKEND, "-explain", env=env).stdout
     words = ("watch", "-type=service", "-service=web", "-once", "cat")
@@ -271,7 +271,7 @@ def test_filtered_results_are_reported_once(secured):
         ("pyconsul-replicate", "-once", "-prefix=app/@dc2:copy/"),
     ):
         done = secured.run(program, *words, env=env)
-        assert done.stderr.count('lacks key:read on "app/"') == 1, done.stderr
+        assert done.stderr.count('key:read on "app/"') == 1, done.stderr
 
 
 def test_an_empty_result_without_a_token_is_reported(secured):

@@ -116,7 +116,13 @@ def test_stale_answers_too_old_go_to_the_leader():
     assert view.ask(0.0).mode is Mode.DEFAULT
     view.answered(Freshness(7, last_contact=9.0), b"a", lambda: ["a"])
     assert view.ready
-    assert tell(view, 8, ["b"], known_leader=False) is Verdict.DISTRUSTED
+
+
+def test_max_stale_also_applies_without_a_leader():
+    view = core(Rules(max_stale=3600))
+    lost = {"known_leader": False}
+    assert tell(view, 8, ["b"], last_contact=3599, **lost) is Verdict.CHANGED
+    assert tell(view, 9, ["c"], last_contact=3601, **lost) is Verdict.DISTRUSTED
 
 
 def test_fast_loops_are_held_to_the_rate():

@@ -11,6 +11,7 @@ import time
 from binascii import a2b_base64
 
 from pyconsul_client.advice import explained, is_denied, is_single_key, omission
+from pyconsul_client.blocking.trust import check_visible, is_too_stale
 from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.oneshot import request
 from pyconsul_toolkit import exits
@@ -81,12 +82,18 @@ def fetch_one(
 ) -> QueryResult:
     """Fetch the result of the query ``question`` from Consul; raises ClientError.
 
-    A stale result older than ``max_stale`` is fetched again from the leader.
+    A stale result older than ``max_stale`` is fetched again from the leader. A list
+    that ACLs hide entirely raises HiddenError.
     """
     options, max_stale = config.options, config.max_stale
     status, headers, body = _get(question, options, stale=max_stale > 0)
     if max_stale > 0 and not _fresh(headers, max_stale):
         status, headers, body = _get(question, options, stale=False)
+    check_visible(
+        question,
+        (status, headers, body),
+        lambda probe: _get(probe, options, stale=max_stale > 0),
+    )
     is_key = question[0].startswith("/v1/kv/")
     if status in (200, 404):
         has_token, is_single = bool(options.token), is_single_key(*question)
@@ -134,10 +141,9 @@ def _get(
 
 
 def _fresh(headers: dict[str, str], max_stale: float) -> bool:
-    if headers.get("x-consul-knownleader", "true") == "false":
-        return False
-    contact = headers.get("x-consul-lastcontact", "0")
-    return not contact.isdecimal() or int(contact[:18]) / 1000 <= max_stale
+    contact = headers.get("x-consul-lastcontact", "")
+    age = int(contact[:18]) / 1000 if contact.isdecimal() else 0.0
+    return not is_too_stale(age, max_stale)
 
 
 def _encode(text: str) -> str:

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
-from urllib.parse import parse_qsl, quote, unquote, urlencode
+from urllib.parse import quote, urlencode
 
 from pyconsul_client.advice import (
     describe_omission,
@@ -20,6 +20,7 @@ from pyconsul_client.advice import (
     omission,
     read_permission,
 )
+from pyconsul_client.blocking.trust import check_visible
 from pyconsul_client.commandline import Command, Flags, WrongUsageError
 from pyconsul_client.errors import (
     ApiError,
@@ -45,6 +46,7 @@ from .messages import (
 from .output import render
 
 if TYPE_CHECKING:
+    from pyconsul_client.blocking.trust import Params, Reply, Request
     from pyconsul_client.watches.plans import WatchPlan
 
 USAGE = """\
@@ -217,16 +219,10 @@ def _fetch_once(
 
     Temporary errors, such as a missing cluster leader, are retried.
     """
-    params = list(spec.params)
-    if options.stale:
-        params.append(("stale", ""))
-    target = quote(spec.path, safe="/-._~!$&'()*+,=:@")
-    if params:
-        target += "?" + urlencode(params, quote_via=quote)
     failures = 0
     while True:
         try:
-            body = _get(target, options)
+            body = _get(spec.path, options, tuple(spec.params))
             return shape(spec.type, json.loads(body) if body is not None else None)
         except ValueError as error:
             raise ClientError(f"unexpected response: {error}") from error
@@ -244,15 +240,21 @@ def _fetch_once(
             sleep(delay)
 
 
-def _get(target: str, options: Options) -> bytes | None:
-    status, headers, body = request("GET", target, options=options)
-    quoted, _, query = target.partition("?")
-    path = unquote(quoted)
-    is_key = is_single_key(path, parse_qsl(query, keep_blank_values=True))
+def _get(path: str, options: Options, query: Params = ()) -> bytes | None:
+    def send(read: Request) -> Reply:
+        target = quote(read[0], safe="/-._~!$&'()*+,=:@")
+        if params := ((*read[1], ("stale", "")) if options.stale else read[1]):
+            target += "?" + urlencode(params, quote_via=quote)
+        return request("GET", target, options=options)
+
+    read = path, query
+    status, headers, body = reply = send(read)
+    check_visible(read, reply, send)
+    is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind and status in (200, 404):
         hint(f"{path}: {describe_omission(kind, path)}")
-    if status == 404 and target.startswith("/v1/kv/"):
+    if status == 404 and path.startswith("/v1/kv/"):
         return None
     if status != 200:
         raise ApiError(status, body[:4096].decode(errors="replace").strip())

@@ -1,0 +1,142 @@
+"""The sans-IO rules that decide how far a result can be trusted.
+
+They belong to ``core.py``, which applies them to live queries. They are in their own
+module because one-time reads, such as envconsul's first, must not import msgspec.
+
+An empty list from which ACLs removed something is ambiguous. The token might lack a
+permission, or it might see only a part by design, and that part is empty. *Probes*,
+which are reads that need the same permissions as the list, tell the two apart. The
+servers evaluate them, whereas an agent's authorization endpoint uses its ACL cache.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from ..advice import FILTERED, is_empty_body, is_single_key, omission
+from ..errors import ApiError, HiddenError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from typing import Any
+
+    Params = tuple[tuple[str, str], ...]
+    Request = tuple[str, Params]
+    """The path, which is not percent-encoded, and the parameters of a read."""
+    Reply = tuple[int, Mapping[str, str], bytes]
+
+_KV = "/v1/kv/"
+_NODES = "/v1/catalog/nodes"
+_SERVICES = "/v1/catalog/services"
+_SERVICE_PROBE = "/v1/config/service-defaults/"
+"""This read needs only ``service:read``, whether or not the service or entry exists."""
+_OF_ONE_SERVICE = (
+    "/v1/health/service/",
+    "/v1/health/connect/",
+    "/v1/health/checks/",
+    "/v1/catalog/service/",
+    "/v1/catalog/connect/",
+)
+_SCOPE = ("dc", "ns", "partition")
+
+
+class Trust(enum.Enum):
+    """How far the result of a read can be trusted."""
+
+    COMPLETE = "complete"
+    """ACLs hid nothing, so an item that is missing does not exist."""
+    PARTIAL = "partly hidden"
+    """The items are valid, but an item that is missing might only be hidden."""
+    UNKNOWN = "unknown"
+    """The read failed or ACLs hid everything, so the result says nothing."""
+
+
+def trust_of(
+    path: str, headers: Mapping[str, str], body: bytes, *, has_token: bool = True
+) -> Trust:
+    """Return how far a successful list response can be trusted without any probe."""
+    kind = omission(headers, body, has_token=has_token, is_key=False)
+    if not kind:
+        return Trust.COMPLETE
+    is_hidden = kind == FILTERED and is_empty(path, body)
+    return Trust.UNKNOWN if is_hidden else Trust.PARTIAL
+
+
+def is_empty(path: str, body: bytes) -> bool:
+    """Return whether the response to a read of ``path`` has no items."""
+    if path.startswith("/v1/query/") and path.endswith("/execute"):
+        compact = b"".join(body[:4096].split())
+        return b'"Nodes":[]' in compact or b'"Nodes":null' in compact
+    return is_empty_body(body)
+
+
+def is_too_stale(last_contact: float, max_stale: float) -> bool:
+    """Return whether a stale read must be repeated on the leader.
+
+    Only the age counts. A server without a leader is what ``max_stale`` is set for.
+    """
+    return last_contact > max_stale
+
+
+def probes_for(request: Request, item: Any = None) -> Sequence[Request] | None:
+    """Return the reads that show whether the token is meant to see a part of a list.
+
+    With ``item``, which is from an earlier result, they show whether the token could
+    still read that item. The result is ``None`` if no read can show it.
+    """
+    path, params = request
+    given = dict(params)
+    if given.get("peer"):
+        return None  # Other permissions apply to imported data.
+    node = _field(item, "Node")
+    node = _field(node, "Node") or node
+    nodes = f"/v1/catalog/node/{node}" if node else _NODES
+    if path.startswith(_KV):
+        key = _field(item, "Key") or item
+        paths = [_KV + key if key else f"{path.rstrip('/')}/-"]
+    elif path.startswith(_OF_ONE_SERVICE):
+        paths = [_SERVICE_PROBE + path.split("/", 4)[4], nodes]
+    elif path.startswith("/v1/health/state/") or path == _NODES:
+        service = _field(item, "ServiceName", "service_name")
+        paths = [_SERVICE_PROBE + service, nodes] if service else [nodes]
+    elif path == _SERVICES:
+        paths = [_SERVICE_PROBE + item if item else _SERVICES]
+    elif path == "/v1/event/list" and not given.get("name"):
+        paths = []  # The events of others say nothing about this token's own.
+    else:
+        return None
+    scope = tuple(pair for pair in params if pair[0] in _SCOPE)
+    return [(probe, scope) for probe in paths]
+
+
+def probe_passes(status: int, headers: Mapping[str, str], body: bytes) -> bool:
+    """Return whether a probe shows read access; raise ApiError if it shows nothing."""
+    if status == 403 and b"ACL not found" not in body:
+        return False
+    if status not in (200, 404):
+        raise ApiError(status, body[:4096].decode(errors="replace").strip())
+    return trust_of("", headers, body) is not Trust.UNKNOWN
+
+
+def check_visible(
+    request: Request, reply: Reply, get: Callable[[Request], Reply]
+) -> None:
+    """Raise HiddenError if ACLs hid the whole result of a one-time read.
+
+    ``get`` sends a probe and returns its status, headers and body.
+    """
+    status, headers, body = reply
+    if status not in (200, 404) or is_single_key(*request):
+        return
+    if trust_of(request[0], headers, body) is Trust.UNKNOWN:
+        probes = probes_for(request)
+        if probes is None or not all(probe_passes(*get(probe)) for probe in probes):
+            raise HiddenError
+
+
+def _field(item: Any, name: str, attribute: str = "") -> Any:
+    """Return a field of a JSON object or of a typed record, or ``None``."""
+    if hasattr(item, "get"):
+        return item.get(name)
+    return getattr(item, attribute or name.lower(), None)

@@ -1,0 +1,218 @@
+"""Whether a list is complete, partly hidden or unknown, on an agent with ACLs."""
+
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+import uuid
+from pathlib import Path
+
+import pytest
+from running_agent import RunningAgent
+from scale import scaled
+
+from pyconsul_client.blocking.core import Rules, Trust, Verdict, ViewCore
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ClientError, HiddenError
+from pyconsul_client.http.responses import Response
+from pyconsul_client.oneshot import request
+from pyconsul_client.options import resolve
+from pyconsul_client.queries import Queries
+
+BIN = Path(sys.executable).parent
+MANAGEMENT = "5e7d1a52-0c1b-4f6e-9d3a-7b8c2e4f6a10"
+ACL = f"""acl {{
+  enabled = true
+  default_policy = "deny"
+  tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" }}
+}}"""
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            assert condition()
+            return
+        except (AssertionError, ClientError, OSError):
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(0.05)
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    agent = RunningAgent(tmp_path_factory.mktemp("trust"), "-dev", f"-hcl={ACL}")
+    try:
+        yield f"127.0.0.1:{agent.ports['http']}"
+    finally:
+        agent.stop()
+
+
+class Tenant:
+    """A unique name for keys, nodes and a service, and a token for them."""
+
+    def __init__(self, address, token_file):
+        self.address, self.name = address, uuid.uuid4().hex[:8]
+        self.token_file = token_file
+        until(lambda: self.api("GET", "acl/token/self"))
+        self._policy = self.api("PUT", "acl/policy", {"Name": self.name})["ID"]
+        self.accessor = ""
+        self.rotate()
+        self.options = resolve({}, address=address, token_file=str(token_file))
+
+    def api(self, method, path, body=None):
+        options = resolve({}, address=self.address, token=MANAGEMENT)
+        data = json.dumps(body).encode()
+        status, _, reply = request(method, f"/v1/{path}", data, options=options)
+        assert status == 200, reply
+        return json.loads(reply)
+
+    def rotate(self):
+        token = self.api("PUT", "acl/token", {"Policies": [{"ID": self._policy}]})
+        self.token_file.write_text(token["SecretID"])
+        if self.accessor:
+            self.api("DELETE", f"acl/token/{self.accessor}")
+        self.accessor = token["AccessorID"]
+
+    def allow(self, part, without=""):
+        """Let the token read the items whose names begin with ``part``."""
+        name = self.name
+        scopes = {"key": f"{name}/{part}", "node": f"{name}-{part}", "service": name}
+        rules = "\n".join(
+            f'{kind}_prefix "{scope}" {{ policy = "read" }}'
+            for kind, scope in scopes.items()
+            if kind not in without
+        )
+        self.api("PUT", f"acl/policy/{self._policy}", {"Name": name, "Rules": rules})
+
+    def add(self, item):
+        self.api("PUT", f"kv/{self.name}/{item}", 1)
+        node = {"Node": f"{self.name}-{item}", "Address": "127.0.0.1"}
+        self.api("PUT", "catalog/register", node | {"Service": {"Service": self.name}})
+
+    def remove(self, item):
+        self.api("DELETE", f"kv/{self.name}/{item}")
+        instance = {"Node": f"{self.name}-{item}", "ServiceID": self.name}
+        self.api("PUT", "catalog/deregister", instance)
+
+
+@pytest.fixture
+def tenant(address, tmp_path):
+    made = Tenant(address, tmp_path / "token")
+    made.allow("")
+    made.add("a1")
+    made.add("b1")
+    return made
+
+
+@pytest.fixture
+def start(tenant, tmp_path, monkeypatch):
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", tenant.address)
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", str(tenant.token_file))
+    started = []
+
+    def spawn(program, *words):
+        with (tmp_path / "out").open("w") as out, (tmp_path / "log").open("w") as log:
+            argv = [BIN / program, *words]
+            started.append(subprocess.Popen(argv, cwd=tmp_path, stdout=out, stderr=log))
+        return started[-1]
+
+    yield spawn
+    for process in started:
+        process.terminate()
+        process.wait()
+
+
+def refresh(core, query, options, now):
+    for _ in range(8):
+        target = core.ask(now, may_block=False).target(query)
+        response = Response(*request("GET", target, options=options))
+        try:
+            if core.received(query, response) is not Verdict.DISTRUSTED:
+                return
+        except HiddenError:
+            core.failed(now)
+            return
+    pytest.fail("the query does not settle")
+
+
+@pytest.mark.parametrize("seed", range(scaled(6, 300)))
+def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
+    chance, queries = random.Random(seed), Queries()
+    query, name_of = [
+        (queries.kv_prefix(f"{tenant.name}/"), lambda pair: pair.key),
+        (queries.kv_keys(f"{tenant.name}/"), str),
+        (queries.service(tenant.name, passing=True), lambda entry: entry.node.node),
+    ][seed % 3]
+    core = ViewCore(Rules(), chance)
+    stored, part, without, held, first = {"a1", "b1"}, "", "", [], ""
+    for step in range(50):
+        refresh(core, query, tenant.options, step * 60.0)
+        visible = sorted(i for i in stored if i.startswith(part) and not without)
+        if len(visible) == len(stored):
+            expected, held = Trust.COMPLETE, visible
+        elif visible or (first.startswith(part) and not without):
+            expected, held = Trust.PARTIAL, visible
+        else:
+            expected = Trust.UNKNOWN
+        first = held[0] if held else first
+        names = [name_of(item)[-2:] for item in core.data or ()]
+        assert (core.trust, names) == (expected, held), step
+        if chance.random() < 0.4:
+            part = chance.choice(["", "a", "a", "b"])
+            without = chance.choice(["", "", "", "key node", "key service"])
+            tenant.allow(part, without)
+        else:
+            item = chance.choice(["a1", "a2", "b1"])
+            (tenant.remove if item in stored else tenant.add)(item)
+            stored ^= {item}
+
+
+def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):
+    tenant.remove("a1")
+    for without, trust in (
+        ("", "PARTIAL"),
+        ("node", "UNKNOWN"),
+        ("service", "UNKNOWN"),
+    ):
+        tenant.allow("a", without)
+        core = ViewCore(Rules(), random.Random(0))
+        refresh(core, Queries().service(tenant.name), tenant.options, 0.0)
+        assert core.trust is Trust[trust]
+
+
+@pytest.mark.anyio
+async def test_a_denied_request_rereads_the_token_file(tenant):
+    def rotate_unnoticed():
+        before = tenant.token_file.stat()
+        tenant.rotate()
+        os.utime(tenant.token_file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    target = f"/v1/kv/{tenant.name}/a1"
+    assert request("GET", target, options=tenant.options)[0] == 200
+    rotate_unnoticed()
+    assert request("GET", target, options=tenant.options)[0] == 200
+    async with Client(options=tenant.options) as client:
+        rotate_unnoticed()
+        assert (await client.transport.request("GET", target)).status == 200
+        rotate_unnoticed()
+        assert (await client.transport.fetch(target, 60)).status == 200
+        assert (await client.transport.fetch("/v1/kv/other", 60)).status == 403
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "pyconsul watch -type=keyprefix -prefix={}/",
+        "pyconsul watch -type=keyprefix -prefix={}/ -once cat",
+        "envconsul -once -prefix={} echo started",
+    ],
+)
+def test_a_single_read_of_a_hidden_list_fails(tenant, start, tmp_path, line):
+    tenant.allow("", without="key")
+    assert start(*line.format(tenant.name).split()).wait(60) in (1, 14)
+    assert (tmp_path / "out").read_text() == ""
+    assert f'needs key:read on "{tenant.name}/"' in (tmp_path / "log").read_text()
