@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakValueDictionary
 
 from .api.agent import AgentApi
 from .api.catalog import CatalogApi
@@ -17,7 +18,7 @@ from .api.status import StatusApi
 from .api.txn import TxnApi
 from .caller import Caller
 from .lock_keys import Mutex, Semaphore, holder
-from .locks import Lock, LockRules, lead
+from .locks import Lock, LockRules, Waiters, lead
 from .options import Options, resolve
 from .queries import Queries
 from .transport import HttpTransport, Transport
@@ -74,6 +75,7 @@ class Client:
         self.changes = ChangesApi(caller)
         self.status = StatusApi(caller)
         self._service = service
+        self._waiters = WeakValueDictionary[tuple[str, int], Waiters]()
         self._connect: Connect | None = None
 
     async def __aenter__(self) -> Client:
@@ -120,7 +122,15 @@ class Client:
         To share a lock with ``consul lock PREFIX``, use the key ``PREFIX/.lock``.
         """
         claim = Mutex(self.kv, key, value)
-        return Lock(self.session, claim, name=name, timeout=timeout, rules=rules)
+        waiters = self._waiters.setdefault((key, 0), Waiters())
+        return Lock(
+            self.session,
+            claim,
+            name=name,
+            timeout=timeout,
+            rules=rules,
+            waiters=waiters,
+        )
 
     def semaphore(
         self,
@@ -139,7 +149,15 @@ class Client:
         :meth:`lock`.
         """
         claim = Semaphore(self.kv, prefix, limit, value)
-        return Lock(self.session, claim, name=name, timeout=timeout, rules=rules)
+        waiters = self._waiters.setdefault((prefix, limit), Waiters())
+        return Lock(
+            self.session,
+            claim,
+            name=name,
+            timeout=timeout,
+            rules=rules,
+            waiters=waiters,
+        )
 
     async def lead(
         self,

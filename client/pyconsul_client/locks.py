@@ -11,24 +11,28 @@ acquire it. ``lock_keys.py`` describes the KV layout.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 import anyio
 import msgspec
 
 from pyconsul_support.platform.host import boot_time_clock
 
+from .advice import is_denied
 from .errors import ApiError, ClientError, LockLostError, LockTimeoutError
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
     from types import TracebackType
 
     from .api.session import SessionApi
     from .lock_keys import Claim
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 CLEANUP_S = 10.0
 """Timeout in seconds for releasing the lock when an ``async with`` block exits."""
@@ -39,6 +43,7 @@ The clock is checked repeatedly because timers stop while a machine is suspended
 """
 BLOCKING_WAIT_S = 15.0
 """Wait time in seconds of the blocking queries that watch the lock."""
+THREAD_CHECK_S = 0.02
 
 
 class LockRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +110,16 @@ class Lease:
         return 0.0 if self._over else self._until - at
 
 
+class Waiters:
+    """The queue of one client's contenders for one lock; only the first contends.
+
+    Otherwise each release would wake all of them, at a quadratic total cost.
+    """
+
+    def __init__(self) -> None:
+        self.first = anyio.Semaphore(1, fast_acquire=True)
+
+
 class Lock:
     """A distributed lock or semaphore slot, held during an ``async with`` block.
 
@@ -124,7 +139,10 @@ class Lock:
         timeout: float | None = None,
         rules: LockRules | None = None,
         clock: Callable[[], float] = now,
+        waiters: Waiters | None = None,
     ) -> None:
+        self._waiters = waiters or Waiters()
+        self._jobs: set[Future[Any]] = set()
         self._sessions = sessions
         self._claim = claim
         self._name = name
@@ -133,6 +151,9 @@ class Lock:
         self._clock = clock
         self._lease = Lease(0.0, 0.0)
         self._renew_at = 0.0
+        self._renewal_error = ""
+        self._was_allowed = False
+        self._denied_at: float | None = None
         self._context: AbstractAsyncContextManager[Lock] | None = None
         self._held = False
         self.session = ""
@@ -158,6 +179,60 @@ class Lock:
         """Raise LockLostError unless the lock is currently held."""
         if not self.held:
             raise LockLostError("the lock is not held")
+
+    # -- threads
+
+    async def run_sync(self, function: Callable[[*Args], T], *args: *Args) -> T:
+        """Run a synchronous function in a thread, and return its result.
+
+        A thread cannot be cancelled. If the caller is cancelled, the lock is therefore
+        renewed, and is not released, until the function returns. The function should
+        call ``check`` between its steps to notice a lost lock.
+        """
+        from concurrent.futures import Future
+
+        from anyio import to_thread
+
+        self.check()
+        job = Future[T]()
+
+        def run() -> None:
+            if job.set_running_or_notify_cancel():
+                try:
+                    job.set_result(function(*args))
+                except BaseException as error:
+                    job.set_exception(error)
+
+        self.hold_until(job)
+        try:
+            await to_thread.run_sync(run, abandon_on_cancel=True)
+        finally:
+            job.cancel()  # This has an effect only if the thread has not started.
+        return job.result()
+
+    def hold_until(self, job: Future[Any]) -> None:
+        """Delay the lock's release until ``job``, such as an executor's, is done."""
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)
+
+    async def _wait_for_jobs(self) -> None:
+        """Keep the session alive until all jobs are done, despite any cancellation."""
+
+        async def wait() -> None:
+            while self._jobs:  # noqa: ASYNC110 - other threads finish the jobs
+                await anyio.sleep(THREAD_CHECK_S)
+
+        cancellation = None
+        while self._jobs:
+            try:
+                with anyio.CancelScope(shield=True):
+                    await _alongside(
+                        self.watch if self._held else self._renew_loop, wait
+                    )
+            except asyncio.CancelledError as error:
+                cancellation = error  # ``Task.cancel`` ignores the shield.
+        if cancellation is not None:
+            raise cancellation
 
     # -- context manager
 
@@ -203,8 +278,11 @@ class Lock:
                     failure = error
                 group.cancel_scope.cancel()
         finally:
-            with anyio.move_on_after(CLEANUP_S, shield=True):
-                await self._clean_up()
+            try:
+                await self._wait_for_jobs()
+            finally:
+                with anyio.move_on_after(CLEANUP_S, shield=True):
+                    await self._clean_up()
         if failure is not None:
             raise failure
         if lost:
@@ -236,7 +314,8 @@ class Lock:
         if timeout is not None and timeout <= 0:
             return await self._attempts(once=True)
         with anyio.move_on_after(timeout):
-            await _alongside(self._renew_while_waiting, self._attempts)
+            async with self._waiters.first:
+                await _alongside(self._renew_while_waiting, self._attempts)
         if not self._held:
             with anyio.move_on_after(CLEANUP_S, shield=True), suppress(ClientError):
                 # The cancelled attempt might have succeeded on the server.
@@ -261,12 +340,14 @@ class Lock:
 
     async def release(self) -> None:
         """Release the lock; do nothing if it is no longer held."""
+        await self._wait_for_jobs()
         self._held = False
         if self.session:
             await self._claim.release(self.session)
 
     async def close(self) -> None:
         """Destroy the lock's session."""
+        await self._wait_for_jobs()
         session, self.session = self.session, ""
         self._lease.end()
         if session:
@@ -301,7 +382,7 @@ class Lock:
         while True:
             at = self._clock()
             if self._lease.left(at) <= 0:
-                return "the session was not renewed in time"
+                return f"the session was not renewed in time{self._renewal_error}"
             if at < self._renew_at:
                 await anyio.sleep(min(self._renew_at - at, CLOCK_CHECK_S))
                 continue
@@ -311,10 +392,13 @@ class Lock:
                 try:
                     exists = await self._sessions.renew(self.session) is not None
                 except ClientError as error:
-                    if not error.retryable:
+                    self._renewal_error = f": {error}"
+                    # A denial does not end the session, and a new token might follow.
+                    if not (error.retryable or is_denied(error)):
                         return str(error)
                     continue
                 if exists:
+                    self._renewal_error = ""
                     self._lease.renewed(at)
                     self._renew_at = at + self._rules.ttl / 2
             if not exists:
@@ -336,13 +420,14 @@ class Lock:
         while True:
             left = self._lease.left(self._clock())
             if left <= 0:
-                return "the session was not renewed in time"
+                return f"the session was not renewed in time{self._renewal_error}"
             await anyio.sleep(min(left, CLOCK_CHECK_S))
 
     # -- the keys
 
     async def _attempts(self, once: bool = False) -> bool:
         failures = index = 0
+        self._was_allowed = False
         while True:
             try:
                 if not self.session or self._lease.left(self._clock()) <= 0:
@@ -361,7 +446,7 @@ class Lock:
                 index = 0
                 await anyio.sleep(self._rules.retry)
                 continue
-            failures = 0
+            failures, self._denied_at, self._was_allowed = 0, None, True
             if outcome.held and self._lease.left(self._clock()) > 0:
                 self.fence = outcome.index
                 self._held = True
@@ -373,10 +458,18 @@ class Lock:
                 await anyio.sleep(self._rules.retry)
 
     def _may_retry(self, error: ClientError, failures: int) -> bool:
+        if is_denied(error) and self._was_allowed:
+            # A rotation can delete the old token before it delivers the new one.
+            if self._denied_at is None:
+                self._denied_at = self._clock()
+            return self._clock() < self._denied_at + self._rules.ttl
         limit = self._rules.retries
         return error.retryable and (limit is None or failures <= limit)
 
     async def _observe(self) -> str:
+        # Consul counts the connection of a cancelled blocking query until its wait
+        # ends, so a lock that is held only briefly must not start one.
+        await anyio.sleep(CLOCK_CHECK_S / 4)
         failures = index = 0
         while True:
             try:
@@ -390,7 +483,7 @@ class Lock:
                 index = 0
                 await anyio.sleep(self._rules.retry)
                 continue
-            failures = 0
+            failures, self._denied_at = 0, None
             if not is_held:
                 return "the lock was released or acquired by another client"
 
@@ -412,7 +505,7 @@ async def lead(
 
 
 async def _alongside(
-    background: Callable[[], Coroutine[Any, Any, None]],
+    background: Callable[[], Coroutine[Any, Any, object]],
     main: Callable[[], Awaitable[object]],
 ) -> None:
     """Run ``main``, with ``background`` running concurrently until ``main`` finishes.

@@ -1,10 +1,10 @@
 """The client's HTTP transport, for ordinary requests and for live queries.
 
 A live query (a ``View``) keeps a result up to date by repeating a blocking query.
-``request`` sends ordinary API calls with httpx. The httpx pool is too slow for live
-queries: it takes 38 s for 500 one-second blocking queries. Each live query therefore
-reserves its own connection or stream, which is called a *lane*. ``fetch`` sends the
-non-blocking requests of live queries.
+Each blocking query reserves its own connection or stream, which is called a *lane*.
+``fetch`` sends the non-blocking requests of live queries. ``request`` sends API calls
+on a pool of HTTP/1.1 connections, with a separate queue for session renewals. It does
+not use httpx, whose pool needs quadratic time for concurrent requests.
 
 - If the agent supports HTTP/2, lanes and fetches are streams on a few connections.
 - Otherwise, each lane is an HTTP/1.1 connection, and fetches share a small pool. The
@@ -19,11 +19,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import os
+import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 import anyio
+import anyio.lowlevel
 
 from .blocking.overflow import OverflowPolls
 from .errors import (
@@ -38,6 +40,7 @@ from .http.asyncio_connection import (
     FastConnection,
     KeepAliveConnection,
     connector,
+    encode_headers,
     header_lines,
     is_asyncio,
 )
@@ -50,18 +53,21 @@ from .http.connection_limit import (
     share_of,
 )
 from .http.fetch_pool import FetchPool, FetchRequest
+from .http.http1_pool import IdleConnections, Slots
 from .http.http2_pool import Http2Pool
-from .http.responses import MAX_BODY, MAX_REDIRECTS, Response, redirect_target
+from .http.responses import MAX_REDIRECTS, REDIRECTS, Response, redirect_target
 from .options import Options
 
 if TYPE_CHECKING:
     import ssl
 
-    import httpx
-
 _log = logging.getLogger("pyconsul_client")
 
 POOL_SIZE = 8
+CALLS_MAX = 32
+"""The maximum number of concurrent API calls that do not block; others are queued."""
+_RENEWAL = "/v1/session/renew/"
+_BLOCKING = re.compile(r"[?&](?:index=0*[1-9]|hash=\w)").search
 LIMIT_CHECK_S = 15.0
 """The initial interval in seconds between checks of the agent's connection limit.
 
@@ -154,13 +160,16 @@ class HttpTransport:
         self._options = options
         self._warn: Callable[[str], None] | None = warn
         self._contexts: dict[str, ssl.SSLContext] = {}
-        self._httpx: httpx.AsyncClient | None = None
+        self._loop: object = None
         self._headers = header_lines(options, USER_AGENT)
         # A low lane limit is meant to save connections, so it also caps the pool.
         pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
         self._slots = anyio.Semaphore(pool, fast_acquire=True)
         self._fetch_pool = FetchPool()
-        self._idle: list[KeepAliveConnection] = []
+        self._calls = Slots(CALLS_MAX)
+        self._crowded_calls = Slots(POOL_SIZE // 2)
+        self._renewals = Slots(POOL_SIZE)
+        self._idle = IdleConnections(self.connection)
         self._lanes: set[_HttpLane] = set()
         self._configured_lanes = max_lanes
         self._agent_limit: int | None = None
@@ -196,45 +205,73 @@ class HttpTransport:
         ``target`` is the URL path with its query string, and ``within`` is the timeout
         in seconds. Raises TransportError if the request fails.
         """
-        import httpx
+        self._check_loop()
+        is_read = method in ("GET", "HEAD")
+        try:
+            if method == "GET" and not headers and _BLOCKING(target):
+                return await self._block(target, within)
+            if target.startswith(_RENEWAL):
+                slots = self._renewals
+            elif len(self._lanes) > MODEST and not self.http2.is_active:
+                # The lanes leave only a few of the agent's connections.
+                slots = self._crowded_calls
+            else:
+                slots = self._calls
+            send = partial(self._call, method, body, headers)
+            return await slots.run(
+                partial(self.follow, send, target, redirects=is_read), within
+            )
+        except TransportError as error:
+            label = f'{method.capitalize()} "{self._options.url}{target}"'
+            kind = ProtocolError if isinstance(error, ProtocolError) else TransportError
+            raise kind(f"{label}: {_reason(error, self._options)}") from error
 
-        client = self._client()
-        server_name = self._options.server_name
-        extensions = {"sni_hostname": server_name} if server_name else None
-        for _ in range(MAX_REDIRECTS):
-            token = self._options.issued_token()
+    def _check_loop(self) -> None:
+        loop = anyio.lowlevel.current_token()
+        if loop != self._loop:
+            if self._loop is not None and (self._idle or self._calls.requests):
+                raise RuntimeError(
+                    "this Client has connections on another event loop; create one "
+                    "Client for each loop, or use SyncClient in synchronous code"
+                )
+            self._loop = loop
+
+    async def _call(
+        self,
+        method: str,
+        body: bytes,
+        headers: Mapping[str, str] | None,
+        target: str,
+        within: float,
+    ) -> Response:
+        lines = b""
+        if headers:
+            lines = encode_headers(self._options, {"User-Agent": USER_AGENT, **headers})
+        is_read = method in ("GET", "HEAD")
+        connection = await self._idle.take()
+        try:
+            return await connection.ask(
+                *(method, target, within, None if is_read and not body else body),
+                headers=lines,
+                may_repeat=is_read,
+            )
+        finally:
+            await self._idle.put(connection)
+
+    async def _block(self, target: str, within: float) -> Response:
+        """Send one blocking query on a lane, or poll if no lane is free."""
+        started_at = anyio.current_time()
+        if len(self._lanes) < self.lane_limit:
+            lane = _HttpLane(self, self._idle.take)
+            self._lanes.add(lane)
             try:
-                async with client.stream(
-                    method,
-                    self._options.url + target,
-                    content=body or None,
-                    headers={**self._options.headers(), **(headers or {})},
-                    timeout=within,
-                    extensions=extensions,
-                ) as reply:
-                    parts: list[bytes] = []
-                    size = 0
-                    async for part in reply.aiter_bytes():
-                        size += len(part)
-                        if size > MAX_BODY:
-                            raise ProtocolError(
-                                f"the response is larger than {MAX_BODY} bytes"
-                            )
-                        parts.append(part)
-                    response = Response(
-                        reply.status_code, dict(reply.headers), b"".join(parts)
-                    )
-            except (httpx.HTTPError, httpx.InvalidURL) as error:
-                label = f'{method.capitalize()} "{self._options.url}{target}"'
-                reason = _reason(error, self._options)
-                raise TransportError(f"{label}: {reason}") from error
-            if await self._options.should_repeat(response.status, response.body, token):
-                continue
-            next_target = redirect_target(response, self._options.url, target)
-            if next_target is None or method not in ("GET", "HEAD"):
-                return response
-            target = next_target
-        raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
+                with contextlib.suppress(ConnectionRefusedByLimitError):
+                    return await lane.get(target, within)
+            finally:
+                self.release(lane)
+                if lane.connection is not None:
+                    await self._idle.put(lane.connection)
+        return await self.overflow.block(target, started_at, within)
 
     async def fetch(self, target: str, within: float) -> Response:
         """Send a GET request that is not a blocking query, and return the response.
@@ -260,7 +297,7 @@ class HttpTransport:
         if response is not None:
             return response
         async with self._slots:
-            connection = self._idle.pop() if self._idle else self.connection()
+            connection = await self._idle.take()
             trims = self.trims
             try:
                 return await connection.get(target, within)
@@ -272,8 +309,7 @@ class HttpTransport:
                 self.http2.forget_server()
                 raise
             finally:
-                if connection.is_open:
-                    self._idle.append(connection)
+                await self._idle.put(connection)
 
     @property
     def lane_limit(self) -> int:
@@ -295,9 +331,13 @@ class HttpTransport:
         """
         if len(self._lanes) >= self.lane_limit:
             return None
-        lane = _HttpLane(self)
+        lane = _HttpLane(self, self._spare_connection)
         self._lanes.add(lane)
         return lane
+
+    async def _spare_connection(self) -> KeepAliveConnection:
+        # Idle connections also count toward the agent's limit.
+        return await self._idle.take(leave=POOL_SIZE)
 
     async def extra_lane(self) -> Lane | None:
         """Reserve a connection or HTTP/2 stream for blocking queries, and return it.
@@ -364,27 +404,7 @@ class HttpTransport:
         for lane in list(self._lanes):
             await lane.aclose()
         await self.http2.aclose()
-        while self._idle:
-            await self._idle.pop().aclose()
-        if self._httpx is not None:
-            client, self._httpx = self._httpx, None
-            await client.aclose()
-
-    def _client(self) -> httpx.AsyncClient:
-        if self._httpx is None:
-            import httpx
-
-            options = self._options
-            self._httpx = httpx.AsyncClient(
-                headers={"User-Agent": USER_AGENT},
-                transport=httpx.AsyncHTTPTransport(
-                    uds=options.socket_path or None,
-                    verify=self._tls() if options.tls else False,
-                ),
-                # A proxy configured in the environment must not see the token.
-                trust_env=False,
-            )
-        return self._httpx
+        await self._idle.aclose()
 
     def _tls(self, protocol: str = "http/1.1") -> ssl.SSLContext:
         """Return the TLS context for connections that prefer ``protocol``."""
@@ -408,16 +428,23 @@ class HttpTransport:
         get: Callable[[str, float], Awaitable[Response]],
         target: str,
         within: float,
+        *,
+        redirects: bool = True,
     ) -> Response:
-        """Request ``target`` with ``get``, following same-origin redirects."""
+        """Request ``target`` with ``get``, following same-origin ``redirects``.
+
+        A denied request is repeated if its token has been replaced.
+        """
         options = self._options
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()
             response = await get(options.prefix + target, within)
-            if token and await options.should_repeat(
+            if response.status == 403 and await options.should_repeat(
                 response.status, response.body, token
             ):
                 continue
+            if not (redirects and response.status in REDIRECTS):
+                return response
             next_target = redirect_target(response, options.url, target)
             if next_target is None:
                 return response
@@ -441,17 +468,16 @@ class HttpTransport:
         response. This tells that apart from an agent or a proxy that is failing.
         """
         async with self._slots:
-            if not (self._idle and self._idle[-1].is_open):
+            connection = await self._idle.take()
+            if not connection.is_open:
                 return False
-            connection = self._idle.pop()
             try:
                 target = f"{self._options.prefix}/v1/status/leader"
                 return (await connection.get(target, _LIMIT_TIMEOUT_S)).status == 200
             except TransportError:
                 return False
             finally:
-                if connection.is_open:
-                    self._idle.append(connection)
+                await self._idle.put(connection)
 
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
         """Return the exception for a request that hit the agent's connection limit.
@@ -497,12 +523,9 @@ def _reason(error: Exception, options: Options) -> str:
 
     The synchronous client in the ``oneshot`` module reports the same messages.
     """
-    cause = system_error(error)
-    if cause is None:
-        return str(error) or type(error).__name__
-    text = os.strerror(cause).lower()
-    if type(error).__name__ != "ConnectError":
-        return text
+    text = str(error).removeprefix("cannot connect: ")
+    if text == str(error) or system_error(error) is None:
+        return str(error)
     if options.socket_path:
         return f"dial unix {options.socket_path}: connect: {text}"
     return f"dial tcp {options.authority}: connect: {text}"
@@ -514,17 +537,22 @@ class _HttpLane:
     This class is ``HttpTransport``'s implementation of the ``Lane`` protocol.
     """
 
-    __slots__ = ("_connection", "_scope", "_transport")
+    __slots__ = ("_connect", "_scope", "_transport", "connection")
 
-    def __init__(self, transport: HttpTransport) -> None:
+    def __init__(
+        self,
+        transport: HttpTransport,
+        connect: Callable[[], Awaitable[KeepAliveConnection]],
+    ) -> None:
+        self._connect = connect
         self._transport = transport
-        self._connection: KeepAliveConnection | None = None
+        self.connection: KeepAliveConnection | None = None
         self._scope: anyio.CancelScope | None = None
 
     @property
     def is_open(self) -> bool:
         """Whether this blocking query reservation has an open HTTP/1.1 connection."""
-        return self._connection is not None and self._connection.is_open
+        return self.connection is not None and self.connection.is_open
 
     @property
     def surplus(self) -> bool:
@@ -542,7 +570,7 @@ class _HttpLane:
         return await self._transport.follow(self._get, target, within)
 
     async def _get(self, target: str, within: float) -> Response:
-        if self._connection is not None and self._transport.http2.is_active:
+        if self.connection is not None and self._transport.http2.is_active:
             await self._close_connection()
         response = await self._transport.http2.get(target, within)
         return await self._get_http1(target, within) if response is None else response
@@ -552,12 +580,12 @@ class _HttpLane:
         fresh = not self.is_open
         if fresh and self.surplus:
             raise ConnectionRefusedByLimitError("too many concurrent connections")
-        if self._connection is None:
-            self._connection = transport.connection()
+        if self.connection is None:
+            self.connection = await self._connect()
         trims = transport.trims
         try:
             with anyio.CancelScope() as self._scope:
-                return await self._connection.get(target, within)
+                return await self.connection.get(target, within)
         except ConnectionRefusedByLimitError:
             transport.lower_lane_limit(trims)
             raise
@@ -580,6 +608,6 @@ class _HttpLane:
         await self._close_connection()
 
     async def _close_connection(self) -> None:
-        connection, self._connection = self._connection, None
+        connection, self.connection = self.connection, None
         if connection is not None:
             await connection.aclose()

@@ -10,17 +10,19 @@ import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl, unquote
 
 import anyio
 
+from pyconsul_support.formats.durations import parse_duration
 from pyconsul_support.limits import Limit
 
-from ..errors import ClientError
+from ..errors import ClientError, TransportError
 from ..queries import Query
+from .core import Rules
 
 if TYPE_CHECKING:
     from ..http.responses import Response
-    from .core import Rules
 
 POLLS_PER_S = Limit(1000, "client_polls_per_second")
 """Polls per second by the views that have no connection; each is polled less often.
@@ -33,6 +35,8 @@ INDEX_TIMEOUT_S = 2.0
 _ABSENT_PREFIX = "/v1/kv/pyconsul-client/no-such-key"
 """A listing without keys has the index of the whole KV store."""
 _SCOPE = ("dc", "ns", "partition")
+_BLOCKING = ("index", "hash", "wait")
+_AGENT_WAIT = "5m"
 
 
 class _StoreIndex:
@@ -65,6 +69,29 @@ class OverflowPolls:
                     return index
         finally:
             self._waiting -= 1
+
+    async def block(self, target: str, started_at: float, within: float) -> Response:
+        """Poll for the response that the blocking query ``target`` would return.
+
+        The query's wait time and the timeout ``within`` count from ``started_at``.
+        """
+        path, _, text = target.partition("?")
+        pairs = parse_qsl(text, keep_blank_values=True)
+        given, rules = dict(pairs), Rules()
+        query = Query(unquote(path), tuple(p for p in pairs if p[0] not in _BLOCKING))
+        header, known = "x-consul-index", given.get("index")
+        if "hash" in given:
+            header, known = "x-consul-contenthash", given["hash"]
+        ends_at = started_at + parse_duration(given.get("wait", _AGENT_WAIT)) / 1e9
+        store_index = 0
+        with anyio.CancelScope(deadline=started_at + within):
+            while True:
+                with anyio.CancelScope(deadline=ends_at) as waiting:
+                    store_index = await self.wait(query, rules, store_index)
+                response = await self._fetch(query.target(), within)
+                if waiting.cancel_called or response.headers.get(header) != known:
+                    return response
+        raise TransportError(f"no response within {within:g} s")
 
     def _interval(self, rules: Rules) -> float:
         interval = self._waiting / POLLS_PER_S

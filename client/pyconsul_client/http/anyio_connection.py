@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
-from anyio.abc import ByteStream
+from anyio.abc import ByteStream, SocketAttribute
 
 from .asyncio_connection import KeepAliveConnection, ResponseParser
 from .responses import MAX_BODY
@@ -32,6 +32,10 @@ class _StreamExchange:
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self.is_open = True
+
+    def fileno(self) -> int | None:
+        sock = self._stream.extra(SocketAttribute.raw_socket, None)
+        return None if sock is None else sock.fileno()
 
     async def ask(self, request: bytes, reader: ResponseParser) -> None:
         try:

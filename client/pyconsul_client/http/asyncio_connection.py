@@ -2,8 +2,7 @@
 
 ``ResponseParser`` is the sans-IO response parser. ``Exchange`` is the socket protocol,
 which is all that a health check needs. ``FastConnection`` adds keep-alive and sends one
-request at a time, for live queries (``View`` objects) and replication. Ordinary API
-calls use httpx, and short-lived commands use ``oneshot``.
+request at a time, for API calls and views. Short-lived commands use ``oneshot``.
 """
 
 from __future__ import annotations
@@ -12,13 +11,16 @@ import asyncio
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import httptools
 
+from pyconsul_support.platform.sockets import is_readable
+
 from ..errors import (
     ConnectionRefusedByLimitError,
+    OptionsError,
     ProtocolError,
     TransportError,
     UnansweredError,
@@ -253,6 +255,11 @@ class Exchange(asyncio.BufferedProtocol):
         """Whether the connection can be used for another request."""
         return self._transport is not None and not self._transport.is_closing()
 
+    def fileno(self) -> int | None:
+        """Return the socket's descriptor, if there is one."""
+        sock = self._transport and self._transport.get_extra_info("socket")
+        return None if sock is None else sock.fileno()
+
     async def ask(self, request: bytes, reader: ResponseParser) -> None:
         """Send a request and parse its response into ``reader``.
 
@@ -333,6 +340,10 @@ class OpenConnection(Protocol):
         """Whether the connection can be used for another request."""
         ...
 
+    def fileno(self) -> int | None:
+        """Return the socket's descriptor, if there is one."""
+        ...
+
     async def ask(self, request: bytes, reader: ResponseParser) -> None:
         """Send a request and parse its response into ``reader``.
 
@@ -382,37 +393,53 @@ class KeepAliveConnection(ABC):
         return await self.ask("GET", target, within)
 
     async def ask(
-        self, method: str, target: str, within: float, body: bytes | None = None
+        self,
+        method: str,
+        target: str,
+        within: float,
+        body: bytes | None = None,
+        *,
+        headers: bytes = b"",
+        may_repeat: bool = True,
     ) -> Response:
         """Send a request and return the response; ``within`` is the timeout in seconds.
 
         Raises TransportError on failure, or ConnectionRefusedByLimitError if the agent
         rejects a new connection. Any error, including cancellation, closes the
         connection, and the next call opens a new one.
+
+        ``headers`` replaces the connection's header lines. Without ``may_repeat``, the
+        request is sent at most once, because the server might have applied it.
         """
+        if not may_repeat and self._exchange is not None and self._exchange.is_open:
+            # The event loop might not have seen yet that the server has closed it.
+            descriptor = self._exchange.fileno()
+            if descriptor is not None and is_readable(descriptor):
+                await self.aclose()
         request = b"%b %b HTTP/1.1\r\n" % (method.encode(), encode_target(target))
-        request += self._headers()
+        request += headers or self._headers()
         if body is None:
             request += b"\r\n"
         else:
             request += b"Content-Length: %d\r\n\r\n" % len(body) + body
         try:
-            return await self._within(within, self._round_trip(request))
+            return await self._within(within, self._round_trip(request, may_repeat))
         except TimeoutError as error:
             raise TransportError(f"no response within {within:g} s") from error
 
-    async def _round_trip(self, request: bytes) -> Response:
+    async def _round_trip(self, request: bytes, may_repeat: bool) -> Response:
+        takes_body = not request.startswith(b"HEAD ")
         fresh = not self.is_open
         try:
-            reader = ResponseParser(max_body=self.max_body)
+            reader = ResponseParser(max_body=self.max_body, takes_body=takes_body)
             try:
                 await (await self._opened()).ask(request, reader)
             except UnansweredError:
-                if fresh:
+                if fresh or not may_repeat:
                     raise
                 await self.aclose()
                 fresh = True
-                reader = ResponseParser(max_body=self.max_body)
+                reader = ResponseParser(max_body=self.max_body, takes_body=takes_body)
                 await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
             if fresh and is_connection_limit(response):
@@ -534,10 +561,16 @@ def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
         nonlocal known
         options.renew_token()
         if known is None or known[0] != options.token:
-            named = {"Host": options.authority, "User-Agent": agent}
-            named |= options.headers()
-            text = "".join(f"{name}: {value}\r\n" for name, value in named.items())
-            known = options.token, text.encode("latin-1", "replace")
+            known = options.token, encode_headers(options, {"User-Agent": agent})
         return known[1]
 
     return lines
+
+
+def encode_headers(options: Options, extra: Mapping[str, str]) -> bytes:
+    """Encode a request's header lines; ``extra`` overrides those of ``options``."""
+    named = {"Host": options.authority, **options.headers(), **extra}
+    lines = {name.lower(): f"{name}: {value}" for name, value in named.items()}.values()
+    if any("\r" in line or "\n" in line for line in lines):
+        raise OptionsError("a request header contains a line break")
+    return "".join(f"{line}\r\n" for line in lines).encode("latin-1", "replace")

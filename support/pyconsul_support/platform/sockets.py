@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import select
 import socket
 import struct
 import sys
@@ -168,3 +169,13 @@ if sys.platform == "linux":
         local, interface = _V6.unpack(data[: _V6.size])
         is_local_link = local[:2] == b"\xfe\x80"
         return level, kind, _V6.pack(local, interface if is_local_link else 0)
+
+
+def is_readable(descriptor: int) -> bool:
+    """Return whether a socket has data to read, or has been closed by its peer."""
+    if sys.platform == "win32":
+        return bool(select.select([descriptor], [], [], 0)[0])
+    # ``select`` rejects descriptors above 1023.
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
