@@ -544,6 +544,12 @@ class Machine:
             self._perform(core.actions.pop(0))
         if self.core is None:
             return
+        if core.needs_baseline and core._own.baseline.is_failing is None:
+            core.measured(fleet.now, True)
+            self._later(0.01, self.step)
+        if core.needs_fleet_probe and not core.is_leading:
+            core.fleet_probed(fleet.now, fleet.now, fleet.fleet_probe())
+            self._later(0.01, self.step)
         if self.uses_files and is_bad(self.files) and not self.is_exempt:
             raise Violation(1, self.name, "starts with its files", self.files)
         if core.turn is None or core.turn.has_passed or core.turn.kind != "change":

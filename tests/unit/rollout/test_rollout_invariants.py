@@ -80,6 +80,8 @@ class History:
 
         def has_arrived():
             fleet.operate("promoted")
+            if fleet.shared.state.halt == "aborted":  # An abort also holds deletions.
+                fleet.operate("resumed")
             return fleet.all_run("last") and fleet.is_complete
 
         assert fleet.run(1500, has_arrived), (fleet.overview, fleet.running())

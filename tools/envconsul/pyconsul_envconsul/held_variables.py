@@ -213,12 +213,13 @@ class HeldVariables:
         return Candidate(Held(held, keys, secrets), inputs, version)
 
     def _input(self, source: KeySource, keys: KeyValues) -> Input:
-        stamp = stamp_of_keys(zip((key for key, _ in keys), keys.indexes, strict=True))
+        indexes = dict(zip((key for key, _ in keys), keys.indexes, strict=True))
+        stamp = stamp_of_keys(indexes.items())
         known = self._inputs.get(source.name)
         if known is not None and known.mark and known.mark.stamp == stamp:
             return known
         index = source.index_of(keys.indexes, keys.read_index)
-        return Input(Mark(stamp, index), self.memory.digest([*keys]))
+        return Input(Mark(stamp, index), self.memory.digest([*keys]), indexes)
 
     def _collect(self, sources: Sequence[Source], results: Results) -> Variables:
         return collect(

@@ -69,6 +69,15 @@ class Registration:
         """Whether the child is out of rotation because it is about to be stopped."""
         return self.problem == _DRAINING
 
+    async def measure(self) -> str:
+        """Probe the child now, because ``problem`` can be from before a reload."""
+        if (task := self._task) is None or self.is_draining:
+            return self.problem
+        problem = await probe(self._probe)
+        if not problem and task is self._task:
+            self._set("")
+        return problem or self.problem
+
     def running(self, is_running: bool) -> None:
         """Report that a child has started or exited."""
         self._set("the child is starting" if is_running else "the child has exited")

@@ -361,7 +361,8 @@ class HeldViews:
             return known
         index = self._source(query).index_of([p.modify_index for p in pairs], index)
         content = [(p.key, p.value, p.flags, p.session) for p in pairs]
-        return Input(Mark(stamp, index), self.memory.digest(content))
+        indexes = {pair.key: pair.modify_index for pair in pairs}
+        return Input(Mark(stamp, index), self.memory.digest(content), indexes)
 
     def _without_records(self, query: Query, data: Any, index: int) -> tuple[Any, int]:
         """Record the version of a KV result; return it without the rollout's keys."""

@@ -67,6 +67,7 @@ class Host(Generic[T]):
         self._numbering.track(wanted.inputs)
         self._holding: set[str] = set()
         """The sessions with which this host might hold a slot."""
+        self._awaits_probe = False
         # The write that is under way
         self._sent_at = 0.0
         self._claim: tuple[Turn[T], str] | None = None
@@ -76,7 +77,7 @@ class Host(Generic[T]):
     @property
     def wanted(self) -> Candidate[T]:
         """The newest data."""
-        return self._own.wanted
+        return self._own.backlog.newest
 
     @property
     def accepted(self) -> Candidate[T] | None:
@@ -97,6 +98,16 @@ class Host(Generic[T]):
     def is_leading(self) -> bool:
         """Whether the host is healthy, and the first member of a trial with steps."""
         return self._own.is_leading(self.shared)
+
+    @property
+    def needs_baseline(self) -> bool:
+        """Whether the caller must keep reporting the host's health to ``measured``."""
+        return self._own.needs_baseline(self.shared)
+
+    @property
+    def needs_fleet_probe(self) -> bool:
+        """Whether the caller must keep reporting results to ``fleet_probed``."""
+        return self.rules.has_probe and (self._awaits_probe or self.is_leading)
 
     @property
     def is_deciding(self) -> bool:
@@ -125,6 +136,7 @@ class Host(Generic[T]):
         self._own.start = Admission(
             self.rules, self._numbering, accepted, fallback, is_reload=is_reload
         )
+        self._own.choose(self.shared)
         self._pacing.is_fresh = False
         self._pacing.wake()
 
@@ -148,13 +160,15 @@ class Host(Generic[T]):
     ) -> None:
         """Report the newest data. It is only published until its changes are quiet."""
         own = self._own
-        if candidate is not own.wanted or is_quiet != own.is_quiet:
-            own.wanted, own.is_quiet = candidate, is_quiet
+        if candidate is not self.wanted or is_quiet != own.is_quiet:
+            trial, own.is_quiet = self.shared.ledger.trial, is_quiet
+            own.backlog.add(candidate, is_during_trial=bool(trial and trial.members))
             self._view.is_outdated = False
             self._pacing.reread()
         if own.start is not None and own.accepted is None:
             own.start.fallback = fallback
         self._numbering.track(candidate.inputs)
+        own.choose(self.shared)
 
     def reread(self) -> None:
         """Report that the rollout's keys might have been restored or deleted."""
@@ -179,6 +193,11 @@ class Host(Generic[T]):
         if not turn.has_effect:
             self._own.finish(turn)
 
+    def measured(self, now: float, is_healthy: bool | None) -> None:
+        """Report the host's health before a change; ``None`` if it is unknown."""
+        if self.needs_baseline:
+            self._own.baseline.measured(now, is_healthy)
+
     def probed(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health since ``applied``; ``None`` if it is unknown."""
         if (turn := self.turn) is None or not turn.is_applied:
@@ -190,7 +209,13 @@ class Host(Generic[T]):
 
     def fleet_probed(self, now: float, started_at: float, problem: str | None) -> None:
         """Report the fleet-wide probe: ``""``, its failure, or ``None`` if unknown."""
-        if problem and self.is_leading:
+        trial = self.shared.ledger.trial
+        if trial is None or not self.is_leading:
+            if self._awaits_probe:
+                self._own.baseline.fleet_measured(now, is_failing=bool(problem))
+                self._awaits_probe = False
+            return
+        if problem and not (trial.probe_was_failing or trial.skips_probe):
             self._own.fail_trial(now, problem)
             self._pacing.wake()
         self._steps.probed(started_at, None if problem is None else not problem)
@@ -202,13 +227,21 @@ class Host(Generic[T]):
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
         self._own.tick(now)
+        self._own.follow(now, self.shared)
+        if not self.needs_baseline:
+            self._own.baseline.clear()
 
     def deadline(self, now: float) -> float:
         """Return when ``tick`` and ``request`` are due, after a call at ``now``."""
         own, pacing = self._own, self._pacing
         refresh_by = math.inf if own.refresh_by is None else own.refresh_by
         timeout_at = math.inf if own.turn is None else own.turn.timeout_at
-        timers = (pacing.sleep_until, pacing.recount_at, self._steps.due_at)
+        timers = (
+            pacing.sleep_until,
+            pacing.recount_at,
+            self._steps.due_at,
+            self._planner.deferred_until,
+        )
         return min(timeout_at, refresh_by, *(at for at in timers if at > now))
 
     # The results of requests
@@ -352,11 +385,16 @@ class Host(Generic[T]):
     def _pursue(self, now: float, plan: Plan[T]) -> Request | None:
         """Return the next request on the way to the plan's write."""
         view, is_write = self._view, plan.goal != self.shared
+        needs_probe = plan.needs_probe and not self._own.baseline.knows_fleet(now)
+        self._awaits_probe &= needs_probe
         if is_write and not (self._pacing.has_waited or self.is_leading):
             if not view.hosts:
                 return Fetch(with_sessions=True)
             self._pacing.before_write(now, view.rivals)
             return None
+        if needs_probe:
+            self._awaits_probe = True
+            return Watch()
         if plan.needs_records and view.records is None:
             return Fetch(with_records=True)
         if not is_write:
@@ -370,7 +408,7 @@ class Host(Generic[T]):
         return Write(plan.goal)
 
     def _verify(self, inputs: Inputs) -> Verify:
-        return Verify(inputs, self.wanted.members(inputs))
+        return Verify(inputs, self._own.wanted.members(inputs))
 
     def _wait(self, now: float) -> Fetch | Watch | None:
         """Watch the shared keys, and sometimes look for hosts that have died."""

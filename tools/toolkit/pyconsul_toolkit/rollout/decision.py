@@ -9,7 +9,7 @@ from msgspec import Struct
 from .groups import is_group, overlaps
 from .ledger import Failure, Shared, Trial, differ
 from .records import WaitsFor
-from .stamps import ABSENT, Candidate, Inputs, Mark, Marks
+from .stamps import ABSENT, TEMPLATES, Candidate, Input, Inputs, Mark, Marks
 
 T = TypeVar("T")
 
@@ -39,18 +39,20 @@ def decide(
     version: int,
     *,
     is_start: bool = False,
+    text: str = "",
 ) -> Decision:
     """Decide about a host's newest ``marks``, given those that it last ``accepted``.
 
     At a start or a reload, ``apply`` can have unproven stamps. They are of sources that
-    no host has read before, and the host must release them first.
+    no host has read before, and the host must release them first. ``text`` is the stamp
+    of its accepted templates.
     """
     state, ledger = shared.state, shared.ledger
     changed = changes(marks, accepted or {})
     if accepted is not None and not changed:
         return Decision("keep")
     unproven = ledger.unreleased(changed)
-    if failure := shared.failure_of(unproven, marks, version):
+    if failure := shared.failure_of(unproven, marks, version, text):
         return Decision("wait", unproven, "failure", failure)
     if is_start and are_new(shared, unproven) and not _are_regrouped(shared, unproven):
         return Decision("apply", unproven)
@@ -79,7 +81,41 @@ def decide_about(
         marks = dict.fromkeys(sorted(different), UNNUMBERED) | marks
         if shared.ledger.is_truncated:  # A source that the host has read is not new.
             is_start &= all(map(shared.ledger.knows, different & inputs.keys()))
-    return decide(shared, marks, accepted, candidate.version or 0, is_start=is_start)
+    before, version = inputs or {}, candidate.version or 0
+    mark = before[TEMPLATES].mark if TEMPLATES in before else None
+    text = mark.stamp if mark else ""
+    decision = decide(shared, marks, accepted, version, is_start=is_start, text=text)
+    for failure in () if decision.failure else reversed(shared.ledger.failures):
+        if failure.is_aborted and any(
+            _has_aborted(
+                shared, failure, name, candidate.inputs[name], before.get(name)
+            )
+            for name in failure.changed.keys() & decision.unproven.keys()
+        ):
+            return Decision("wait", decision.unproven, "failure", failure)
+    return decision
+
+
+def _has_aborted(
+    shared: Shared, abort: Failure, name: str, read: Input, accepted: Input | None
+) -> bool:
+    """Return whether a source still has any of the writes that were aborted.
+
+    Such a value might pass every probe, so a write to another key must not retry it.
+    """
+    aborted, released = abort.changed[name], shared.ledger.newest(name)
+    if read.mark is not None and read.mark.stamp == aborted.stamp:
+        return True
+    since = released.index if released else 0
+    if any(since < index <= aborted.index for index in read.keys.values()):
+        return True
+    # A deletion has no index, so any deletion might be the aborted one.
+    is_halt = bool(shared.state.halt) and abort is shared.ledger.failures[-1]
+    return (
+        is_halt
+        and accepted is not None
+        and not accepted.keys.keys() <= read.keys.keys()
+    )
 
 
 def first_readings(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
@@ -48,6 +49,9 @@ T = TypeVar("T")
 SESSION_TTL_S = 15.0
 PROBE_S = 0.25
 CANARY_PROBE_S = 1.0
+BASELINE_PROBE_S = 2.0
+QUERY_BAKE_S = 120.0
+"""The bake time of a Prometheus query if none is set: two default scrape intervals."""
 RETRY_S, RETRY_MAX_S = 0.25, 5.0
 LEASE_SHARE = 0.05
 """The share of its lease for which a new credential can wait for a slot."""
@@ -108,12 +112,13 @@ def exit_error(status: int) -> ApplyError:
 
 def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -> Rules:
     """Return the protocol's settings; ``delay_s`` is the longest drain and splay."""
-    steps = [Step(*_size(size), block.bake) for size in block.steps]
+    bake_s = block.bake or (QUERY_BAKE_S if block.probe.query else 0.0)
+    steps = [Step(*_size(size), bake_s) for size in block.steps]
     has_probe = bool(block.probe.command or block.probe.query)
     needs_promotion = block.promote == "manual"
     if block.canary or (not steps and (block.bake or has_probe or needs_promotion)):
         later = steps[1:] if block.steps[:1] == ["1"] else steps
-        steps = [Step(1, bake_s=block.canary or block.bake), *later]
+        steps = [Step(1, bake_s=block.canary or bake_s), *later]
     has_check = block.healthy.service or block.healthy.check
     limit, is_percent = _size(block.limit)
     return Rules(
@@ -180,6 +185,7 @@ class Rollout(Generic[T]):
         self._applying: asyncio.Task[None] | None = None
         self._request: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
+        self._measuring: asyncio.Task[None] | None = None
         self._is_watching = False
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, Random().random)
         self._health: Health | None = None
@@ -270,19 +276,31 @@ class Rollout(Generic[T]):
                 self._request = request and self._tasks.create_task(self._send(request))
         while host.actions:
             self._perform(host.actions.pop(0))
-        if host.rules.has_probe and host.is_leading != bool(self._probing):
-            if self._probing is not None:
-                self._probing.cancel()
-            is_due = self._probing is None
-            self._probing = (
-                self._tasks.create_task(self._probe_fleet()) if is_due else None
-            )
+        self._probing = self._kept(
+            self._probing, host.needs_fleet_probe, self._probe_fleet
+        )
+        self._measuring = self._kept(
+            self._measuring, host.needs_baseline, self._measure
+        )
         if (record := host.record()) != self._record:
             if self._record.status == "current":
                 self._pending_since = now
             self._record = record
             self._record_changed.set()
         self._log(record)
+
+    def _kept(
+        self,
+        task: asyncio.Task[None] | None,
+        is_needed: bool,
+        work: Callable[[], Coroutine[Any, Any, None]],
+    ) -> asyncio.Task[None] | None:
+        """Return the task that runs ``work`` for as long as it is needed."""
+        if is_needed:
+            return task or self._tasks.create_task(work())
+        if task is not None:
+            task.cancel()
+        return None
 
     def _log(self, record: HostRecord) -> None:
         host = self.host
@@ -376,6 +394,18 @@ class Rollout(Generic[T]):
             if host.turn is turn:
                 host.failed(self._now(), str(error))
         self._wake.set()
+
+    async def _measure(self) -> None:
+        """Find out whether the host is already unhealthy before its next change."""
+        block, registration = self._block.healthy, self._registration
+        health = Health(block, self._link, registration, self._now, is_baseline=True)
+        delay = PROBE_S
+        while True:
+            is_healthy = await health.measure()
+            self.host.measured(self._now(), is_healthy)
+            self._wake.set()
+            await asyncio.sleep(BASELINE_PROBE_S if is_healthy else delay)
+            delay = min(2 * delay, BASELINE_PROBE_S)
 
     async def _probe_fleet(self) -> None:
         block, logged = self._block.probe, ""

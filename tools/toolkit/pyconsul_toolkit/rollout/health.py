@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -76,7 +77,7 @@ class AgentChecks:
 
 
 class Health:
-    """Probes the host after one change."""
+    """Probes the host after one change, or before it."""
 
     def __init__(
         self,
@@ -84,13 +85,17 @@ class Health:
         link: AgentLink,
         registration: Registration | None,
         now: Callable[[], float],
+        *,
+        is_baseline: bool = False,
     ) -> None:
         self._block = block
         self._link = link
         self._registration = registration
         self._now = now
         own_check = registration.check_id if registration else ""
-        self._checks = AgentChecks(block, now(), own_check)
+        self._checks = AgentChecks(
+            block, -math.inf if is_baseline else now(), own_check
+        )
         self.problem = ""
         """The result of the last failed probe, for the log."""
 
@@ -99,7 +104,9 @@ class Health:
         block, registration = self._block, self._registration
         if registration is not None and registration.is_draining:
             return None  # A stop or a reload says nothing about the change.
-        self.problem = (registration and registration.problem) or await probe(block)
+        self.problem = (registration and await registration.measure()) or await probe(
+            block
+        )
         if self.problem:
             return False
         if block.service or block.check:

@@ -2,12 +2,15 @@
 
 ``PREFIX/.ledger`` holds the ``Ledger``. The pause, the halt and the slots stay in
 ``PREFIX/.lock``, which older hosts also write. Every write is a transaction that
-replaces ``.lock`` by check-and-set, so the two keys change as one record, ``Shared``.
+replaces ``.lock`` by check-and-set, so the keys change as one record, ``Shared``.
+
+Older hosts drop the ledger's fields that they do not know, and reject unknown values of
+a ``Literal``. Losing a new field must therefore never release a change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -21,7 +24,8 @@ from pyconsul_support.limits import Limit
 
 from .groups import SOURCES_BYTES_MAX
 from .records import FAILED_VERSIONS, State, decode_state, state_key
-from .stamps import Mark, Marks
+from .releases import Release, decode_release, release_key, tag_of
+from .stamps import SECRETS, TEMPLATES, Mark, Marks
 
 LEDGER_BYTES_MAX = Limit(192 * 1024, "rollout_ledger_bytes")
 """Bytes in the ledger of a rollout; the sources that starting hosts have not read for
@@ -46,6 +50,8 @@ class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
     is_interrupted: bool = False
     """Whether the host has stopped or lost its session."""
     is_retry: bool = False
+    was_unhealthy: bool = False
+    """Whether the host was already failing, so that it cannot fail the change."""
 
 
 class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -56,6 +62,8 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     changed: dict[str, Mark]
     context: dict[str, Mark] = {}
     """The first host's other sources."""
+    text: str = ""
+    """The stamp of the templates that the first host has accepted."""
     members: dict[str, Member] = {}
     """By a random ID of the process. The first member advances the steps."""
     hosts: int = 0
@@ -71,6 +79,11 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     """Whether it has failed or was superseded, so that the members roll back."""
     unaffected: int = 0
     """The number of hosts on which the change had no effect."""
+    inconclusive: tuple[str, ...] = ()
+    """The hosts that were unhealthy both before the change and with it."""
+    probe_was_failing: bool = False
+    """Whether the fleet-wide probe was already failing, so that it can only hold."""
+    skips_probe: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -88,18 +101,41 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
     host: str = ""
     reason: str = ""
     is_aborted: bool = False
+    text: str = ""
+    """The stamp of the host's accepted templates, until a failed edit is repaired."""
 
-    def covers(self, unproven: Marks, marks: Marks, version: int) -> bool:
-        """Return whether a host with ``marks`` would only repeat this failure."""
+    def covers(
+        self, unproven: Marks, marks: Marks, version: int, text: str = ""
+    ) -> bool:
+        """Return whether a host with ``marks`` would only repeat this failure.
+
+        ``text`` is the stamp of the templates that the host has accepted, if any.
+        """
+        own = self.text or text_of(self.context)
+        is_same_text = bool(text) and text == own
+        if text and own and not is_same_text:
+            # Each host can have its own text, so a different one is not a fix.
+            marks = {name: mark for name, mark in marks.items() if name != TEMPLATES}
         if version == self.version:
             # A group's stamp also differs if it includes a key of only this host.
             groups = "keys:", "prefixes:"
             marks = {n: mark for n, mark in marks.items() if not n.startswith(groups)}
+        # A state that was released before the failure is not a fix either.
+        later = {
+            name: mark
+            for name, mark in marks.items()
+            if name in unproven
+            or (is_same_text if name == TEMPLATES else self._predates(name, mark))
+        }
         return not (
             self.changed.keys().isdisjoint(unproven)
             or differ(self.changed, marks)
-            or differ(self.context, marks)
+            or differ(self.context, later)
         )
+
+    def _predates(self, name: str, mark: Mark) -> bool:
+        version = 0 if name.startswith(SECRETS) else self.version
+        return mark.index > max(self.context.get(name, mark).index, version)
 
 
 class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -147,7 +183,7 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
 
 
 class Shared(Struct, frozen=True):
-    """A rollout's two shared keys. Each transition returns a new value to write."""
+    """A rollout's shared keys. Each transition returns a new value to write."""
 
     state: State = State(limit=1)
     ledger: Ledger = Ledger()
@@ -156,6 +192,9 @@ class Shared(Struct, frozen=True):
     ledger_index: int = 0
     stored: Ledger = Ledger()
     """The ledger as it was read."""
+    release: Release = Release()
+    release_index: int = 0
+    is_release_new: bool = False
 
     @classmethod
     def of(cls, prefix: str, pairs: Iterable[KVPair]) -> Shared:
@@ -168,7 +207,12 @@ class Shared(Struct, frozen=True):
             key = ledger_key(prefix)
             raise LockConflictError(f"{key} does not hold a rollout's ledger") from None
         indexes = (each.modify_index if each else 0 for each in (lock, pair))
-        return cls(decode_state(lock), ledger, *indexes, stored=ledger).imported()
+        shared = cls(decode_state(lock), ledger, *indexes, stored=ledger).imported()
+        if (last := keys.get(release_key(prefix))) is None:
+            return shared
+        return replace(
+            shared, release=decode_release(last), release_index=last.modify_index
+        )
 
     def records(self, prefix: str) -> list[tuple[str, bytes, int]]:
         """Return the key, value and check-and-set index of each write to make.
@@ -178,6 +222,9 @@ class Shared(Struct, frozen=True):
         writes = [(state_key(prefix), msgspec.json.encode(self.state), self.index)]
         if (ledger := replace(self.ledger, seen=self._summary)) != self.stored:
             writes.append((ledger_key(prefix), _bounded(ledger), self.ledger_index))
+        if self.is_release_new:
+            encoded = msgspec.json.encode(self.release, order="deterministic")
+            writes.append((release_key(prefix), encoded, self.release_index))
         return writes
 
     def operations(self, prefix: str) -> list[Any]:
@@ -187,12 +234,27 @@ class Shared(Struct, frozen=True):
             for key, value, index in self.records(prefix)
         ]
 
-    def failure_of(self, unproven: Marks, marks: Marks, version: int) -> Failure | None:
+    @property
+    def has_release(self) -> bool:
+        """Whether an operator, and not a trial, has made the last release."""
+        return bool(self.release.command) and self.release.passed == self.ledger.passed
+
+    def is_forced(self, changed: Marks) -> bool:
+        """Return whether an operator has released a change, so that it cannot fail."""
+        return (
+            self.has_release
+            and not self.ledger.unreleased(changed)
+            and any(tag_of(*each) in self.release.tags for each in changed.items())
+        )
+
+    def failure_of(
+        self, unproven: Marks, marks: Marks, version: int, text: str = ""
+    ) -> Failure | None:
         """Return the failure that keeps a host from changing to ``marks``."""
         failures = self.ledger.failures
         for failure in reversed(failures):
             if failure.changed:
-                is_covered = failure.covers(unproven, marks, version)
+                is_covered = failure.covers(unproven, marks, version, text)
             elif self.state.halt and failure is failures[-1]:
                 is_covered = version <= failure.version
             else:
@@ -242,6 +304,13 @@ class Shared(Struct, frozen=True):
         host = self.ledger.trial.members[key].host
         return self.with_unrestored(host).with_member(key, None)
 
+    def excused(self, key: str) -> Shared:
+        """Return the record in which an unhealthy member has proven nothing."""
+        trial = self.ledger.trial
+        assert trial is not None
+        hosts = (*dict.fromkeys((*trial.inconclusive, trial.members[key].host)),)
+        return self.with_trial(inconclusive=hosts)
+
     def begun(self, trial: Trial) -> Shared:
         """Return the record at the start of a trial, which ends any halt."""
         begun = self.with_ledger(trial=trial, stops=0)
@@ -257,7 +326,8 @@ class Shared(Struct, frozen=True):
         for name, mark in marks.items():
             before = released.pop(name, ())
             kept = [m for m in before if m.index >= mark.index and m != mark]
-            released[name] = (*kept, mark)[-VARIANTS:]
+            hosts = self.state.hosts if name == TEMPLATES else 0
+            released[name] = (*kept, mark)[-max(VARIANTS, hosts) :]
             if before and is_change:
                 previous[name] = before[-1]
         return self.with_ledger(released=released, previous=previous)
@@ -272,11 +342,65 @@ class Shared(Struct, frozen=True):
         """Return the record in which the trial has passed."""
         trial = self.ledger.trial
         assert trial is not None
-        shared = self.released(trial.changed).with_ledger(
-            trial=None, passed=trial.id, latest=(*trial.changed,)
+        shared = (
+            self._repaired()
+            .released(trial.changed)
+            .with_ledger(trial=None, passed=trial.id, latest=(*trial.changed,))
         )
         done = self.state.done + len(trial.members)
         return shared.with_state(replace(self.state, proven=True, done=done))
+
+    def forced(
+        self,
+        marks: Mapping[str, Sequence[Mark]],
+        release: Release,
+        *,
+        is_change: bool = True,
+    ) -> Shared:
+        """Return the record in which an operator has released each source's ``marks``.
+
+        That ends the pause, the halt and the trial.
+        """
+        shared, trial = self._repaired(), self.ledger.trial
+        tags = frozenset(tag_of(name, mark) for name in marks for mark in marks[name])
+
+        def are_forced(changed: Marks) -> bool:
+            return all(tag_of(*each) in tags for each in changed.items())
+
+        released, previous = dict(self.ledger.released), dict(self.ledger.previous)
+        latest: list[str] = []
+        for name, states in marks.items():
+            before = released.pop(name, ())
+            stamps, oldest = {m.stamp for m in states}, min(m.index for m in states)
+            kept = [m for m in before if m.index == oldest and m.stamp not in stamps]
+            released[name] = (*kept[-max(VARIANTS, self.state.hosts) :], *states)
+            if is_change and before and not stamps <= {mark.stamp for mark in before}:
+                previous[name] = before[-1]
+                latest.append(name)
+        failures = shared.ledger.failures
+        shared = shared.with_ledger(
+            released=released,
+            previous=previous,
+            latest=(*latest,) or self.ledger.latest,
+            failures=(*(each for each in failures if not are_forced(each.changed)),),
+            stops=0,
+        )
+        if trial is not None and not trial.is_over and are_forced(trial.changed):
+            shared = shared.with_ledger(trial=None, passed=trial.id)
+        elif trial is not None:
+            shared = shared.with_trial(is_over=True, awaits="")
+        state = self.state.started(release.version)
+        return replace(
+            shared,
+            state=replace(state, proven=True, paused=False),
+            release=replace(release, tags=tags, passed=shared.ledger.passed),
+            is_release_new=True,
+        )
+
+    def _repaired(self) -> Shared:
+        """Return the record in which a failed edit holds only that very text."""
+        failures = (replace(each, text="") for each in self.ledger.failures)
+        return self.with_ledger(failures=tuple(failures))
 
     def failed(self, failure: Failure) -> Shared:
         """Return the record in which ``failure`` has halted the rollout."""
@@ -330,12 +454,14 @@ class Shared(Struct, frozen=True):
             host=host,
             reason=reason,
             is_aborted=aborted,
+            text=trial.text,
         )
         return self.failed(failure)
 
     def recovered(self, version: int) -> Shared:
         """Return the record without its halt, because the failed change was undone."""
-        return self.with_state(replace(self.state.started(version), proven=True))
+        state = replace(self.state.started(version), proven=True)
+        return self._repaired().with_state(state)
 
     def paused(self) -> Shared:
         """Return the record after an operator's pause."""
@@ -384,8 +510,13 @@ def ledger_key(prefix: str) -> str:
 
 
 def shared_keys(prefix: str) -> str:
-    """Return the KV prefix that selects ``.lock`` and ``.ledger`` in one read."""
+    """Return the KV prefix that selects all keys of ``Shared`` in one read."""
     return f"{prefix}/.l"
+
+
+def text_of(marks: Marks) -> str:
+    """Return the stamp of the templates among ``marks``, or ``""``."""
+    return marks[TEMPLATES].stamp if TEMPLATES in marks else ""
 
 
 def differ(some: Marks, others: Marks) -> bool:

@@ -147,6 +147,12 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     waits_for: WaitsFor = ""
     is_starting: bool = False
     """Whether the host has nothing to run yet, or only its trial."""
+    health: str = ""
+    """``failing`` or ``unknown``, if that is the result before or during a change."""
+    has_failed_alone: bool = False
+    """Whether the host has rolled back a version that stays released."""
+    has_backlog: bool = False
+    """Whether the host finishes an earlier version before ``next_sources``."""
 
     @property
     def is_older(self) -> bool:

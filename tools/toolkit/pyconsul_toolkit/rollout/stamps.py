@@ -48,6 +48,8 @@ class Input(Struct, frozen=True, array_like=True):
     mark: Mark | None
     """``None`` for a secret without a version, until the hosts have numbered it."""
     digest: str
+    keys: dict[str, int] = {}
+    """The modify index of each key of a KV source. It stays on the host."""
 
     @property
     def is_counted(self) -> bool:
@@ -118,6 +120,15 @@ class Candidate(Struct, Generic[T], eq=False):
             for name, each in self.inputs.items()
             if name not in others or others[name].digest != each.digest
         }
+
+    def written_since(self, earlier: Candidate[T]) -> set[str]:
+        """Return the keys, or else the sources, that differ from an earlier version."""
+        written: set[str] = set()
+        for name in self.differences(earlier.inputs):
+            old = earlier.inputs.get(name)
+            keys = self.inputs[name].keys.items() ^ (old.keys.items() if old else ())
+            written |= {key for key, _ in keys} or {name}
+        return written
 
 
 class Memory(Struct):
@@ -197,7 +208,8 @@ def _combined(reads: Inputs, groups: Mapping[str, list[str]]) -> Inputs:
         digest = blake2b("".join([*names, digests]).encode(), digest_size=16)
         marks = [each.mark for each in members if each.mark and not each.is_counted]
         mark = _group_mark(group, names, marks) if len(marks) == len(names) else None
-        inputs[group] = Input(mark, digest.hexdigest())
+        keys = {key: index for each in members for key, index in each.keys.items()}
+        inputs[group] = Input(mark, digest.hexdigest(), keys)
     return inputs
 
 

@@ -16,6 +16,15 @@ _STOPPED_TWICE = "the host stopped twice during its trial"
 _NOT_RETURNED = "the host stopped during its trial, and did not return"
 
 
+def blamed(shared: Shared, key: str, reason: str) -> Shared:
+    """Return the record in which a member has failed the trial, if it can."""
+    assert shared.ledger.trial is not None
+    member = shared.ledger.trial.members[key]
+    if member.was_unhealthy:
+        return shared.excused(key)
+    return shared.trial_failed(member.host, reason)
+
+
 def with_progress(
     shared: Shared, key: str, session: str, turn: Turn[T] | None, *, has_finished: bool
 ) -> Shared:
@@ -33,11 +42,15 @@ def with_progress(
             shared = shared.with_trial(unaffected=count).with_member(key, None)
             is_harmless = count >= trial.hosts and len(trial.members) == 1
             return shared.passed() if is_harmless else shared
-        if member.is_retry:  # Its claim was confirmed too late.
-            shared = shared.trial_failed(member.host, _STOPPED_TWICE)
+        if member.is_retry or member.was_unhealthy:
+            # Its claim was confirmed too late, or it has rolled back without a verdict.
+            shared = blamed(shared, key, _STOPPED_TWICE)
         return shared.abandoned(key)  # ``with_results`` notes a finished rollback.
-    if turn.kind == "rollback" or trial.is_over:
+    if trial.is_over:
         return shared
+    if turn.kind == "rollback":
+        member = replace(member, has_passed=False)
+        return shared.with_member(key, member).excused(key)
     if turn.has_passed and not trial.steps:
         return shared.passed()
     if session not in ("", member.session):
@@ -51,7 +64,7 @@ def with_stopped(shared: Shared, key: str) -> Shared:
     trial = shared.ledger.trial
     assert trial is not None
     if (member := trial.members[key]).is_retry:
-        shared = shared.trial_failed(member.host, _STOPPED_TWICE)
+        shared = blamed(shared, key, _STOPPED_TWICE)
     if trial.is_over or member.is_retry:
         return shared.abandoned(key)
     return shared.with_member(key, replace(member, is_interrupted=True))
@@ -72,7 +85,7 @@ def without_dead(
             if live is not None and member.session not in live:
                 shared = shared.with_member(key, replace(member, is_interrupted=True))
         elif key in restarted and (member.is_retry or trial.is_over):
-            shared = shared.trial_failed(member.host, _STOPPED_TWICE).abandoned(key)
+            shared = blamed(shared, key, _STOPPED_TWICE).abandoned(key)
         elif key in overdue:
-            shared = shared.trial_failed(member.host, _NOT_RETURNED).abandoned(key)
+            shared = blamed(shared, key, _NOT_RETURNED).abandoned(key)
     return shared

@@ -13,6 +13,8 @@ from ..decision import UNNUMBERED, is_same_change, vouched
 from ..ledger import Failure, Member, Shared, Trial, differ
 from ..records import Slot
 from ..stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
+from .members import blamed
+from .pacing import RECOUNT_MAX_S, RECOUNT_S
 from .steps import Steps
 from .turn import Turn
 from .view import View
@@ -30,6 +32,8 @@ class Plan(Struct, Generic[T], frozen=True):
     claim: Turn[T] | None = None
     verify: Inputs | None = None
     needs_records: bool = False
+    needs_probe: bool = False
+    """Whether the write starts a trial, which records the fleet-wide probe's result."""
 
 
 class Planner(Generic[T]):
@@ -44,6 +48,8 @@ class Planner(Generic[T]):
         self._random = random
         self._session = ""
         self._held_by: Failure | None = None
+        self.deferred_until = -math.inf
+        """When to check again whether the last release has reached the hosts."""
 
     def plan(self, now: float, session: str) -> Plan[T]:
         """Return the next write; its goal is the present record if there is none."""
@@ -60,15 +66,22 @@ class Planner(Generic[T]):
             return self._led(now)
         self._steps.stop()
         if turn is not None and not turn.is_over:
-            return Plan(shared)
-        is_ready = own.is_quiet and all(i.mark for i in own.wanted.inputs.values())
-        if is_ready and (plan := self._changed()) is not None:
+            # An undone change needs no verdict.
+            is_undone = (
+                turn.trial and own.is_settled and own.decide(shared).action == "keep"
+            )
+            return Plan(
+                shared.with_trial(is_over=True, awaits="") if is_undone else shared
+            )
+        is_settled = own.is_settled or own.is_forced(shared)
+        is_ready = is_settled and all(i.mark for i in own.wanted.inputs.values())
+        if is_ready and (plan := self._changed(now)) is not None:
             return plan
         if turn is not None and own.accepted is None:
             own.roll_back(now, turn, "its trial has ended")
         elif turn is not None and own.accepted is not None:
             freed = shared.with_state(shared.state.without([turn.session]))
-            back = Turn("rollback", own.accepted)
+            back = Turn("rollback", own.accepted, was_unhealthy=turn.was_unhealthy)
             return self._claimed(freed, back) or Plan(shared)
         elif own.accepted is not None and own.refresh_by is not None:
             is_paused = shared.state.paused and own.refresh_by == math.inf
@@ -86,7 +99,7 @@ class Planner(Generic[T]):
         unproven = own.decide(view.shared).unproven
         if not is_same_change(trial, unproven):
             self._steps.stop()
-            is_final = own.is_quiet and UNNUMBERED not in unproven.values()
+            is_final = own.is_settled and UNNUMBERED not in unproven.values()
             ended = shared.with_trial(is_over=True, awaits="")
             return Plan(ended if is_final else shared)
         is_healthy = turn.healthy_since is not None
@@ -96,7 +109,7 @@ class Planner(Generic[T]):
             return Plan(shared, needs_records=True)
         return Plan(goal)
 
-    def _changed(self) -> Plan[T] | None:
+    def _changed(self, now: float) -> Plan[T] | None:
         """Plan the change to the newest data, or the end of a halt that it undoes."""
         own, view = self._own, self._view
         shared, wanted, turn = view.shared, own.wanted, own.turn
@@ -113,17 +126,53 @@ class Planner(Generic[T]):
         if decision.action == "wait" or (turn and decision.action == "keep"):
             return None
         if decision.action == "try":
+            if own.is_excused(shared) or self._is_deferred(now, shared):
+                return None
+            if self._was_unhealthy(is_forced=False) is None:
+                return Plan(view.shared)
             return self._tried(shared, decision.unproven)
         undone = self._undone() if turn is None and shared.state.halt else None
         if undone is not None:
             return Plan(shared.recovered(wanted.version or 0), verify=undone)
         if decision.action == "keep" or own.accepted is None:
             own.keep()
+            own.choose(shared)
             return None
+        if own.has_failed_alone(shared):
+            return None
+        is_forced = own.is_forced(shared)
+        if (was_unhealthy := self._was_unhealthy(is_forced=is_forced)) is None:
+            return Plan(view.shared)
         names = wanted.differences(own.accepted.inputs)
         changed = {name: mark for name, mark in wanted.marks.items() if name in names}
         claim = Turn("change", wanted, changed=changed, has_effect=bool(turn))
+        claim.was_unhealthy, claim.is_forced = was_unhealthy, is_forced
         return self._claimed(shared, claim)
+
+    def _was_unhealthy(self, *, is_forced: bool) -> bool | None:
+        """Return the baseline of the next change, or ``None`` until it is measured."""
+        own = self._own
+        if own.turn is not None:
+            return own.turn.was_unhealthy
+        if own.accepted is None:
+            return False
+        return own.baseline.is_failing if is_forced else own.baseline.is_unhealthy
+
+    def _is_deferred(self, now: float, shared: Shared) -> bool:
+        """Return whether hosts must first apply the last release.
+
+        The trials of a busy key would otherwise keep them from the slots.
+        """
+        trial, records = shared.ledger.trial, self._view.records or {}
+        if (trial is not None and trial.is_active) or self._own.accepted is None:
+            return False
+        others = (each for key, each in records.items() if key != self._session)
+        is_behind = any(r.has_backlog and r.status == "waiting" for r in others)
+        if is_behind and shared.state.proven:
+            longest = min(len(records) * RECOUNT_S, RECOUNT_MAX_S)
+            self.deferred_until = now + self._random.uniform(RECOUNT_S, longest)
+            self._view.records = None
+        return now < self.deferred_until
 
     def _undone(self) -> Inputs | None:
         """Return the inputs which show that the halt's change is gone, if they do."""
@@ -150,16 +199,23 @@ class Planner(Generic[T]):
         if is_ready and own.accepted is None and own.turn is None:
             return None
         trial, verify = shared.ledger.trial, None
-        needs_records = own.accepted is None
+        needs_records, needs_probe = own.accepted is None, False
         is_abandoned = trial is not None and trial.step > 0 and not trial.members
         if trial is None or is_abandoned or not is_same_change(trial, unproven):
             # A host that was killed and restarted has two sessions for a while.
             hosts, marks = max(len({r.host for r in running}), 1), wanted.marks
+            # While a trial is replaced, the probe would measure that trial.
+            replaced = view.shared.ledger.trial if own.turn else None
+            needs_probe = rules.has_probe and replaced is None
             trial = Trial(
                 id=self._random.getrandbits(31) + 1,
                 version=wanted.version or 0,
                 changed=unproven,
                 context={name: m for name, m in marks.items() if name not in unproven},
+                text=own.text,
+                probe_was_failing=replaced.probe_was_failing
+                if replaced
+                else own.baseline.is_fleet_failing,
                 hosts=hosts,
                 steps=len(rules.steps),
                 limit=rules.step(0).hosts(hosts),
@@ -169,8 +225,12 @@ class Planner(Generic[T]):
             needs_records = True
         if not trial.members:
             verify = _checked(wanted.inputs, unproven)
-        plan = self._joined(shared, trial, Member(own.name, self._session))
-        return plan and replace(plan, verify=verify, needs_records=needs_records)
+        was_unhealthy = bool(self._was_unhealthy(is_forced=False))
+        member = Member(own.name, self._session, was_unhealthy=was_unhealthy)
+        plan = self._joined(shared, trial, member)
+        return plan and replace(
+            plan, verify=verify, needs_records=needs_records, needs_probe=needs_probe
+        )
 
     def _retried(self) -> Plan[T] | None:
         """Plan to continue or end the trial that an earlier process has left."""
@@ -183,10 +243,15 @@ class Planner(Generic[T]):
                 continue
             shared = shared.with_state(shared.state.without([member.session]))
             if is_same_change(trial, own.decide(view.shared).unproven):
-                retry = Member(own.name, self._session, is_retry=True)
+                retry = Member(
+                    own.name,
+                    self._session,
+                    is_retry=True,
+                    was_unhealthy=member.was_unhealthy,
+                )
                 return self._joined(shared.with_member(key, None), trial, retry)
             # The host cannot retry, so a fix need not wait for its return.
-            shared = shared.trial_failed(own.name, _REPLACED).abandoned(key)
+            shared = blamed(shared, key, _REPLACED).abandoned(key)
             return Plan(shared, verify=_checked(own.wanted.inputs, trial.changed))
         return None
 
@@ -201,6 +266,7 @@ class Planner(Generic[T]):
             trial=trial.id,
             is_canary=trial.steps > 0,
             has_effect=has_effect,
+            was_unhealthy=member.was_unhealthy,
         )
         return self._claimed(shared.with_member(own.key, member), claim)
 

@@ -30,7 +30,8 @@ def with_results(
         number, failure = own.failure
         trial, changed = shared.ledger.trial, failure.changed
         is_ended = trial is None or trial.id != number or trial.is_over
-        if not (is_ended and shared.failure_of(changed, changed, failure.version)):
+        is_known = is_ended and shared.failure_of(changed, changed, failure.version)
+        if not (is_known or shared.is_forced(changed)):
             shared = shared.failed(failure)
         shared = shared.with_unrestored(own.name)
         if turn and turn.kind == "rollback" and session:
@@ -66,7 +67,7 @@ def after_stop(
     trial = shared.ledger.trial
     if trial is not None and own.key in trial.members:
         shared = with_stopped(shared, own.key)
-    elif turn and turn.kind == "change" and turn.failed_probes:
+    elif turn and turn.kind == "change" and turn.failed_probes and turn.can_fail:
         # A supervisor that restarts unhealthy hosts would hide every failure.
         shared = shared.with_ledger(stops=shared.ledger.stops + 1)
         if shared.ledger.stops >= STOPS:

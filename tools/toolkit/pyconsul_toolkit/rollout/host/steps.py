@@ -60,20 +60,23 @@ class Steps:
             return shared
         if rules.needs_promotion and trial.step == 0 and not trial.is_promoted:
             return shared.with_trial(awaits="promotion")
-        if rules.has_probe and not self._is_probe_passing:
+        has_probe = rules.has_probe and not trial.skips_probe
+        if has_probe and not self._is_probe_passing:
             return shared.with_trial(awaits="probe")
-        is_measured = not rules.has_probe or self._probed_at >= self._baked_at
+        is_measured = not has_probe or self._probed_at >= self._baked_at
         if not (is_measured and is_healthy) or now < self.due_at:
             return shared
         if records is None:
             self.needs_records = True
             return shared
-        is_live = all(member.session in records for member in members)
+        are_healthy = all(
+            m.session in records and not records[m.session].health for m in members
+        )
         # A step is not full if the other hosts read other keys.
         is_filling = len(members) < trial.limit and any(
             _can_join(record, trial) for record in records.values()
         )
-        if is_filling or not is_live:
+        if is_filling or not are_healthy:
             self.due_at = now + CENSUS_S
             return shared
         if (step := trial.step + 1) >= trial.steps:

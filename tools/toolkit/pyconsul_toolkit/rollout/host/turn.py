@@ -37,6 +37,15 @@ class Turn(Struct, Generic[T], eq=False):
     """Whether the host has been healthy for its ``stable`` period."""
     is_over: bool = False
     """Whether the trial has ended without a release, and the host awaits a slot."""
+    was_unhealthy: bool = False
+    """Whether the host was already failing before the change."""
+    is_forced: bool = False
+    """Whether an operator has released the change, so that probes only pace it."""
+
+    @property
+    def can_fail(self) -> bool:
+        """Whether a failure of this host is evidence against the change."""
+        return not (self.was_unhealthy or self.is_forced or self.is_over)
 
     @property
     def timeout_at(self) -> float:
@@ -55,10 +64,13 @@ class Turn(Struct, Generic[T], eq=False):
 
     def probed(self, now: float, is_healthy: bool | None, rules: Rules) -> bool:
         """Record the host's health; return whether it has failed while baking."""
+        if self.was_unhealthy and (self.is_forced or self.kind == "rollback"):
+            is_healthy = True  # Waiting for the timeout would only delay the repair.
         if is_healthy is None:
             # An unreachable agent is no reason to restart a running child.
             self.healthy_since = None
-            self.deadline = max(self.deadline, now + rules.timeout_s)
+            if not self.is_forced:
+                self.deadline = max(self.deadline, now + rules.timeout_s)
         elif not is_healthy:
             self.healthy_since = None
             self.failed_probes += 1

@@ -72,6 +72,14 @@ class View:
         index, verified = self._verified or (-1, {})
         return index == self.shared.ledger_index and inputs.items() <= verified.items()
 
+    @property
+    def _is_overridden(self) -> bool:
+        """Whether an operator has ended the trial, so that no verdict is awaited."""
+        shared, trial = self.shared, self.shared.ledger.trial
+        is_forced = shared.has_release and not shared.state.halt and shared.state.proven
+        has_ended = trial is None or trial.is_over
+        return has_ended and (is_forced or shared.state.halt == "aborted")
+
     def overdue(self, now: float) -> set[str]:
         """Return the holders whose reservation has passed."""
         state, seen = self.shared.state, self._first_seen
@@ -79,6 +87,7 @@ class View:
             session
             for session in state.holders
             if (slot := state.slots.get(session)) is None
+            or self._is_overridden
             or now >= seen[slot.claim] + slot.reserved_s
         }
 
@@ -88,6 +97,6 @@ class View:
         if live is not None:
             shared = shared.with_state(shared.state.without(self.overdue(now) - live))
             live = {*live, session}
-        since = now - return_s
+        since = now if self._is_overridden else now - return_s
         overdue = {key for key, seen_at in self._first_seen.items() if seen_at <= since}
         return without_dead(shared, live, overdue, self.predecessors)

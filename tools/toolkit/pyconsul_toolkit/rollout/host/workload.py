@@ -6,17 +6,22 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from ..decision import Decision, changes, decide_about
-from ..ledger import Failure, Shared
+from ..decision import Decision, changes, decide_about, is_same_change
+from ..ledger import Failure, Shared, text_of
 from ..messages import Accept, Action, Apply, Start, Stop
 from ..records import PROTOCOL, HostRecord, HostStatus, WaitsFor
 from ..rules import Rules
 from ..stamps import Candidate
 from .admission import Admission
+from .backlog import Backlog
+from .baseline import Baseline
 from .pacing import Pacing
 from .turn import Turn
 
 T = TypeVar("T")
+
+INCONCLUSIVE = 2
+"""How many unhealthy hosts try a change in vain before only a healthy one can."""
 
 
 class _Rollback(Struct, Generic[T], frozen=True):
@@ -25,6 +30,8 @@ class _Rollback(Struct, Generic[T], frozen=True):
     candidate: Candidate[T]
     reason: str
     has_failed: bool = True
+    number: int | None = None
+    """The rollout in which a released change has failed on this host alone."""
 
 
 class Workload(Generic[T]):
@@ -38,7 +45,10 @@ class Workload(Generic[T]):
         """The process's key among the members of a trial."""
         self.rules = rules
         self.actions: list[Action[T]] = []
+        self.backlog = Backlog(wanted)
+        self.baseline = Baseline(rules)
         self.wanted = wanted
+        """The data to apply next, which is usually the newest."""
         self.is_quiet: bool = True
         self.accepted: Candidate[T] | None = None
         self.turn: Turn[T] | None = None
@@ -51,12 +61,16 @@ class Workload(Generic[T]):
         """A successful change that the host has yet to report."""
         self._pacing = pacing
         self._rollback: _Rollback[T] | None = None
+        self._number = 0
+        self._chosen: object = None
         self._decided: tuple[object, Decision] | None = None
 
     @property
     def has_work(self) -> bool:
         """Whether the host has anything to apply or to report."""
-        has_data = self.wanted is not self.accepted or self.refresh_by is not None
+        has_data = (
+            self.backlog.newest is not self.accepted or self.refresh_by is not None
+        )
         is_busy = self.turn is not None or self.start is not None
         return has_data or is_busy or self.failure is not None
 
@@ -76,6 +90,52 @@ class Workload(Generic[T]):
         is_first = next(iter(trial.members), "") == self.key
         return is_first and turn.has_passed and trial.steps > 0
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the wanted data does not wait for further changes."""
+        return self.is_quiet or self.wanted is not self.backlog.newest
+
+    def choose(self, shared: Shared) -> None:
+        """Update ``wanted``."""
+        backlog, accepted = self.backlog, self.accepted
+        given = shared.ledger, shared.release, backlog.newest, accepted, self.start
+        if accepted is None or self.start is not None:
+            self.wanted = backlog.newest
+        elif given != self._chosen:
+            self.wanted = backlog.choose(shared, accepted, self.wanted)
+        self._chosen = given
+
+    def is_forced(self, shared: Shared) -> bool:
+        """Return whether an operator has released the wanted data."""
+        if not shared.has_release:
+            return False
+        before = self.accepted.marks if self.accepted else {}
+        return shared.is_forced(changes(self.wanted.marks, before))
+
+    def needs_baseline(self, shared: Shared) -> bool:
+        """Return whether the host runs its accepted data, and could begin a change."""
+        if self.accepted in (None, self.wanted) or self.turn is not None:
+            return False
+        return self.decide(shared).action in ("try", "apply")
+
+    def is_excused(self, shared: Shared) -> bool:
+        """Return whether the host is unhealthy, and leaves the trial to others."""
+        trial = shared.ledger.trial
+        if trial is None or not self.baseline.is_failing:
+            return False
+        is_futile = len(trial.inconclusive) >= INCONCLUSIVE and not trial.step
+        is_done = is_futile or self.name in trial.inconclusive
+        return is_done and is_same_change(trial, self.decide(shared).unproven)
+
+    def has_failed_alone(self, shared: Shared) -> bool:
+        """Return whether the wanted data is released, but does not run on this host."""
+        rollback = self._rollback
+        return (
+            rollback is not None
+            and rollback.number == shared.state.number
+            and not self.wanted.differences(rollback.candidate.inputs)
+        )
+
     def decide(self, shared: Shared) -> Decision:
         """Decide about the newest data."""
         start, wanted = self.start, self.wanted
@@ -92,7 +152,8 @@ class Workload(Generic[T]):
         turn, rollback, accepted = self.turn, self._rollback, self.accepted
         status: HostStatus = "current"
         waits_for: WaitsFor = ""
-        target, is_rolling_back = self.wanted, False
+        newest, is_alone = self.backlog.newest, self.has_failed_alone(shared)
+        target, is_rolling_back = newest, False
         if turn is not None and turn.kind != "rollback" and not turn.is_over:
             status, target = "canary" if turn.is_canary else "applying", turn.candidate
         elif turn is not None and rollback is not None and rollback.has_failed:
@@ -100,7 +161,8 @@ class Workload(Generic[T]):
         elif turn is not None:
             status = "applying"
         elif accepted is None or target.differences(accepted.inputs):
-            own = "inputs" if is_outdated else "slot" if self.is_quiet else "quiet"
+            own = "inputs" if is_outdated else "slot" if self.is_settled else "quiet"
+            own = "failure" if is_alone else "trial" if self.is_excused(shared) else own
             status, waits_for = "waiting", self.decide(shared).waits_for or own
             if waits_for == "failure":
                 is_own = rollback and not target.differences(rollback.candidate.inputs)
@@ -117,10 +179,26 @@ class Workload(Generic[T]):
             is_rolling_back,
             PROTOCOL,
             sources,
-            {} if self.wanted is accepted else changes(self.wanted.marks, sources),
+            {} if newest is accepted else changes(newest.marks, sources),
             waits_for,
             is_starting=accepted is None,
+            health=self._health,
+            has_failed_alone=is_alone and status == "failed",
+            has_backlog=self.wanted is not newest,
         )
+
+    @property
+    def _health(self) -> str:
+        turn = self.turn
+        if turn is not None and turn.has_passed and turn.healthy_since is None:
+            return "failing" if turn.failed_probes else "unknown"
+        is_unhealthy = turn and turn.was_unhealthy and not turn.has_passed
+        return "failing" if is_unhealthy or self.baseline.is_unhealthy else ""
+
+    @property
+    def text(self) -> str:
+        """The stamp of the accepted templates, if they are rolled out."""
+        return text_of(self.accepted.marks) if self.accepted else ""
 
     def failure_of(self, turn: Turn[T], reason: str) -> Failure:
         """Return the ledger's entry for a change that has failed on this host."""
@@ -131,6 +209,7 @@ class Workload(Generic[T]):
             context={name: mark for name, mark in marks if name not in turn.changed},
             host=self.name,
             reason=reason,
+            text=self.text,
         )
 
     # Transitions without a turn
@@ -142,6 +221,7 @@ class Workload(Generic[T]):
             self.actions.append(result)
         elif result is not None:
             self.accepted, self.start = result.candidate, None
+            self.backlog = Backlog(self.backlog.newest)
             self._pacing.must_read = True
             self.actions += Accept(result.candidate), result
 
@@ -149,12 +229,20 @@ class Workload(Generic[T]):
         """Accept the newest data, whose content the host already runs."""
         if self.accepted is not None and self.wanted is not self.accepted:
             self.accepted, self._rollback = self.wanted, None
+            self.backlog.accepted(self.wanted)
             self.actions.append(Accept(self.wanted))
 
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
-        if self.turn is not None and now >= self.turn.timeout_at:
-            self.fail(now, f"it was not healthy after {self.rules.timeout_s:g}s")
+        if self.accepted is not None:
+            self.baseline.running(now)
+        if (turn := self.turn) is not None and now >= turn.timeout_at:
+            if turn.is_applied and not (turn.can_fail or turn.trial or turn.is_over):
+                self.finish(
+                    turn
+                )  # The host keeps a released change that it cannot judge.
+            else:
+                self.fail(now, f"it was not healthy after {self.rules.timeout_s:g}s")
         if self.refresh_by is None or now < self.refresh_by:
             return
         self.refresh_by = None
@@ -177,6 +265,7 @@ class Workload(Generic[T]):
         self._pacing.wake()
         if turn.kind == "change":
             self.finished, self.accepted = turn, turn.candidate
+            self.backlog.accepted(turn.candidate)
             self.actions.append(Accept(turn.candidate))
 
     def fail(self, now: float, reason: str) -> None:
@@ -186,20 +275,29 @@ class Workload(Generic[T]):
         if turn.kind != "change":
             self.finish(turn)
             return
-        if not turn.is_over:
+        if turn.can_fail:
             self.failure = turn.trial, self.failure_of(turn, reason)
         self.roll_back(now, turn, reason)
+        if not (turn.can_fail or turn.is_over):
+            number = None if turn.trial else self._number
+            self._rollback = _Rollback(turn.candidate, reason, not turn.trial, number)
 
     def fail_trial(self, now: float, reason: str) -> None:
         """Fail the trial of a healthy host, whose rollback needs a slot."""
-        if self.turn is not None and self.is_baking:
-            self.failure = self.turn.trial, self.failure_of(self.turn, reason)
-        else:
-            self.fail(now, reason)
+        if (turn := self.turn) is not None:
+            self.failure = turn.trial, self.failure_of(turn, reason)
+            if not self.is_baking:
+                self.roll_back(now, turn, reason)
 
     def follow(self, now: float, shared: Shared) -> None:
         """Act on what other hosts and operators have decided about the turn."""
-        turn = self.turn
+        turn, self._number = self.turn, shared.state.number
+        self.choose(shared)
+        if turn is not None and self._is_overtaken(shared, turn):
+            if turn.kind == "change":
+                turn.is_over = True
+            elif turn.is_applied:
+                self.finish(turn)
         if turn is None or turn.kind != "change" or turn.is_over:
             return
         ledger, trial = shared.ledger, shared.ledger.trial
@@ -211,6 +309,7 @@ class Workload(Generic[T]):
         candidate, unproven = turn.candidate, ledger.unreleased(turn.changed)
         failure = shared.failure_of(unproven, candidate.marks, candidate.version or 0)
         if failure is None and not turn.trial:
+            turn.is_forced = shared.is_forced(turn.changed)
             if turn.has_passed:
                 self.finish(turn)
             return
@@ -229,6 +328,15 @@ class Workload(Generic[T]):
             self.roll_back(now, turn, reason)
         self._rollback = _Rollback(candidate, reason, failure is not None)
 
+    def _is_overtaken(self, shared: Shared, turn: Turn[T]) -> bool:
+        """Return whether the turn only delays what an operator has released."""
+        return (
+            self.is_forced(shared)
+            and bool(self.wanted.differences(turn.candidate.inputs))
+            and self.decide(shared).may_run
+            and not self.has_failed_alone(shared)
+        )
+
     def roll_back(self, now: float, turn: Turn[T], reason: str) -> None:
         """Return to the accepted data, or stop the tool if it has none."""
         self._rollback = _Rollback(turn.candidate, reason)
@@ -240,10 +348,13 @@ class Workload(Generic[T]):
                 Stop(f"stopping {version}: {reason}; the host has no earlier version")
             )
         else:
-            self._apply(now, Turn("rollback", self.accepted, turn.session))
+            back = Turn("rollback", self.accepted, turn.session)
+            back.was_unhealthy = turn.was_unhealthy
+            self._apply(now, back)
 
     def _apply(self, now: float, turn: Turn[T]) -> None:
         """Apply the turn's data, or apply it again together with a refresh."""
         turn.begin(now, self.rules)
+        self.baseline.clear()
         self.turn, self.refresh_by = turn, None
         self.actions.append(Apply(turn.candidate, turn.kind == "change"))
