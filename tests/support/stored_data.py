@@ -10,11 +10,13 @@ The archive has the ``data`` of a server that was killed, what it said of that
 has virtual IPs, recorded token uses, an encrypted backup and a Vault state file, whose
 expected contents are in ``expected.json``. Format 4 adds KV history, a key with a
 TTL, a peering and an API gateway. In format 5, the KV history has the state of the
-leader's clock. Writing the archive requires ``vault``.
+leader's clock, and each of the two tools has a halted rollout and its cache. Writing
+the archive requires ``vault``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -24,11 +26,13 @@ import sys
 import tarfile
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from dnslib import DNSRecord
 from real_vault import RealVault
 from running_agent import RunningAgent, free_port
+from template_process import Process, until
 
 SERVER = """
 server = true
@@ -102,6 +106,21 @@ swIDAQAB
 -----END PUBLIC KEY-----
 """
 SECRET = "c2l4dGVlbiBieXRlcyB0d2ljZSwgYXMgYSBzZWFsLi4="
+
+ROLLOUT_HOSTS = {
+    "envconsul": {
+        "prefix": {"path": "ship"},
+        "exec": {"command": ["sh", "ship.sh"]},
+    },
+    "pyconsul-template": {
+        "template": {
+            "contents": '{{ key "ship/mode" }}',
+            "destination": "mode",
+            "command": "cat mode >> runs; echo >> runs; ! grep -q bad mode",
+        }
+    },
+}
+"""Each tool appends the value that it applies to ``runs``, and fails with ``bad``."""
 
 
 def tool(agent: RunningAgent, folder: Path, line: str) -> str:
@@ -317,6 +336,47 @@ def fill_format_4(agent: RunningAgent, folder: Path) -> dict[str, object]:
     return {"before_deletion": index}
 
 
+@contextlib.contextmanager
+def rollout_host(agent: RunningAgent, folder: Path, name: str) -> Iterator[Process]:
+    """Run one of ``ROLLOUT_HOSTS`` in its directory."""
+    program = (str(Path(sys.executable).with_name(name)), "-config=host.json")
+    address = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
+    (folder / name / "runs").write_text("")
+    host = Process(folder / name, program, address)
+    try:
+        yield host
+    finally:
+        host.end(signal.SIGINT)
+        host.log.unlink()
+
+
+def fill_format_5(agent: RunningAgent, folder: Path) -> None:
+    """Release the value ``two`` with both tools, and halt them with ``bad``."""
+    agent.put("/v1/kv/ship/mode", b"one")
+    with contextlib.ExitStack() as stack:
+        hosts = []
+        for name, settings in ROLLOUT_HOSTS.items():
+            (directory := folder / name).mkdir()
+            healthy = {"stable": "1s"}
+            rollout = {"lock": f"rollouts/{name}", "host": "a", "healthy": healthy}
+            shared = {"rollout": rollout, "cache": "cache"}
+            (directory / "host.json").write_text(json.dumps(settings | shared))
+            (directory / "ship.sh").write_text(
+                'echo "$mode" >> runs; [ "$mode" != bad ] && exec sleep 120'
+            )
+            hosts.append(stack.enter_context(rollout_host(agent, folder, name)))
+            hosts[-1].wrote("runs", "one\n")
+            ledger = f"/v1/kv/rollouts/{name}/.ledger"
+            until("a ledger", lambda path=ledger: agent.request("GET", path)[0] == 200)
+        agent.put("/v1/kv/ship/mode", b"two")
+        for name in ROLLOUT_HOSTS:
+            tool(agent, folder, f"pyconsul rollout wait rollouts/{name} ship/mode")
+        agent.put("/v1/kv/ship/mode", b"bad")
+        for host in hosts:
+            host.wrote("runs", "one\ntwo\nbad\ntwo\n")
+        time.sleep(3)
+
+
 def asked(agent: RunningAgent) -> dict[str, object]:
     """Return what the server says of what it keeps."""
     return {path: agent.get(path) for path in ASKED}
@@ -335,6 +395,7 @@ def main(out: str) -> None:
             time.sleep(1)
             fill(agent, folder)
             expected = fill_format_3(agent, folder) | fill_format_4(agent, folder)
+            fill_format_5(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.
             agent.start()
             time.sleep(3)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from stored_data import tool, virtual_ip
+from stored_data import ROLLOUT_HOSTS, rollout_host, tool, virtual_ip
 
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
@@ -25,6 +25,7 @@ OWN = ("ModifyIndex", "TaggedAddresses", "ServicePort", "Meta", "ServiceMeta")
 EMPTY_SINCE_1_20 = ("Peer", "PeerName", "SamenessGroup", "ServiceLocality", "Targets")
 # Written after the snapshot was saved.
 LATER = ("shop/", "service/consul-replicate/", "past/", "filler", "app/temporary")
+LATER += ("ship/", "rollouts/")
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
@@ -172,6 +173,19 @@ def test_a_restored_history_undoes_a_recursive_delete(stored, agent):
     assert agent.get("/v1/kv/app/temporary")[0]["TTL"] == "87600h0m0s"
     assert [peering["Name"] for peering in agent.get("/v1/peerings")] == ["east"]
     assert agent.get("/v1/config/tcp-route/bank")["Parents"][0]["Name"] == "edge"
+
+
+@pytest.mark.parametrize("stored", ARCHIVES[4:], indirect=True, ids=lambda p: p.name)
+@pytest.mark.parametrize("name", ROLLOUT_HOSTS)
+def test_a_halted_rollout_continues_from_its_ledger_and_cache(stored, agents, name):
+    server = start_server(stored, agents)
+    (stored / name / "mode").unlink(missing_ok=True)
+    with rollout_host(server, stored, name) as host:
+        host.wrote("runs", "two\n")
+        waited = server.run("rollout", "wait", f"rollouts/{name}", "ship/mode")
+        assert waited.returncode == 2, waited
+        server.put("/v1/kv/ship/mode", b"three")
+        host.wrote("runs", "two\nthree\n")
 
 
 @since_format_3
