@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from replicate_world import places, world
 from running_agent import RunningAgent, free_port
+from secured_agent import TOOL_PAGES, SecuredAgent, tool_rules
 
 __all__ = ["RunningAgent", "agent", "agents", "free_port", "places", "world"]
 
@@ -32,6 +33,18 @@ def agents(tmp_path: Path) -> Iterator[Callable[..., RunningAgent]]:
 
 
 @pytest.fixture
-def agent(agents: Callable[..., RunningAgent]) -> RunningAgent:
-    """A ``-dev`` agent."""
-    return agents("-dev")
+def agent(agents, request, monkeypatch) -> RunningAgent:
+    """A ``-dev`` agent, which denies by default in the directory of a tool.
+
+    There, ``CONSUL_HTTP_TOKEN`` has the policy that the tool's page prints. The marker
+    ``grants`` adds the permissions that the manual names for an optional feature, and
+    ``open_agent`` disables ACLs.
+    """
+    tool = request.path.parent.name
+    if tool not in TOOL_PAGES or request.node.get_closest_marker("open_agent"):
+        return agents("-dev")
+    secured = agents("-dev", kind=SecuredAgent)
+    grants = [one for mark in request.node.iter_markers("grants") for one in mark.args]
+    token = secured.new_token(tool_rules(tool, *grants))
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", token)
+    return secured

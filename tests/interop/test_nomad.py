@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from manual_policies import policy
 from real_nomad import PATIENCE_S, Nomad, needs_nomad
 from running_agent import free_port
+from secured_agent import SecuredAgent, tool_rules
 
 pytestmark = needs_nomad
 
@@ -23,8 +25,17 @@ colour={{ key "shop/colour" }}
 
 
 @pytest.fixture
+def agent(agents):
+    return agents("-dev", kind=SecuredAgent)
+
+
+@pytest.fixture
 def nomad(agent: Any, tmp_path: Path) -> Iterator[Nomad]:
-    one = Nomad(tmp_path, agent.ports["http"])
+    token = agent.new_token(policy("docs/how-to/use/nomad.md"))
+    # Nomad renders the job's template without its own token.
+    reader = agent.new_token(tool_rules("template"))
+    agent.put("/v1/agent/token/default", {"Token": reader})
+    one = Nomad(tmp_path, agent.ports["http"], consul_token=token)
     yield one
     one.stop()
 

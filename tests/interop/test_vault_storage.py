@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from manual_policies import policy
 from real_vault import RealVault, needs_vault
 from running_agent import RunningAgent
+from secured_agent import SecuredAgent
 
 pytestmark = [pytest.mark.interop, needs_vault]
 
@@ -20,12 +22,18 @@ BIG = base64.b64encode(os.urandom(250_000)).decode()
 
 @pytest.fixture
 def server(agents: Callable[..., RunningAgent], tmp_path: Path) -> RunningAgent:
-    return agents("-server", "-bootstrap-expect=1", f"-data-dir={tmp_path / 'data'}")
+    return agents(
+        "-server",
+        "-bootstrap-expect=1",
+        f"-data-dir={tmp_path / 'data'}",
+        kind=SecuredAgent,
+    )
 
 
 @pytest.fixture
-def vaults(server: RunningAgent, tmp_path: Path) -> Iterator[list[RealVault]]:
+def vaults(server: SecuredAgent, tmp_path: Path) -> Iterator[list[RealVault]]:
     storage: dict[str, Any] = {"address": f"127.0.0.1:{server.ports['http']}"}
+    storage["token"] = server.new_token(policy("docs/how-to/use/integrations.md"))
     running: list[RealVault] = []
     try:
         running.append(RealVault(tmp_path, storage, "one"))

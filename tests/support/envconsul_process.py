@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import socket
@@ -14,6 +13,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from secured_agent import inherited
+
 ENVCONSUL = [sys.executable, "-m", "pyconsul_envconsul.cli"]
 
 
@@ -23,7 +24,7 @@ class Tool:
     def __init__(self, folder: Path, port: int, *argv: str, **env: str) -> None:
         self.folder = folder
         self.out, self.err = folder / "out", folder / "err"
-        environ = {"PATH": os.environ["PATH"], "HOME": str(folder)}
+        environ = inherited() | {"HOME": str(folder)}
         environ["CONSUL_HTTP_ADDR"] = f"127.0.0.1:{port}"
         with open(self.out, "wb") as out, open(self.err, "wb") as err:
             self.process = subprocess.Popen(
@@ -122,4 +123,4 @@ def shown(tool: Any) -> dict[str, str]:
     """Return the environment that ``/usr/bin/env`` printed."""
     assert tool.wait() == 0, tool.err.read_text()
     found = dict(line.split("=", 1) for line in tool.text().splitlines())
-    return {k: v for k, v in found.items() if k not in ("PATH", "HOME")}
+    return {k: v for k, v in found.items() if k not in (*inherited(), "HOME")}

@@ -52,6 +52,7 @@ plugin "raw_exec" {{
 
 consul {{
   address = "127.0.0.1:{consul}"
+  token   = "{token}"
 }}
 """
 
@@ -65,6 +66,7 @@ class Nomad:
         consul: int,
         extra: str = "",
         tls: ssl.SSLContext | None = None,
+        consul_token: str = "",
     ) -> None:
         """``consul`` is the port of its Consul; ``extra`` is more configuration."""
         self.folder = folder / "nomad"
@@ -74,7 +76,9 @@ class Nomad:
         self._tls = tls
         config = folder / "nomad.hcl"
         ports = {"http": self.port, "rpc": free_port(), "serf": free_port()}
-        text = CONFIG.format(folder=self.folder, consul=consul, **ports)
+        text = CONFIG.format(
+            folder=self.folder, consul=consul, token=consul_token, **ports
+        )
         config.write_text(text + extra)
         self.log = folder / "nomad.log"
         with open(self.log, "wb") as log:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -10,12 +9,14 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from secured_agent import inherited
+
 PROGRAM = str(Path(sys.executable).with_name("pyconsul-template"))
 DEADLINE_S = 30.0
 
 
 def environment(folder: Path, more: dict[str, str]) -> dict[str, str]:
-    return {"PATH": os.environ["PATH"], "HOME": str(folder)} | more
+    return inherited() | {"HOME": str(folder)} | more
 
 
 def run(folder: Path, *argv: str, **env: str) -> subprocess.CompletedProcess[str]:

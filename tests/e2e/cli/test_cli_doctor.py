@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 
+import manual_policies
 import pytest
 from cluster import Cluster, Namespaces
 from foreign import eventually, needs, running
@@ -106,6 +107,14 @@ def test_a_secured_cluster_passes_with_a_read_only_token(secured):
     )
     assert output["Status"] == "ok", output
     assert len(output["Checks"]) == len(CHECKS) - 4
+
+
+def test_the_policy_of_the_manual_is_enough(secured):
+    token = secured.token(manual_policies.policy("docs/how-to/operate/doctor.md"))
+    checks = secured.doctor(token)["Checks"]
+    findings = [one for check in checks.values() for one in check["Findings"]]
+    assert checks.keys() == CHECKS.keys()
+    assert [one for one in findings if one["Severity"] == "unknown"] == []
 
 
 def test_expiry_and_a_single_server(secured):

@@ -194,9 +194,7 @@ def test_a_child_on_a_terminal_can_read_it(agent: Any, tmp_path: Path) -> None:
 
 def test_secrets_are_in_no_log_and_no_argument(agent: Any, start: Start) -> None:
     put(agent, app__A="hunter2", app__bad="nul\0hunter2")
-    tool = start(
-        "-prefix=app", "-log-level=trace", "sh", "-c", LOOP, CONSUL_HTTP_TOKEN=""
-    )
+    tool = start("-prefix=app", "-log-level=trace", "sh", "-c", LOOP)
     tool.until("start A=hunter2")
     put(agent, app__A="hunter22")
     tool.until("start A=hunter22")
@@ -212,6 +210,7 @@ def test_secrets_are_in_no_log_and_no_argument(agent: Any, start: Start) -> None
     assert "hunter2" not in log
 
 
+@pytest.mark.grants("service:read", "node:read")
 def test_services_as_variables(agent: Any, start: Start) -> None:
     agent.put(
         "/v1/agent/service/register",

@@ -31,6 +31,7 @@ def start(tmp_path: Path, agent: Any) -> Iterator[Start]:
     yield from starter(tmp_path, agent)
 
 
+@pytest.mark.grants("service:read", "node:read")
 def test_names(agent: Any, start: Start, tmp_path: Path) -> None:
     put(agent, t__dir__b="2", t__x__dash_x="y", one="1", tt="raw", t__tt="raw")
     node = {"Node": "n9", "Address": "10.0.0.9"}
@@ -215,6 +216,7 @@ ONCE = ("-once", "-prefix=app")
 ECHO = ("sh", "-c", "echo $A")
 
 
+@pytest.mark.open_agent  # The test sets its own token.
 def test_the_way_to_the_agent_in_a_file(start: Start, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("in-file\n")
     auth = {"enabled": True, "username": "user", "password": "pass"}
@@ -300,6 +302,7 @@ def test_how_long_the_agent_may_hold_a_question(start: Start, tmp_path: Path) ->
         assert tool.end() == 12
 
 
+@pytest.mark.open_agent  # The test sets its own token.
 def test_deprecated_flags(agent: Any, start: Start, tmp_path: Path) -> None:
     put(agent, old__A="1")
     tool = start(

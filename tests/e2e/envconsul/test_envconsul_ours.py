@@ -207,7 +207,7 @@ def test_a_dry_run_against_the_last_variables(
     assert (tmp_path / "cache").read_bytes() == before
     tool = start("-prefix=app", "-diff", "-pristine", SAME="s")
     assert tool.wait() == 0
-    gone = "- CONSUL_HTTP_ADDR\n- HOME\n"
+    gone = "- CONSUL_HTTP_ADDR\n- CONSUL_HTTP_TOKEN\n- HOME\n"
     assert tool.text() == gone + "+ NEW\n+ OLD\n- PATH\n"
 
 

@@ -15,6 +15,8 @@ from template_process import until
 SAYS = "trap 'echo HUP' HUP; echo start A=$A; while kill -0 $PPID; do sleep 0.02; done"
 LOCK = ("-prefix=app", "-restart-lock=turns/app", "-wait=50ms")
 
+pytestmark = pytest.mark.grants("key:write", "session:write")
+
 
 @pytest.fixture
 def hosts(tmp_path: Path, agent: Any) -> Iterator[list[Start]]:

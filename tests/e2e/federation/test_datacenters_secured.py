@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from certificates import server_files
 from cluster import Cluster, Loopback, Node, running
+from manual_policies import policy
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 pytestmark = pytest.mark.timeout(240)
@@ -26,7 +27,7 @@ def secured(folder: Path, datacenter: str, certificate_of: str = "") -> dict[str
             folder / f"{certificate_of or datacenter}-server-consul-0-key.pem"
         ),
     }
-    tokens = dict.fromkeys(("default", "agent", "replication"), ROOT)
+    tokens = dict.fromkeys(("default", "agent"), ROOT)
     if datacenter == "dc1":
         tokens["initial_management"] = ROOT
     return {
@@ -58,6 +59,10 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Cluste
             settings = secured(files, name, "dc2" if name == "dc3" else "")
             if clusters:
                 settings["retry_join_wan"] = [clusters["dc1"].nodes[0].address]
+                rules = policy("docs/how-to/secure/acls.md", 'acl = "write"')
+                clusters["dc1"].nodes[0].eventually("/v1/acl/token/self", bool)
+                token = made(clusters["dc1"].nodes[0], rules)
+                settings["acl"]["tokens"]["replication"] = token
             clusters[name] = stack.enter_context(
                 running(
                     tmp_path_factory.mktemp(name),

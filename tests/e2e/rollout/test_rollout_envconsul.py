@@ -13,6 +13,7 @@ import pytest
 from envconsul_process import Tool, put, write
 from rollout_hosts import PREFIX, app, rollout, until_statuses
 from running_agent import free_port
+from secured_agent import inherited
 from template_process import until
 
 HEALTH = "/v1/health/service/web"
@@ -50,6 +51,7 @@ def register_db(agent, port):
     agent.put("/v1/agent/service/register", {"Name": "db", "Port": port})
 
 
+@pytest.mark.grants("service:read", "node:read")
 def test_a_bad_change_stops_at_the_first_host(agent, start):
     register_db(agent, 1)
     keys = {"service": {"query": "db"}, "cache": "cache.json"}
@@ -120,7 +122,8 @@ def test_pause_resume_and_abort(agent, start):
     screen, terminal = pty.openpty()
     watch = subprocess.Popen(
         [*agent.PROGRAM, "rollout", "status", "-watch", PREFIX],
-        env={"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}", "NO_COLOR": "1"},
+        env=inherited()
+        | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}", "NO_COLOR": "1"},
         stdout=terminal,
     )
     shown = os.read(screen, 65536)

@@ -40,6 +40,7 @@ def runs(tool):
     return (tool.folder / "runs").read_text().splitlines()
 
 
+@pytest.mark.grants("service:read", "node:read")
 def test_a_failed_command_restores_the_files_and_membership_continues(agent, start):
     command = {"command": "cat out >> runs; echo >> runs; ! grep -q bad out"}
     tools = {name: start(name, template=command, cache="cache") for name in "ab"}

@@ -18,6 +18,7 @@ def once(tmp_path, agent):
     return render
 
 
+@pytest.mark.grants("mesh:read", "peering:read")
 def test_lists_of_missing_features_and_reachability(tmp_path, once):
     (tmp_path / "logs").mkdir()
     done = once(

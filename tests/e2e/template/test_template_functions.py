@@ -109,6 +109,7 @@ def test_texts_of_other_formats(tmp_path: Path, agent: RunningAgent) -> None:
     assert found == ('w1:80 w2:81 \n4\n10.0.0.0 1.2 {\n "a": 2,\n "b": [\n  1\n ]\n}\n')
 
 
+@pytest.mark.open_agent  # httpJSON reads a key from the agent without a token.
 def test_lookups_of_ours_in_go_templates(tmp_path: Path, agent: RunningAgent) -> None:
     agent.put("/v1/kv/word", b"told")
     agent.put("/v1/agent/service/register", {"Name": "db", "ID": "d1"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from running_agent import RunningAgent
 from template_process import run, starter
 
@@ -19,6 +20,7 @@ def rendered(folder: Path, agent: RunningAgent, text: str) -> str:
     return (folder / "out").read_text()
 
 
+@pytest.mark.grants("agent:read", "event:read", "session:read", "service:write")
 def test_lookups_of_everything_else(tmp_path: Path, agent: RunningAgent) -> None:
     for number in (1, 2):
         service = {"Name": "web", "ID": f"w{number}", "Port": number}

@@ -183,6 +183,7 @@ def web() -> Iterator[int]:
     server.server_close()
 
 
+@pytest.mark.open_agent  # The agent stands for any server, which gets no token.
 def test_json_of_other_servers(tmp_path: Path, start: Start, web: int) -> None:
     url = f"http://me:secret1@127.0.0.1:{web}/data?key=secret2"
     text = (

@@ -233,6 +233,7 @@ def children_of(pid: int) -> list[int]:
     return [int(word) for word in path.read_text().split()]
 
 
+@pytest.mark.grants("key:write", "session:write")
 def test_sharing_among_instances(
     tmp_path: Path, start: Start, agent: RunningAgent
 ) -> None:

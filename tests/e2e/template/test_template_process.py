@@ -207,6 +207,7 @@ def test_the_status_and_a_changed_template(
     assert not socket.exists()
 
 
+@pytest.mark.grants("key:write", "session:write")
 def test_like_instances_ask_once_and_render_by_themselves(
     agent: RunningAgent, templates: Callable[..., Template], tmp_path: Path
 ) -> None:

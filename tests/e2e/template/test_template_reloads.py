@@ -16,8 +16,9 @@ LOOP = "while kill -0 $PPID; do sleep 0.02; done"
 WEB = {"service": "web", "timeout": "60s", "stable": "100ms"}
 CHECK = {"check": "service:web", "timeout": "60s", "stable": "100ms"}
 TELL = """
-import sys, urllib.request
+import os, sys, urllib.request
 request = urllib.request.Request(sys.argv[1], method="PUT")
+request.add_header("X-Consul-Token", os.environ["CONSUL_HTTP_TOKEN"])
 urllib.request.urlopen(request, timeout=20).close()
 open("ran", "a").write("a told\\n")
 """
@@ -126,6 +127,7 @@ def test_groups_and_a_single_run(
     assert ran(tmp_path) == ["a", "b"]
 
 
+@pytest.mark.grants("service:write")  # The command fails the service's check.
 def test_children_are_told_one_after_another(
     tmp_path: Path, start: Start, agent: RunningAgent
 ) -> None:

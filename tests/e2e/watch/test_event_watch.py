@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.grants("key:read")
+
 
 def run(agent: Any, *words: str) -> tuple[int, str, str]:
     done = subprocess.run(
@@ -31,6 +33,7 @@ def watched(agent: Any, *words: str) -> Any:
     return json.loads(out)
 
 
+@pytest.mark.grants("agent:read", "event:write")
 def test_events_are_fired_refused_and_watched(agent: Any) -> None:
     agent.put("/v1/agent/service/register", {"Name": "web", "Tags": ["v1"]})
     fire = ("event", "-name=deploy")

@@ -21,6 +21,8 @@ DEADLINE_S = 60.0
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
+pytestmark = pytest.mark.grants("key:read", "event:read")
+
 
 def until(holds: Callable[[], Any], why: Callable[[], object] = str) -> Any:
     """Wait until something is true; return it."""
