@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
-from .diff import difference
+from .diff import difference, items_by_name, missing_items
 from .payload import dumps, event_index, shape
 
 IDS_MAX = 512
@@ -64,10 +64,22 @@ class ChangeFilter:
         self._finished: list[str] | None = None
         self._last = ""
         self._old: Any = None
+        self._hidden: set[str] = set()
         self._highest = 0
 
-    def process(self, index: int, data: Any) -> Invocation | None:
+    def removals(self, data: Any) -> dict[str, Any]:
+        """Return the items that a diff with ``data`` would report as removed."""
+        if not self._old:
+            return {}
+        return missing_items(self._type, self._old, shape(self._type, data))
+
+    def process(
+        self, index: int, data: Any, hidden: Iterable[str] | None = None
+    ) -> Invocation | None:
         """Return the handler invocation for a result, or ``None`` if nothing changed.
+
+        For a partly hidden result, ``hidden`` names the ``removals`` that the token can
+        no longer read. They count as removed only when a complete result lacks them.
 
         Raises ValueError if the data does not have the endpoint's format.
         """
@@ -90,7 +102,11 @@ class ChangeFilter:
             index = self._highest = max(self._highest, _highest(shaped["Nodes"]))
         if not self._diff:
             return Invocation(index=index, text=text, first=first)
-        diff = difference(self._type, old, shaped)
+        was_hidden, self._hidden = self._hidden, set()
+        if hidden is not None:
+            visible = items_by_name(self._type, shaped)
+            self._hidden = was_hidden.union(hidden).difference(visible)
+        diff = difference(self._type, old, shaped, self._hidden, was_hidden)
         if diff is None:
             return None
         text = dumps(msgspec.structs.asdict(diff))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 
 class Burst:
     """A series of changes in quick succession that are handled together.
@@ -20,6 +22,10 @@ class Burst:
         """Record another change, which restarts the quiet period."""
         self._last = now
 
+    def ends_at(self, expected: float = -math.inf) -> float:
+        """Return when the burst ends, given the time of an ``expected`` change."""
+        return min(max(self._last, expected) + self._quiet, self._end)
+
     def left(self, now: float) -> float:
         """Return the seconds until the burst ends; zero or less if it has ended."""
-        return min(self._last + self._quiet, self._end) - now
+        return self.ends_at() - now

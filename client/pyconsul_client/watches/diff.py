@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
 import msgspec
@@ -30,28 +30,49 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     removed: list[str]
 
 
-def difference(type: str, old: Any, new: Any) -> Difference | None:
+def difference(
+    type: str,
+    old: Any,
+    new: Any,
+    hidden: Collection[str] = (),
+    was_hidden: Collection[str] = (),
+) -> Difference | None:
     """Return the ``Difference`` between two watch results, or ``None`` if equal.
 
     ``type`` is the watch type, such as ``key``. Both results must already be converted
     to the payload that a handler receives (see ``payload.shape``). ``old`` is ``None``
     if there is no previous result.
+
+    ``hidden`` and ``was_hidden`` name the items that ACLs hide from the new and the old
+    result. A hidden item has not been removed.
     """
-    before, after = _items_by_name(type, old), _items_by_name(type, new)
+    before, after = items_by_name(type, old), items_by_name(type, new)
     added = sorted(after.keys() - before.keys())
-    removed = sorted(before.keys() - after.keys())
+    removed = sorted({*before, *was_hidden}.difference(after, hidden))
     changed = sorted(
         name for name in before.keys() & after.keys() if before[name] != after[name]
     )
     if not (added or removed or changed):
         return None
-    event: Event = "changed" if before and after else "added" if after else "removed"
+    had_any, has_any = before or was_hidden, after or hidden
+    event: Event = "removed" if not has_any else "changed" if had_any else "added"
     return Difference(
         event=event, old=old, new=new, added=added, changed=changed, removed=removed
     )
 
 
-def _items_by_name(type: str, data: Any) -> Mapping[str, Any]:
+def missing_items(type: str, old: Any, new: Any) -> dict[str, Any]:
+    """Return the items of the result ``old`` that ``new`` lacks, by name."""
+    after = items_by_name(type, new)
+    return {
+        name: name if type == "services" else item
+        for name, item in items_by_name(type, old).items()
+        if name not in after
+    }
+
+
+def items_by_name(type: str, data: Any) -> Mapping[str, Any]:
+    """Return the items of a watch result by the names that a diff gives them."""
     if not data:
         return {}
     match type:
@@ -60,7 +81,7 @@ def _items_by_name(type: str, data: Any) -> Mapping[str, Any]:
         case "key":
             return {data["Key"]: data}
         case "query":
-            return _items_by_name("service", data["Nodes"])
+            return items_by_name("service", data["Nodes"])
         case "service":
             return {_instance(item): item for item in data}
         case "checks":

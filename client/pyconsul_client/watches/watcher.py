@@ -19,7 +19,8 @@ import msgspec
 from pyconsul_support.limits import Limit
 
 from ..advice import OmissionWarnings, is_denied, read_permission
-from ..errors import ends_single_read
+from ..blocking.trust import Trust, probe_passes, probes_for
+from ..errors import ClientError, ends_single_read
 from ..queries import Kind, Query
 from ..view import Rules, Views
 from .change_filter import ChangeFilter, Invocation
@@ -27,8 +28,8 @@ from .debounce import Burst
 from .handlers import HandlerResult
 
 if TYPE_CHECKING:
+    from ..blocking.trust import Request
     from ..client import Client
-    from ..errors import ClientError
     from .handlers import Handler
     from .plans import WatchPlan
 
@@ -172,7 +173,7 @@ class Watcher:
             skip_first=how.skip_first,
             seen=None if slot is None else slot.ids,
         )
-        self._waiting: deque[tuple[int, Any]] = deque()
+        self._waiting: deque[tuple[int, Any, Trust]] = deque()
         self._next_call: Invocation | None = None
         self._fatal_error: ClientError | None = None
         self._changed = anyio.Event()
@@ -199,6 +200,7 @@ class Watcher:
             rules=rules,
         )
         async with views:
+            self._transport = client.transport
             self._view = views.get(self._query)
             try:
                 while True:
@@ -240,7 +242,7 @@ class Watcher:
                 await self._burst()
             call = None
             try:
-                call = self._filter.process(*self._waiting.popleft())
+                call = await self._process_oldest()
             except ValueError as error:
                 self._reports.wrong(f"Unexpected response: {error}")
                 if self._options.once:
@@ -250,6 +252,38 @@ class Watcher:
                 return call
             if self._options.once:
                 raise _FinishedError(True)
+
+    async def _process_oldest(self) -> Invocation | None:
+        index, data, trust = oldest = self._waiting.popleft()
+        try:
+            hidden = await self._hidden(data) if trust is Trust.PARTIAL else None
+        except anyio.get_cancelled_exc_class():
+            self._waiting.appendleft(oldest)
+            raise
+        return self._filter.process(index, data, hidden)
+
+    async def _hidden(self, data: Any) -> list[str]:
+        """Return the items that a partly hidden result has lost because of ACLs."""
+        request = self._query.path, self._query.params
+        passes: dict[Request, bool] = {}
+        hidden: list[str] = []
+        for name, item in self._filter.removals(data).items():
+            for probe in probes_for(request, item) or ():
+                if probe not in passes:
+                    passes[probe] = await self._passes(probe)
+                if not passes[probe]:
+                    hidden.append(name)
+        return hidden
+
+    async def _passes(self, probe: Request) -> bool:
+        target, rules = Query(*probe).target(), self._rules
+        while True:
+            try:
+                reply = await self._transport.fetch(target, rules.margin)
+                return probe_passes(reply.status, reply.headers, reply.body)
+            except ClientError as error:
+                self._reports.failed(error, rules.refused_delay)
+                await anyio.sleep(rules.refused_delay)
 
     async def _change(self) -> None:
         self._changed = anyio.Event()
@@ -268,7 +302,7 @@ class Watcher:
             self._waiting.clear()
         elif len(self._waiting) == QUEUE_MAX:
             self._waiting.pop()
-        self._waiting.append((self._view.index, self._view.data))
+        self._waiting.append((self._view.index, self._view.data, self._view.trust))
         self._changed.set()
 
     async def _handle(self, call: Invocation) -> tuple[bool, bool]:

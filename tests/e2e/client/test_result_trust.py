@@ -10,7 +10,7 @@ import uuid
 from pathlib import Path
 
 import pytest
-from running_agent import RunningAgent
+from running_agent import RunningAgent, free_port
 from scale import scaled
 
 from pyconsul_client.blocking.core import Rules, Trust, Verdict, ViewCore
@@ -86,7 +86,11 @@ class Tenant:
             for kind, scope in scopes.items()
             if kind not in without
         )
-        self.api("PUT", f"acl/policy/{self._policy}", {"Name": name, "Rules": rules})
+        self.grant(rules)
+
+    def grant(self, rules):
+        policy = {"Name": self.name, "Rules": rules}
+        self.api("PUT", f"acl/policy/{self._policy}", policy)
 
     def add(self, item):
         self.api("PUT", f"kv/{self.name}/{item}", 1)
@@ -185,6 +189,7 @@ def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_denied_request_rereads_the_token_file(tenant):
     def rotate_unnoticed():
         before = tenant.token_file.stat()
@@ -216,3 +221,57 @@ def test_a_single_read_of_a_hidden_list_fails(tenant, start, tmp_path, line):
     assert start(*line.format(tenant.name).split()).wait(60) in (1, 14)
     assert (tmp_path / "out").read_text() == ""
     assert f'needs key:read on "{tenant.name}/"' in (tmp_path / "log").read_text()
+
+
+def test_a_diff_reports_deleted_keys_but_not_hidden_ones(tenant, start, tmp_path):
+    def reported(field):
+        lines = (tmp_path / "out").read_text().split("\n")[:-1]
+        return [key[-2:] for line in lines for key in json.loads(line)[field]]
+
+    prefix = f"-prefix={tenant.name}/"
+    start("pyconsul", "watch", "-type=keyprefix", prefix, "-diff", "cat")
+    until(lambda: reported("added") == ["a1", "b1"])
+    tenant.allow("a")
+    tenant.add("a2")
+    tenant.remove("a1")
+    until(lambda: "a1" in reported("removed"))
+    assert reported("removed") == ["a1"]
+    tenant.remove("b1")
+    tenant.add("a3")
+    until(lambda: reported("removed") == ["a1", "b1"] and "a3" in reported("added"))
+    tenant.allow("", without="key")
+    tenant.add("a4")
+    until(lambda: "ACLs hide all results" in (tmp_path / "log").read_text())
+    assert reported("removed") == ["a1", "b1"]
+
+
+def test_a_template_keeps_its_backend_and_is_unhealthy(tenant, start, tmp_path):
+    def status(path):
+        return request("GET", path, options=resolve({}, address=page))[0]
+
+    page, backend = f"127.0.0.1:{free_port()}", tmp_path / "backend"
+    (tmp_path / "in.ctmpl").write_text(f'{{{{ len (service "{tenant.name}") }}}}')
+    start("pyconsul-template", "-template=in.ctmpl:backend", f"-status-addr={page}")
+    until(lambda: backend.read_text() == "2" and status("/health") == 200)
+    tenant.allow("", without="node")
+    tenant.add("a2")
+    until(lambda: status("/health") == 503)
+    assert (backend.read_text(), status("/ready")) == ("2", 200)
+    until(lambda: "node:read" in (tmp_path / "log").read_text())
+    tenant.allow("")
+    until(lambda: backend.read_text() == "3" and status("/health") == 200)
+
+
+def test_a_lock_survives_the_rotation_of_its_token(tenant, start, tmp_path):
+    kinds = ("key", "session", "agent")
+    tenant.grant(
+        "\n".join(f'{kind}_prefix "" {{ policy = "write" }}' for kind in kinds)
+    )
+    job = "touch up; while [ -e up ]; do sleep 0.1; done; echo finished"
+    lock = start("pyconsul", "lock", f"{tenant.name}/job", job)
+    until((tmp_path / "up").exists)
+    for _ in range(3):
+        time.sleep(0.3)  # The rotation is meant to interrupt a blocking query.
+        tenant.rotate()
+    (tmp_path / "up").unlink()
+    assert (lock.wait(60), (tmp_path / "out").read_text()) == (0, "finished\n")

@@ -33,6 +33,9 @@ class StatusPage:
     ``status`` returns the JSON document, and ``problem`` returns why the tool is not
     ready, or ``""``. An endpoint without a callback is not served. ``prefix`` is added
     to the metric names. A subclass can override the class attributes.
+
+    ``health`` returns why the tool cannot follow its data, for ``/health``. That is
+    separate from readiness, because the child still serves requests with its last data.
     """
 
     ready_path = "/ready"
@@ -46,11 +49,13 @@ class StatusPage:
         status: Callable[[], object] | None = None,
         problem: Callable[[], str] | None = None,
         prefix: str = "",
+        health: Callable[[], str] | None = None,
     ) -> None:
         self._metrics = metrics
         self._status = status
         self._problem = problem
         self._prefix = prefix
+        self._health = health
 
     def __call__(self, path: str, host: str = "") -> StatusResponse:
         """Return the response to a request for ``path`` with this ``Host`` header."""
@@ -61,6 +66,9 @@ class StatusPage:
         if path == self.ready_path and self._problem:
             problem = self._problem()
             return plain(503, problem) if problem else plain(200, self.ready_text)
+        if path == "/health" and self._health:
+            problem = self._health()
+            return plain(503, problem) if problem else plain(200, "healthy")
         return plain(404, self.not_found_text)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
+from pyconsul_client.watches.debounce import Burst
 from pyconsul_template.settings.plans import TemplatePlan
 
 WINDOW_S = 0.05
@@ -44,23 +45,21 @@ class Quiescence:
         self._members = tuple(members)
         self._window_s = window_s
         self._limit_s = max([window_s * WINDOWS_MAX, *waits])
-        self._first_at: float | None = None
-        self._last_at = 0.0
+        self._burst: Burst | None = None
 
     @property
     def has_changed(self) -> bool:
         """Whether a template has a change that is waiting for the debounce delay."""
-        return self._first_at is not None
+        return self._burst is not None
 
     def changed(self, now: float) -> None:
         """Record a change at time ``now``."""
-        if self._first_at is None:
-            self._first_at = now
-        self._last_at = now
+        self._burst = self._burst or Burst(self._window_s, self._limit_s, now)
+        self._burst.changed(now)
 
     def done(self) -> None:
         """Reset the debounce timer, because the delayed changes have been applied."""
-        self._first_at = None
+        self._burst = None
 
     def due_at(self, timers: Timers) -> float | None:
         """Return the time at which the debounce delay of the pending changes ends.
@@ -70,10 +69,8 @@ class Quiescence:
         ``timers`` reports when each template's next render is due, which can extend the
         delay.
         """
-        if self._first_at is None:
+        if self._burst is None:
             return None
         due = (timers.due_at(index) for index in self._members)
         last = max((at for at in due if at is not None), default=0.0)
-        return min(
-            max(last, self._last_at) + self._window_s, self._first_at + self._limit_s
-        )
+        return self._burst.ends_at(last)

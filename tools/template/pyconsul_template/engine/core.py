@@ -26,6 +26,7 @@ from typing import Generic
 
 from msgspec import Struct, field
 
+from pyconsul_client.watches.debounce import Burst
 from pyconsul_template.data.result import Outcome, Q
 from pyconsul_template.settings.plans import Wait
 
@@ -44,8 +45,7 @@ class _Template(Struct, Generic[Q]):
     waiting: set[Q] = field(default_factory=set[Q])
     missing: frozenset[Q] = frozenset()
     is_rendered: bool = False
-    first_change: float | None = None
-    last_change: float = 0.0
+    burst: Burst | None = None
     blocked_since: float | None = None
     report_at: float = 0.0
     causes: dict[Q, None] = field(default_factory=dict[Q, None])
@@ -54,11 +54,7 @@ class _Template(Struct, Generic[Q]):
         """Return when this changed template is due, or ``None`` while it lacks data."""
         if self.waiting:
             return None
-        if self.wait is None or not self.is_rendered or self.first_change is None:
-            return 0.0
-        return min(
-            self.last_change + self.wait.min_s, self.first_change + self.wait.max_s
-        )
+        return self.burst.ends_at() if self.burst and self.is_rendered else 0.0
 
 
 class Engine(Generic[Q]):
@@ -101,9 +97,10 @@ class Engine(Generic[Q]):
     def touch(self, index: int, now: float) -> None:
         """Schedule a render of template ``index``, whose data or files changed."""
         template = self._templates[index]
-        template.last_change = now
-        if template.first_change is None:
-            template.first_change = now
+        if template.burst is not None:
+            template.burst.changed(now)
+        elif template.wait is not None:
+            template.burst = Burst(template.wait.min_s, template.wait.max_s, now)
         self._changed.add(index)
 
     def due(self, now: float) -> list[int]:
@@ -129,7 +126,7 @@ class Engine(Generic[Q]):
         template.used = used
         template.waiting = set(outcome.waiting)
         template.missing = outcome.missing
-        template.first_change = None
+        template.burst = None
         self._changed.discard(index)
         if outcome.complete:
             template.blocked_since = None

@@ -3,7 +3,7 @@
 ``/status`` returns JSON, which includes the names of keys and services but not their
 values. ``/ready`` returns 200 once every template has been rendered, and 503 before
 that. ``/render/<n>`` returns the output of template ``n``, if the configuration allows
-it.
+it. ``/health`` also returns 503 while a query fails.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class RenderedOutput(Struct, frozen=True):
 class TemplatePage(StatusPage):
     """The template tool's status page; ``status`` returns ``None`` during startup."""
 
-    not_found_text = "there are /status, /metrics, /ready and /render/<n>"
+    not_found_text = "there are /status, /metrics, /ready, /health and /render/<n>"
     indent = 1
 
     def __init__(
@@ -45,7 +45,9 @@ class TemplatePage(StatusPage):
     ) -> None:
         self._current, self._texts = status, texts
         self._report: Status | None = None
-        super().__init__(self._samples, lambda: self._report, self._unrendered, PREFIX)
+        super().__init__(
+            self._samples, lambda: self._report, self._unrendered, PREFIX, self._failing
+        )
 
     def __call__(self, path: str, host: str = "") -> StatusResponse:
         """Serve ``/render`` and ``/`` in addition to the common endpoints."""
@@ -58,6 +60,11 @@ class TemplatePage(StatusPage):
 
     def _samples(self) -> list[Metric]:
         return metrics(self._report) if self._report else []
+
+    def _failing(self) -> str:
+        queries = self._report.dependencies if self._report else ()
+        errors = (f"{query.name}: {query.error}" for query in queries if query.error)
+        return next(errors, "") or self._unrendered()
 
     def _unrendered(self) -> str:
         is_ready = self._report and self._report.ready

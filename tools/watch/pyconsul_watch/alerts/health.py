@@ -13,8 +13,9 @@ from collections.abc import Callable
 import anyio
 from msgspec.structs import replace
 
-from pyconsul_client.advice import FILTERED, OmissionWarnings
+from pyconsul_client.advice import FILTERED, OmissionWarnings, read_permission
 from pyconsul_client.client import Client
+from pyconsul_client.errors import HiddenError
 from pyconsul_client.queries import Query
 from pyconsul_client.records import ServiceEntry
 from pyconsul_client.view import Rules, View, Views
@@ -56,6 +57,12 @@ class _Service:
         """Whether the token has lost access to instances that might be failing."""
         is_filtered = self.view.omission == FILTERED
         return self.was_complete and is_filtered and not self.condition.checks
+
+
+def _describe_error(view: View) -> str:
+    if isinstance(view.error, HiddenError):
+        return f"{view.error}; grant {read_permission(view.query.path)}"
+    return str(view.error or "")
 
 
 class HealthSource(Source):
@@ -113,7 +120,7 @@ class HealthSource(Source):
         """Start and stop queries as needed, and return what ``report`` takes."""
         rules, checks = self._rules, views.get(self._checks_query)
         if checks.error or not checks.ready:
-            self.error = str(checks.error or "")
+            self.error = _describe_error(checks)
             return None
         open_ids = self.tracker.open
         down_nodes = {
@@ -178,7 +185,7 @@ class HealthSource(Source):
             elif service.condition.checks or service.condition.problem:
                 conditions[f"service/{name}"] = service.condition
         views.keep({view.query for view in used})
-        self.error = next((str(view.error) for view in used if view.error), "")
+        self.error = next((_describe_error(view) for view in used if view.error), "")
         if hidden and not self.error:
             subject = hidden[0].replace("/", " ", 1)
             self.error = f"ACLs hide {subject}; grant node:read and service:read"
