@@ -188,7 +188,7 @@ class Options:
 
     def ssl_context(self) -> ssl.SSLContext:
         """Create a TLS context; raise OptionsError if a TLS file cannot be loaded."""
-        import ssl
+        from pyconsul_support.outbound import tls_context
 
         if self.ca_file:
             _check_readable(self.ca_file, "Error loading CA File: ")
@@ -205,14 +205,7 @@ class Options:
                     # With no certificates, Python would trust the system CAs instead.
                     raise OSError(f"no certificates in {self.ca_file}")
             given += [read_ca_directory(self.ca_path)] if self.ca_path else []
-            # Text between the certificates can contain non-ASCII characters.
-            text = "\n".join(filter(None, given)).encode("ascii", "replace").decode()
-            context = ssl.create_default_context(cadata=text or None)
-            # Accept an intermediate CA as a trust anchor, as Consul and Python 3.13 do.
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-            if not self.verify:
-                context.check_hostname = False
-                context.verify_mode = ssl.CERT_NONE
+            context = tls_context("\n".join(filter(None, given)), verify=self.verify)
             self.load_client_certificate(context)
         except (OSError, ValueError) as error:
             why = f"TLS: {error}"

@@ -1,23 +1,126 @@
-"""Choose an HTTP proxy from the environment, with address ranges in ``NO_PROXY``.
+"""The policy for all outbound connections: trusted CAs, proxies and redirects.
 
-httpx and botocore ignore such ranges, which Go programs and curl honour.
+Only this module builds client TLS contexts and HTTP clients. Its defaults are the
+policy, and a caller that differs says so in its arguments:
+
+- Configured CAs replace the host's. Any of them is a trust anchor, even an intermediate
+  CA. Verification is the same on every Python version.
+- The proxy variables apply, but never to a loopback address. ``NO_PROXY`` can contain
+  address ranges, as in Go programs and curl.
+- Redirects are not followed. Where they are enabled, they never lead from HTTPS to
+  HTTP, and never drop the method or the body.
+
+Short-lived commands import this module for TLS, so other imports are lazy.
 """
 
 from __future__ import annotations
 
+import importlib
+import os
 import ssl
-from ipaddress import ip_address, ip_network
-from typing import Any
-from urllib.parse import urlsplit
-from urllib.request import getproxies
 
-import httpx
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
+    import httpx
+
+REDIRECTS_MAX = 10
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+def tls_context(
+    ca_pem: str = "",
+    *,
+    ca_file: str = "",
+    host_cas: bool = True,
+    verify: bool = True,
+    check_hostname: bool = True,
+) -> ssl.SSLContext:
+    """Return a client TLS context; raises OSError or ValueError for invalid CAs.
+
+    If no CA is given, the context trusts the host's CAs, which are slow to load, or
+    without ``host_cas`` none.
+    """
+    # From Python 3.13, ssl.create_default_context rejects CAs that Go and curl accept.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.check_hostname = verify and check_hostname
+    if not verify:
+        context.verify_mode = ssl.CERT_NONE
+    if ca_pem or ca_file:
+        # Text between the certificates can contain non-ASCII characters.
+        text = ca_pem.encode("ascii", "replace").decode()
+        context.load_verify_locations(ca_file or None, cadata=text or None)
+    elif host_cas and verify:
+        _load_host_cas(context)
+    return context
+
+
+def _load_host_cas(context: ssl.SSLContext) -> None:
+    context.load_default_certs()
+    is_chosen = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
+    if not (is_chosen or context.cert_store_stats()["x509"] or _hashed_ca_files()):
+        # A minimal container has no trust store. httpx installs this one.
+        context.load_verify_locations(importlib.import_module("certifi").where())
+
+
+def _hashed_ca_files() -> list[str]:
+    """Return the files in the host's CA directories, which OpenSSL loads on demand."""
+    import glob
+
+    default = ssl.get_default_verify_paths().openssl_capath
+    directories = os.environ.get("SSL_CERT_DIR", default).split(os.pathsep)
+    name = "[0-9a-f]" * 8 + ".[0-9]*"
+    patterns = (os.path.join(glob.escape(path), name) for path in directories if path)
+    return [path for pattern in patterns for path in glob.glob(pattern)]
+
+
+def host_ca_pem() -> str:
+    """Return the CAs that the host trusts, for another program such as Envoy."""
+    context = tls_context()
+    for path in _hashed_ca_files():
+        try:
+            context.load_verify_locations(path)
+        except OSError:
+            continue  # OpenSSL also skips a broken link.
+    certificates = context.get_ca_certs(binary_form=True)
+    return "".join(sorted(map(ssl.DER_cert_to_PEM_cert, certificates)))
+
+
+def proxy_for(url: str, *, fallbacks: bool = True) -> str:
+    """Return the URL of the proxy for ``url``, or ``""`` to connect directly.
+
+    The ``fallbacks`` are ``ALL_PROXY`` and the settings of Windows and macOS, which Go
+    programs ignore.
+    """
+    from urllib.parse import urlsplit
+
+    target = urlsplit(url)
+    if _is_loopback(target.hostname or ""):
+        return ""
+    from urllib.request import getproxies, getproxies_environment
+
+    proxies = getproxies() if fallbacks else getproxies_environment()
+    proxy = proxies.get(target.scheme) or (fallbacks and proxies.get("all"))
+    if not proxy or is_exempt(url, proxies.get("no", "")):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _is_loopback(host: str) -> bool:
+    from ipaddress import ip_address
+
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def is_exempt(url: str, no_proxy: str) -> bool:
     """Return whether an entry of the comma-separated ``no_proxy`` matches ``url``."""
+    from urllib.parse import urlsplit
+
     target = urlsplit(url)
     port = target.port or _DEFAULT_PORTS.get(target.scheme)
     return any(
@@ -27,6 +130,9 @@ def is_exempt(url: str, no_proxy: str) -> bool:
 
 
 def _matches(entry: str, scheme: str, host: str, port: int | None) -> bool:
+    from ipaddress import ip_address, ip_network
+    from urllib.parse import urlsplit
+
     if entry == "*":
         return True
     entry_scheme, _, entry = entry.rpartition("://")
@@ -46,35 +152,125 @@ def _matches(entry: str, scheme: str, host: str, port: int | None) -> bool:
     return bool(name) and (host == name or host.endswith(f".{name.lstrip('.')}"))
 
 
-class ProxyTransport(httpx.AsyncBaseTransport):
-    """Sends each request directly or through a proxy, as the environment says.
+def http_client(
+    tls: ssl.SSLContext | None = None,
+    *,
+    timeout: float | httpx.Timeout | None,
+    proxies: bool = True,
+    redirects: bool = False,
+    socket_path: str = "",
+    limits: httpx.Limits | None = None,
+) -> httpx.AsyncClient:
+    """Return an HTTP client. Call this in a thread, because the imports are slow."""
+    from typing import cast
 
-    ``options`` are passed to httpx's transports. The constructor raises ValueError,
-    ImportError or ``httpx.InvalidURL`` for an unsupported proxy.
-    """
+    import httpx
 
-    def __init__(self, verify: ssl.SSLContext | bool, **options: Any) -> None:
-        proxies = getproxies()
-        self._no_proxy = proxies.get("no", "")
-        if "*" in map(str.strip, self._no_proxy.split(",")):
-            proxies = {}
-        self._direct = httpx.AsyncHTTPTransport(verify, **options)
-        self._proxied = {
-            scheme: httpx.AsyncHTTPTransport(
-                verify, proxy=url if "://" in url else f"http://{url}", **options
-            )
-            for scheme in _DEFAULT_PORTS
-            if (url := proxies.get(scheme) or proxies.get("all"))
-        }
+    options: dict[str, Any] = {"verify": tls or tls_context()}
+    if limits is not None:
+        options["limits"] = limits
+    transport = httpx.AsyncHTTPTransport(uds=socket_path or None, **options)
+    if proxies and not socket_path:
+        transport = cast("httpx.AsyncBaseTransport", _ProxyRouter(transport, options))
+    return httpx.AsyncClient(
+        transport=transport,
+        timeout=timeout,
+        trust_env=False,
+        follow_redirects=redirects,
+        max_redirects=REDIRECTS_MAX,
+        event_hooks={"response": [_check_redirect] if redirects else []},
+    )
+
+
+async def _check_redirect(response: httpx.Response) -> None:
+    """Reject a redirect before httpx follows it, if it would lose TLS or the body."""
+    import httpx
+
+    if not response.has_redirect_location:
+        return
+    request, status = response.request, response.status_code
+    destination = request.url.join(response.headers["location"])
+    # The path of a webhook can be a secret.
+    text = f"status {status} redirects to {destination.netloc.decode()}"
+    if request.url.scheme == "https" and destination.scheme != "https":
+        raise httpx.RequestError(f"{text} through a URL without TLS")
+    if request.method in ("GET", "HEAD"):
+        return
+    if status == 301:
+        response.status_code = 308  # It means the same, but httpx keeps the body.
+    elif status in (302, 303):
+        # The destination is often a login page, which returns status 200.
+        raise httpx.RequestError(f"{text} without the body; configure the final URL")
+
+
+class _ProxyRouter:
+    """An httpx transport that sends each request directly or through its proxy."""
+
+    def __init__(
+        self, direct: httpx.AsyncHTTPTransport, options: dict[str, Any]
+    ) -> None:
+        self._options = options
+        self._transports = {"": direct}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send one request, which can be the target of a redirect."""
-        transport = self._proxied.get(request.url.scheme)
-        if transport is None or is_exempt(str(request.url), self._no_proxy):
-            transport = self._direct
-        return await transport.handle_async_request(request)
+        import anyio.to_thread
+        import httpx
+
+        try:
+            url = proxy_for(str(request.url))
+            if url not in self._transports:
+                made = await anyio.to_thread.run_sync(self._through, url)
+                self._transports.setdefault(url, made)
+        except (ValueError, ImportError, httpx.InvalidURL):
+            # The original message can contain the proxy's password.
+            text = "the proxy in the environment is not supported"
+            raise httpx.ProxyError(text) from None
+        return await self._transports[url].handle_async_request(request)
+
+    def _through(self, url: str) -> httpx.AsyncHTTPTransport:
+        import httpx
+
+        tls = tls_context() if url.startswith("https:") else None
+        proxy = httpx.Proxy(url, ssl_context=tls)
+        return httpx.AsyncHTTPTransport(proxy=proxy, **self._options)
 
     async def aclose(self) -> None:
-        """Close all connections."""
-        for transport in (self._direct, *self._proxied.values()):
+        for transport in self._transports.values():
             await transport.aclose()
+
+    async def __aenter__(self) -> _ProxyRouter:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+def aws_session() -> Any:
+    """Return a botocore session that trusts ``AWS_CA_BUNDLE``, or else the host's CAs.
+
+    botocore accepts only a file, so it keeps its own CAs on a host that has none.
+    """
+    session: Any = importlib.import_module("botocore.session").Session()
+    path = ssl.get_default_verify_paths().cafile
+    if path and not os.environ.get("REQUESTS_CA_BUNDLE"):
+        providers: Any = importlib.import_module("botocore.configprovider")
+        store = session.get_component("config_store")
+        chain = [
+            store.get_config_provider("ca_bundle"),
+            providers.ConstantProvider(path),
+        ]
+        store.set_config_provider("ca_bundle", providers.ChainProvider(chain))
+    return session
+
+
+def aws_client(session: Any, service: str, endpoint: str, **config: Any) -> Any:
+    """Return a client of a boto3 session. ``config`` has botocore's options."""
+    options: Any = importlib.import_module("botocore.config").Config
+    url = endpoint or None
+    client = session.client(service, endpoint_url=url, config=options(**config))
+    # Only a client knows the endpoint that the environment or a profile selects.
+    if proxy_for(client.meta.endpoint_url):
+        return client
+    client.close()
+    direct = options(proxies={}, **config)
+    return session.client(service, endpoint_url=url, config=direct)

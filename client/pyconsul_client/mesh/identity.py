@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
+from pyconsul_support.outbound import tls_context
 from pyconsul_support.system.memory_certs import load_certificate
 
 from ..errors import ClientError
@@ -73,9 +74,11 @@ class Identity:
 
     def make_context(self, roots: str, *, is_server: bool) -> ssl.SSLContext:
         """Return a TLS context with the current certificate that trusts ``roots``."""
-        protocol = ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT
-        context = ssl.SSLContext(protocol)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+        if is_server:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.verify_mode = ssl.CERT_REQUIRED
+        else:
+            context = tls_context(host_cas=False, check_hostname=False)
         configure_context(context)
         context.load_verify_locations(cadata=roots)
         load_certificate(context, *self._certificate)

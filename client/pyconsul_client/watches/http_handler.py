@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import anyio
+import anyio.to_thread
+
+from pyconsul_support.outbound import http_client, tls_context
 
 from ..errors import system_error
 from ..process import OUTPUT_MAX, Tail
@@ -36,10 +39,10 @@ class RequestHandler:
 
     async def call(self, call: Invocation) -> HandlerResult:
         """Send the HTTP request for one change; a failed request is not retried."""
+        if self._client is None:
+            self._client = await anyio.to_thread.run_sync(self._open)
         # Imported late, so that watches without an HTTP handler start faster.
         import httpx
-
-        from pyconsul_support.system.proxies import ProxyTransport
 
         options = self._options
         headers = [*options.header]
@@ -51,17 +54,12 @@ class RequestHandler:
         limit = options.timeout or None
         tail = Tail()
         try:
-            if self._client is None:
-                transport = ProxyTransport(not options.tls_skip_verify)
-                self._client = httpx.AsyncClient(transport=transport)
             with anyio.fail_after(limit):
                 async with self._client.stream(
                     options.method,
                     options.path,
                     content=call.text.encode() + b"\n",
                     headers=headers,
-                    timeout=limit,
-                    follow_redirects=True,
                 ) as response:
                     async for piece in response.aiter_raw():
                         tail.add(piece)
@@ -75,6 +73,10 @@ class RequestHandler:
             return HandlerResult(output=tail.text())
         reason = f"{self._safe_url}: status {response.status_code}: {tail.text()}"
         return HandlerResult(reason.rstrip(": \n"))
+
+    def _open(self) -> httpx.AsyncClient:
+        tls = tls_context(verify=not self._options.tls_skip_verify)
+        return http_client(tls, timeout=None, redirects=True)
 
     def _reason(self, error: Exception) -> str:
         """Describe a failed request, using the OS error message if there is one."""

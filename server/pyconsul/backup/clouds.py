@@ -24,8 +24,8 @@ from pyconsul.backup.config import (
     S3Settings,
 )
 from pyconsul.backup.errors import BackupError
-from pyconsul.lib.aws import aws_client
 from pyconsul_client.errors import SettingsError
+from pyconsul_support.outbound import aws_client, aws_session
 from pyconsul_support.system.text_file import read_text
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ class _AwsCredentials:
             errors.ClientError,
         )
         try:
-            profile: Any = importlib.import_module("botocore.session").get_session()
+            profile = aws_session()
             self._session = boto3.session.Session(
                 botocore_session=profile,
                 aws_access_key_id=settings.access_key_id or None,
@@ -163,7 +163,9 @@ class _AwsCredentials:
                 region_name=settings.s3_region or _env("AWS_REGION") or None,
             )
             self.region: str = self._session.region_name or ""
-            self.ca_bundle: str = profile.get_config_variable("ca_bundle") or ""
+            # obstore loads the host's CAs itself, so it needs only a configured file.
+            configured = profile.get_scoped_config().get("ca_bundle", "")
+            self.ca_bundle: str = _env("AWS_CA_BUNDLE") or configured
         except self.errors as error:
             raise BackupError(f"cannot load the AWS profile: {error}") from None
         if not self.region:

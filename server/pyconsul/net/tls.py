@@ -30,6 +30,7 @@ import msgspec
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul_client.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
+from pyconsul_support.outbound import tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.memory_certs import load_certificate
 
@@ -196,8 +197,7 @@ class TlsFiles(msgspec.Struct, frozen=True):
 
         The context does not verify host names; use ``check_names`` for that.
         """
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False
+        context = tls_context(host_cas=False, check_hostname=False)
         if alpn is not None:
             context.set_alpn_protocols([alpn])
         return self._with_files(context)

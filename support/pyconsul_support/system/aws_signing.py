@@ -9,6 +9,8 @@ import importlib
 from collections.abc import Mapping
 from typing import Any
 
+from ..outbound import aws_session
+
 GET_CALLER_IDENTITY = b"Action=GetCallerIdentity&Version=2011-06-15"
 _METADATA_PROVIDERS = ("iam-role", "container-role")
 
@@ -25,7 +27,7 @@ def given_credentials(access_key: str, secret_key: str, session_token: str) -> A
 
 def discover_credentials(*, use_metadata: bool) -> Any:
     """Return the credentials of the usual sources; raises ``CredentialsError``."""
-    session, errors = _botocore("session").Session(), _botocore("exceptions")
+    session, errors = aws_session(), _botocore("exceptions")
     try:
         if not use_metadata:
             # The mode "auto" asks the metadata service for the region.

@@ -3,15 +3,17 @@
 import asyncio
 import os
 
-import httpx
 import pytest
 from object_stores import Recorder
 
+from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.join_providers.rest import connect
+from pyconsul.endpoints.authmethod.http_client import fetch
 from pyconsul_client.watches.change_filter import Invocation
 from pyconsul_client.watches.http_handler import RequestHandler
 from pyconsul_client.watches.plans import HttpHandler
-from pyconsul_support.system.proxies import ProxyTransport, is_exempt
+from pyconsul_support import outbound
+from pyconsul_support.outbound import http_client, is_exempt
 from pyconsul_toolkit.vault import connection
 from pyconsul_toolkit.vault_settings import VaultSettings
 
@@ -38,7 +40,7 @@ def test_no_proxy_entries(no_proxy, exempt, proxied):
 
 
 async def plain(url):
-    async with httpx.AsyncClient(transport=ProxyTransport(False)) as client:
+    async with http_client(timeout=60) as client:
         await client.get(url)
 
 
@@ -59,15 +61,24 @@ async def vault(url):
         await client.get("/a")
 
 
-@pytest.mark.parametrize("send", [plain, auto_join, watch_handler, vault])
+async def check(url):
+    assert (await HttpProbe(url, 60, 100).run())[0] == "passing"
+
+
+async def login(url):
+    await fetch(url, "", {})
+
+
+@pytest.mark.parametrize("send", [plain, auto_join, watch_handler, vault, check, login])
 def test_only_addresses_outside_the_ranges_use_the_proxy(send, monkeypatch):
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(connection, "_is_loopback", lambda _: False)
     monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     with Recorder(200) as server, Recorder(200) as proxy:
         monkeypatch.setenv("HTTP_PROXY", proxy.address)
+        asyncio.run(send(f"{server.url}/a"))  # Loopback never uses the proxy.
+        monkeypatch.setattr(outbound, "_is_loopback", lambda _: False)
         for ranges in ("fd00::/8,127.0.0.0/8", "127.1.0.0/16"):
             monkeypatch.setenv("NO_PROXY", ranges)
             asyncio.run(send(f"{server.url}/a"))
-    assert (server.requests, proxy.requests) == (["/a"], [f"{server.url}/a"])
+    assert (server.requests, proxy.requests) == (["/a"] * 2, [f"{server.url}/a"])

@@ -22,7 +22,7 @@ DETAILS = {"EnableIAMEntityDetails": True, "IAMEntityTags": ["service"]}
 def server(monkeypatch):
     # Loading the system's certificates for each request would only cost time.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    monkeypatch.setattr(http_client.ssl, "create_default_context", lambda **_: context)
+    monkeypatch.setattr(http_client, "tls_context", lambda _: context)
     with fake_aws() as running:
         yield running
 

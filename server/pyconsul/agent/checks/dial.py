@@ -16,6 +16,7 @@ from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.outbound import tls_context
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -100,13 +101,11 @@ class ClientTls(msgspec.Struct):
         key = (skip_verify, http2)
         made = self._contexts.get(key)
         if made is None:
-            made = ssl.create_default_context(
-                cafile=self.ca_file or None,
-                cadata=read_ca_directory(self.ca_path) if self.ca_path else None,
+            made = tls_context(
+                read_ca_directory(self.ca_path) if self.ca_path else "",
+                ca_file=self.ca_file,
+                verify=not skip_verify,
             )
-            if skip_verify:
-                made.check_hostname = False
-                made.verify_mode = ssl.CERT_NONE
             if self.cert_file:
                 made.load_cert_chain(self.cert_file, self.key_file or None)
             elif self.made:

@@ -27,6 +27,7 @@ from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
 from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import truncated_output
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
+from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import (
     DOCKER_HOST,
     HAS_NAMED_PIPES,
@@ -68,12 +69,8 @@ class DockerTls(msgspec.Struct, frozen=True):
 
         Raises ``OSError`` if a file cannot be loaded.
         """
-        made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        if self.verify:
-            made.load_verify_locations(os.path.join(self.folder, "ca.pem"))
-        else:
-            made.check_hostname = False
-            made.verify_mode = ssl.CERT_NONE
+        ca_file = os.path.join(self.folder, "ca.pem") if self.verify else ""
+        made = tls_context(ca_file=ca_file, verify=self.verify)
         certificate = os.path.join(self.folder, "cert.pem")
         if os.path.exists(certificate):
             made.load_cert_chain(certificate, os.path.join(self.folder, "key.pem"))

@@ -2,16 +2,15 @@
 
 A 2xx response is passing, 429 is warning, and anything else is critical. Each probe
 uses a new connection and keeps only the end of the response body. Redirects are
-followed in the same way as by Go's HTTP client.
+followed in the same way as by Go's HTTP client, and so are the proxy variables.
 """
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import NamedTuple
-from urllib.parse import quote, unquote, urljoin, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 from pyconsul.agent.checks.dial import ClientTls, dial
 from pyconsul.agent.checks.http_client import (
@@ -19,6 +18,7 @@ from pyconsul.agent.checks.http_client import (
     request_once,
     response_parser,
 )
+from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
 from pyconsul.agent.checks.runner import Probe
 from pyconsul.agent.secrets import hide_password
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
@@ -133,6 +133,8 @@ class HttpProbe(Probe):
         if place is None or hop.secure:
             return None
         try:
+            if hop.proxy is not None:
+                hop = self._hop(self._url, self._method, self._body, True, direct=True)
             there = _Hop(*place, False, hop.request)
             return await self._send(there, self._method, self._url)
         except ValueError:
@@ -143,9 +145,14 @@ class HttpProbe(Probe):
         self._response = None
         context = self._tls.context(self._skip_verify) if hop.secure else None
         try:
-            _, exchange = await dial(
-                Exchange, hop.host, hop.port, context, self._server_name
-            )
+            if hop.proxy is None:
+                _, exchange = await dial(
+                    Exchange, hop.host, hop.port, context, self._server_name
+                )
+            else:
+                exchange = await hop.proxy.connect(
+                    hop.host, hop.port, context, self._server_name
+                )
             response = response_parser(self._output_max, takes_body=method != "HEAD")
             self._response = response
             await request_once(exchange, hop.request, response)
@@ -153,7 +160,9 @@ class HttpProbe(Probe):
             raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
         return response
 
-    def _hop(self, url: str, method: str, body: bytes, same: bool) -> _Hop:
+    def _hop(
+        self, url: str, method: str, body: bytes, same: bool, *, direct: bool = False
+    ) -> _Hop:
         """Build the HTTP request for a health check's URL or for a redirect target.
 
         ``same`` is true if ``url`` has the same host as the check's configured URL. A
@@ -178,17 +187,19 @@ class HttpProbe(Probe):
             target += "?" + quote(parts.query, safe=_PLAIN)
         given = {name.lower(): values for name, values in self._header.items()}
         host = parts.netloc.rpartition("@")[2]
+        proxy = None if direct else Proxy.for_url(url)
+        proxy_headers: list[tuple[str, str]] = []
+        if proxy is not None and not secure:
+            target, proxy_headers = f"http://{host}{target}", proxy.headers
         if same and given.get("host"):
             host = given["host"][0]
-        headers = [("Host", host)]
+        headers = [("Host", host), *proxy_headers]
         if "user-agent" not in given:
             headers.append(("User-Agent", "Consul Health Check"))
         if "accept" not in given:
             headers.append(("Accept", "text/plain, text/*, */*"))
         if parts.username is not None and "authorization" not in given:
-            user = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-            coded = base64.b64encode(user.encode()).decode()
-            headers.append(("Authorization", f"Basic {coded}"))
+            headers.append(("Authorization", basic_authorization(parts)))
         for name, values in self._header.items():
             low = name.lower()
             if low in ("host", "content-length", "connection", "transfer-encoding"):
@@ -199,7 +210,7 @@ class HttpProbe(Probe):
         if body or method in ("POST", "PUT", "PATCH"):
             headers.append(("Content-Length", str(len(body))))
         request = request_bytes(method, target, headers, body)
-        return _Hop(parts.hostname, port, secure, request)
+        return _Hop(parts.hostname, port, secure, request, proxy)
 
 
 class _Hop(NamedTuple):
@@ -212,6 +223,7 @@ class _Hop(NamedTuple):
     port: int
     secure: bool
     request: bytes
+    proxy: Proxy | None = None
 
 
 def _error_prefix(method: str, url: str) -> str:

@@ -68,9 +68,10 @@ async def find(settings: Settings) -> list[str]:
         ) from None
 
     def fetch() -> list[str]:
-        from pyconsul.lib.aws import aws_client
+        from pyconsul_support.outbound import aws_client, aws_session
 
         session = boto3.session.Session(
+            botocore_session=aws_session(),
             aws_access_key_id=settings.get("access_key_id") or None,
             aws_secret_access_key=settings.get("secret_access_key") or None,
             aws_session_token=settings.get("session_token") or None,

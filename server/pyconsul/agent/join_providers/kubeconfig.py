@@ -20,6 +20,7 @@ from pyconsul.agent.join_providers import DiscoverError
 from pyconsul.types.errors import format_os_error
 from pyconsul_client.process import Tail, run
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.outbound import tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.memory_certs import secret_file
 
@@ -222,12 +223,8 @@ async def _run_plugin(plugin: _Exec) -> _User:
 
 def _access(cluster: _Cluster, user: _User) -> Access:
     ca = _content(cluster.certificate_authority_data, cluster.certificate_authority)
-    tls = ssl.create_default_context(cadata=ca.decode("ascii", "ignore") or None)
-    # Python 3.13 enables strict checks that the CAs of many clusters do not pass.
-    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if cluster.insecure_skip_tls_verify:
-        tls.check_hostname = False
-        tls.verify_mode = ssl.CERT_NONE
+    verify = not cluster.insecure_skip_tls_verify
+    tls = tls_context(ca.decode("ascii", "ignore"), verify=verify)
     if certificate := _content(user.client_certificate_data, user.client_certificate):
         key = _content(user.client_key_data, user.client_key)
         with secret_file(certificate + b"\n" + key) as path:

@@ -24,8 +24,8 @@ from pyconsul.agent.join_providers import (
     read_timeout_s,
     reject_unknown_settings,
 )
+from pyconsul_support.outbound import http_client, tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
-from pyconsul_support.system.proxies import ProxyTransport
 
 T = TypeVar("T")
 
@@ -114,18 +114,7 @@ async def connect(
     ``provider`` is the provider's name for error messages. If ``proxies`` is true, the
     client uses the proxy settings in the environment.
     """
-
-    def create_client() -> httpx.AsyncClient:
-        context = tls or ssl.create_default_context()
-        transport = (ProxyTransport if proxies else httpx.AsyncHTTPTransport)(context)
-        return httpx.AsyncClient(transport=transport, timeout=None)
-
-    try:
-        # Loading the system's CA certificates would block the event loop.
-        client = await asyncio.to_thread(create_client)
-    except (ValueError, ImportError, httpx.InvalidURL):
-        text = f"discover-{provider}: the proxy in the environment is not supported"
-        raise DiscoverError(text) from None
+    client = await asyncio.to_thread(http_client, tls, timeout=None, proxies=proxies)
     async with client:
         yield Api(provider, client)
 
@@ -173,8 +162,7 @@ def provider(
                     raise DiscoverError(f"discover-{name}: {key} is missing")
             tls = None
             if settings.get(insecure, "").lower() in ("1", "true"):
-                tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+                tls = tls_context(verify=False)
             timeout_s = read_timeout_s(name, settings, TIMEOUT_S)
             async with time_limit(name, timeout_s), connect(name, tls) as api:
                 return [address async for address in search(api, settings) if address]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from asyncio import Future
 from collections.abc import Callable
 from random import Random
@@ -37,6 +36,7 @@ from pyconsul.types.errors import (
 from pyconsul.types.messages import Caller
 from pyconsul.types.peering.calls import lacks_peering
 from pyconsul_client.backoff import Backoff
+from pyconsul_support.outbound import host_ca_pem
 
 _log = logging.getLogger("agent.envoy")
 PAUSE_S = 0.05
@@ -73,13 +73,8 @@ Publish = Callable[[Any], None]
 async def watch_system_roots(publish: Publish) -> None:
     """Publish the CA certificates that this host trusts, and read them again hourly."""
     while True:
-        publish(await asyncio.to_thread(_system_roots))
+        publish(await asyncio.to_thread(host_ca_pem))
         await asyncio.sleep(_ROOTS_REFRESH_S)
-
-
-def _system_roots() -> str:
-    certificates = ssl.create_default_context().get_ca_certs(binary_form=True)
-    return "".join(sorted(map(ssl.DER_cert_to_PEM_cert, certificates)))
 
 
 async def watch_query(

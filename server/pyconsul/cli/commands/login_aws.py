@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-import ssl
 import string
 from typing import Any
 from urllib.parse import urlencode
@@ -15,6 +15,7 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.lib.extras import install_advice
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.commandline import Flags
+from pyconsul_support.outbound import http_client
 from pyconsul_support.system import aws_signing
 
 _TIMEOUT_S = 10
@@ -48,7 +49,7 @@ def bearer_token(flags: Flags) -> str:
         return aws_iam.SignedRequest(url, canonical, body)
 
     if flags.switch("aws-include-entity"):
-        headers |= _entity_headers(credentials, _identify(signed({})))
+        headers |= _entity_headers(credentials, asyncio.run(_identify(signed({}))))
     return aws_iam.encode_token(signed(headers))
 
 
@@ -73,16 +74,13 @@ def _credentials(flags: Flags) -> Any:
     raise CommandError(text)
 
 
-def _identify(request: aws_iam.SignedRequest) -> aws_iam.Caller:
+async def _identify(request: aws_iam.SignedRequest) -> aws_iam.Caller:
     """Ask STS who the caller is, because the request to IAM needs the name."""
     try:
-        response = httpx.post(
-            request.url,
-            headers=request.headers,
-            content=request.body,
-            timeout=_TIMEOUT_S,
-            verify=ssl.create_default_context(),
-        )
+        async with http_client(timeout=_TIMEOUT_S) as client:
+            response = await client.post(
+                request.url, headers=request.headers, content=request.body
+            )
         if response.status_code == 200:
             return aws_iam.read_caller(response.content)
         reason = (

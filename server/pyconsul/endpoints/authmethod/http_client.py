@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.outbound import http_client, tls_context
 
 if TYPE_CHECKING:
     from httpx import AsyncClient
@@ -47,18 +48,15 @@ def check_url(field: str, url: str, ca_pem: str) -> None:
         )
     if ca_pem:
         try:
-            ssl.create_default_context(cadata=ca_pem)
+            tls_context(ca_pem)
         except (ssl.SSLError, ValueError):
             raise ConsulError(
                 f"the CA certificate for {field} is not a valid PEM certificate"
             ) from None
 
 
-def _client(ca_pem: str) -> AsyncClient:
-    import httpx
-
-    trusted = ssl.create_default_context(cadata=ca_pem or None)
-    return httpx.AsyncClient(verify=trusted, trust_env=False, timeout=TIME_LIMIT_S)
+def _client(ca_pem: str, *, redirects: bool) -> AsyncClient:
+    return http_client(tls_context(ca_pem), timeout=TIME_LIMIT_S, redirects=redirects)
 
 
 async def fetch_json(
@@ -100,7 +98,7 @@ async def fetch(
 ) -> tuple[int, bytes]:
     """Send a request as ``fetch_json`` does, and return the status and the body."""
     # Importing httpx and loading the system's certificates is slow.
-    client = await asyncio.to_thread(_client, ca_pem)
+    client = await asyncio.to_thread(_client, ca_pem, redirects=not (headers or form))
     import httpx
 
     client.headers["Accept-Encoding"] = "identity"
@@ -117,14 +115,8 @@ async def fetch(
                 json=body,
                 data=form,
                 content=content,
-                follow_redirects=not (headers or form),
             ) as response,
         ):
-            schemes = {hop.url.scheme for hop in (*response.history, response)}
-            if url.startswith("https:") and schemes != {"https"}:
-                raise ConsulError(
-                    f"{url} redirects to {response.url} through a URL without TLS"
-                )
             async for piece in response.aiter_raw():
                 data += piece
                 if len(data) > SIZE_MAX:

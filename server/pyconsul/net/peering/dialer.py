@@ -27,6 +27,7 @@ from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
+from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import limit_unacknowledged
 
 CONNECT_TIMEOUT_S = 3.0
@@ -43,10 +44,8 @@ async def dial(address: str, peering: Peering, path: str, receiver: Receiver) ->
     """Start a call to a peer's server; raises ``StreamError``."""
     loop, name = asyncio.get_running_loop(), peering.peer_server_name
     try:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context = tls_context("\n".join(peering.peer_ca_pems or ()), host_cas=False)
         context.set_alpn_protocols(["h2"])
-        context.load_verify_locations(cadata="\n".join(peering.peer_ca_pems or ()))
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             host, port = split_host_port(address)
             plain, _ = await loop.create_connection(asyncio.Protocol, host, port)

@@ -7,13 +7,13 @@ import json
 import re
 import ssl
 from collections.abc import Mapping
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlsplit
 
 from pyconsul_client.errors import reason_of
 from pyconsul_support.limits import Limit
+from pyconsul_support.outbound import http_client, tls_context
 
 from ..vault_settings import DEFAULT_ADDRESS, VaultSettings, VaultTls
 from .errors import (
@@ -216,54 +216,39 @@ def _open(settings: VaultSettings, size: int) -> httpx.AsyncClient:
     )
     # A standby without TLS can redirect to an active node with TLS.
     context = _tls_context(settings.ssl)
+    timeout = httpx.Timeout(None, connect=transport.dial_timeout or None)
+    # ``_send`` follows a standby's redirect, which takes the token to another host.
+    client = http_client(
+        context, timeout=timeout, socket_path=socket_path, limits=limits
+    )
+    client.headers.update(headers)
     try:
-        if socket_path or _is_loopback(urlsplit(url).hostname or ""):
-            uds = socket_path or None
-            sender = httpx.AsyncHTTPTransport(context, limits=limits, uds=uds)
-        else:
-            from pyconsul_support.system.proxies import ProxyTransport
-
-            sender = ProxyTransport(context, limits=limits)
-        return httpx.AsyncClient(
-            base_url=url,
-            headers=headers,
-            transport=sender,
-            timeout=httpx.Timeout(None, connect=transport.dial_timeout or None),
-        )
-    except (httpx.InvalidURL, ValueError, ImportError):
-        raise RejectedError(f"{ADDRESS}, or a proxy variable, is invalid") from None
-
-
-def _is_loopback(host: str) -> bool:
-    """Return whether Go's HTTP client would bypass the proxy for a host."""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+        client.base_url = url
+    except (httpx.InvalidURL, ValueError):
+        raise RejectedError(f"{ADDRESS} is invalid") from None
+    return client
 
 
 def _tls_context(tls: VaultTls) -> ssl.SSLContext:
     if not tls.enabled:
         tls = VaultTls()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     setting = "the system's CA certificates"
     try:
         if not tls.verify:
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
+            context = tls_context(verify=False)
         elif tls.ca_cert:
             setting = f"vault.ssl.ca_cert or VAULT_CACERT: {tls.ca_cert}"
-            context.load_verify_locations(tls.ca_cert)
+            context = tls_context(ca_file=tls.ca_cert)
         elif tls.ca_cert_bytes:
             setting = "vault.ssl.ca_cert_bytes or VAULT_CACERT_BYTES"
-            context.load_verify_locations(cadata=tls.ca_cert_bytes)
+            context = tls_context(tls.ca_cert_bytes)
         elif tls.ca_path:
             setting = f"vault.ssl.ca_path or VAULT_CAPATH: {tls.ca_path}"
+            context = tls_context(host_cas=False)
             for path in filter(Path.is_file, sorted(Path(tls.ca_path).iterdir())):
                 context.load_verify_locations(path)
         else:
-            context.load_default_certs()
+            context = tls_context()
         if tls.cert:
             files = ", ".join(filter(None, (tls.cert, tls.key)))
             setting = f"vault.ssl.cert and vault.ssl.key: {files}"

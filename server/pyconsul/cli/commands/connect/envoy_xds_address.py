@@ -96,15 +96,10 @@ class XdsEndpoint:
             )
 
     def _handshake(self, sock: socket.socket) -> None:
-        import ssl
+        from pyconsul_support.outbound import tls_context
 
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        name = self._name
-        context.check_hostname = bool(name and self._ca)
-        if self._ca:
-            context.load_verify_locations(cadata=self._ca)
-        else:
-            context.verify_mode = ssl.CERT_NONE
+        name, ca = self._name, self._ca
+        context = tls_context(ca, verify=bool(ca), check_hostname=bool(name))
         self._options.load_client_certificate(context)
         context.wrap_socket(sock, server_hostname=name or None).close()
 

@@ -1,0 +1,254 @@
+"""Every outbound connection follows ``pyconsul_support.outbound``."""
+
+import ast
+import asyncio
+import contextlib
+import os
+import re
+import select
+import socket
+import ssl
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from pyconsul.agent.checks.http import HttpProbe
+from pyconsul.agent.join_providers.rest import connect
+from pyconsul.endpoints.authmethod.http_client import fetch
+from pyconsul_client.oneshot import request
+from pyconsul_client.options import resolve
+from pyconsul_client.watches.change_filter import Invocation
+from pyconsul_client.watches.http_handler import RequestHandler
+from pyconsul_client.watches.plans import HttpHandler
+from pyconsul_support import outbound
+from pyconsul_toolkit.probes import get_url
+from pyconsul_toolkit.vault import connection
+from pyconsul_toolkit.vault_settings import VaultSettings
+
+ROOT = Path(__file__).parents[2]
+BUILDERS = re.compile(
+    r"ssl\.(SSLContext|_?create_\w+_context)"
+    r"|httpx\.((Async)?(Client|HTTPTransport)|create_ssl_context"
+    r"|get|head|put|post|patch|delete|request|stream)"
+    r"|urllib\.request\.\w+|http\.client\.HTTPS?Connection|jwt\.PyJWKClient"
+    r"|(requests|urllib3|aiohttp)\.(Session|ClientSession|PoolManager|request|post)"
+    r"|(boto3|\w*session)\.(client|resource|create_client)|obstore\.store\.\w+Store"
+)
+EXEMPT = {
+    "support/pyconsul_support/outbound.py",
+    "server/pyconsul/backup/clouds.py",  # obstore connects from compiled code.
+}
+
+
+def builders_in(source):
+    """Return the calls that build a client TLS context or an HTTP client."""
+    if not re.search(r"ssl|httpx|urllib|http\b|requests|boto|obstore|jwt", source):
+        return []
+    nodes, names, found = list(ast.walk(ast.parse(source))), {}, []
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            names |= {a.asname or a.name: prefix + a.name for a in node.names}
+    for call in (node for node in nodes if isinstance(node, ast.Call)):
+        first, dot, rest = ast.unparse(call.func).partition(".")
+        name = names.get(first, first) + dot + rest
+        if BUILDERS.fullmatch(name):
+            if [*map(ast.unparse, call.args)] != ["ssl.PROTOCOL_TLS_SERVER"]:
+                found.append(name)
+        elif any(
+            k.arg == "ssl" and ast.unparse(k.value) == "True" for k in call.keywords
+        ):
+            found.append(name)
+    return found
+
+
+def test_no_other_module_builds_a_tls_context_or_an_http_client():
+    found = {
+        path.relative_to(ROOT).as_posix()
+        for part in ("client", "server", "support", "tools/*")
+        for path in ROOT.glob(f"{part}/pyconsul*/**/*.py")
+        if builders_in(path.read_text())
+    }
+    assert found == EXEMPT
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import ssl; ssl.create_default_context()",
+        "from ssl import SSLContext as Context; Context(protocol)",
+        "import httpx as h; h.AsyncClient()",
+        "from urllib.request import urlopen; urlopen(url)",
+        "asyncio.open_connection(host, ssl=True)",
+    ],
+)
+def test_the_guard_recognizes(source):
+    assert builders_in(source)
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    """A CA without a key usage, from ``openssl req -x509``, and a certificate."""
+    directory = tmp_path_factory.mktemp("ca")
+    (directory / "store").mkdir()
+    (directory / "names").write_text("subjectAltName=IP:127.0.0.1")
+    new = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    for line in (
+        f"req -x509 {new} -keyout ca.key -out store/ca.pem -subj /CN=Example-CA",
+        "rehash store",
+        f"req {new} -keyout key.pem -out request -subj /CN=server",
+        "x509 -req -in request -CA store/ca.pem -CAkey ca.key -set_serial 1"
+        " -extfile names -out cert.pem",
+    ):
+        argv = ["openssl", *line.split()]
+        subprocess.run(argv, cwd=directory, check=True, capture_output=True)
+    return directory
+
+
+class Handler(BaseHTTPRequestHandler):
+    """Records requests, redirects ``/STATUS?LOCATION``, and tunnels on loopback."""
+
+    def do_GET(self):
+        body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        status, _, location = self.path[1:].partition("?")
+        if not location:
+            credentials = [self.headers[f"{p}Authorization"] for p in ("", "Proxy-")]
+            self.server.seen.append((self.command, body, any(credentials)))
+        self.send_response(int(status) if location else 200)
+        self.send_header("Location", location)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def do_POST(self):
+        self.do_GET()
+
+    def do_CONNECT(self):
+        if self.headers["Proxy-Authorization"] != "Basic dTpw":
+            self.send_error(407)
+            return
+        self.server.seen.append(self.path)
+        address = "127.0.0.1", int(self.path.rpartition(":")[2])
+        with socket.create_connection(address) as far, contextlib.suppress(OSError):
+            self.send_response(200)
+            self.end_headers()
+            other = {far: self.connection, self.connection: far}
+            while ready := select.select([*other], [], [], 60)[0]:
+                if not (data := ready[0].recv(65536)):
+                    return
+                other[ready[0]].sendall(data)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def serve(files, monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    monkeypatch.setenv("SSL_CERT_DIR", str(files / "store"))
+
+    def start(scheme):
+        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+        if scheme == "https":
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(files / "cert.pem", files / "key.pem")
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        server.seen, server.url = [], f"{scheme}://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        stack.callback(server.shutdown)
+        return server
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+async def webhook(url):
+    handler = RequestHandler(HttpHandler(path=url, header=(("Authorization", "x"),)))
+    result = await handler.call(Invocation(index=1, text="{}"))
+    await handler.aclose()
+    if result.reason:
+        raise ValueError(result.reason)
+
+
+async def check(url):
+    assert (await HttpProbe(url, 60, 100).run())[0] == "passing"
+
+
+async def command(url):
+    request("GET", "/", options=resolve({}, address=url))
+
+
+async def probe(url):
+    await get_url(url, 60)
+
+
+async def login(url):
+    await fetch(url, "", {})
+
+
+async def auto_join(url):
+    async with connect("k8s") as api:
+        await api.fetch_bytes(url)
+
+
+async def vault(url):
+    async with connection._open(VaultSettings({"address": url}), 1) as client:
+        await client.get("/")
+
+
+@pytest.mark.parametrize(
+    "send", [webhook, check, command, probe, login, auto_join, vault]
+)
+def test_a_caller_trusts_exactly_the_hosts_cas(serve, send, monkeypatch, tmp_path):
+    server = serve("https")
+    asyncio.run(send(server.url))
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    with pytest.raises(Exception, match=r"(?i)certificate"):
+        asyncio.run(send(server.url))
+    assert len(server.seen) == 1
+
+
+def test_the_hosts_cas_include_a_hashed_directory(serve, files):
+    assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
+
+
+def test_aws_uses_the_hosts_cas_unless_it_has_its_own(files, monkeypatch):
+    pytest.importorskip("botocore")
+    for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
+    for name, file in (("SSL_CERT_FILE", "store/ca.pem"), ("AWS_CA_BUNDLE", "own")):
+        monkeypatch.setenv(name, str(files / file))
+        assert outbound.aws_session().get_config_variable("ca_bundle") == str(
+            files / file
+        )
+
+
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
+@pytest.mark.parametrize("schemes", ["http http", "http https", "https http"])
+def test_a_redirected_webhook_arrives_whole_or_fails(serve, status, schemes):
+    old, new = map(serve, schemes.split())
+    fails = status in (302, 303) or schemes == "https http"
+    failure = pytest.raises(ValueError, match="redirects to")
+    with failure if fails else contextlib.nullcontext():
+        asyncio.run(webhook(f"{old.url}/{status}?{new.url}"))
+    assert new.seen == ([] if fails else [("POST", b"{}\n", False)])
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("send", [check, login])
+def test_https_is_tunnelled_through_the_proxy(serve, monkeypatch, send, scheme, loop):
+    run = pytest.importorskip(loop).run
+    server, proxy = serve("https"), serve(scheme)
+    monkeypatch.setattr(outbound, "_is_loopback", lambda _: False)
+    monkeypatch.setenv("HTTPS_PROXY", proxy.url.replace("//", "//u:p@"))
+    run(send(server.url))
+    assert (len(proxy.seen), server.seen) == (1, [("GET", b"", False)])
+    monkeypatch.setenv("HTTPS_PROXY", proxy.url)
+    with pytest.raises(Exception, match="407"):
+        run(send(server.url))
