@@ -53,20 +53,29 @@ async def probe(block: ProbeBlock) -> str:
     return ""
 
 
-async def get_url(url: str, timeout_s: float) -> Response:
-    """Fetch a URL of a server other than Consul; raises ClientError."""
+async def get_url(
+    url: str,
+    timeout_s: float,
+    *,
+    ca_file: str = "",
+    headers: Mapping[str, str] | None = None,
+) -> Response:
+    """Fetch a URL of a server other than Consul; raises ClientError.
+
+    The request uses no proxy, and follows redirects only within the origin.
+    """
     parts = urlsplit(url)
     target = parts.path or "/"
     if parts.query:
         target += f"?{parts.query}"
     host = parts.netloc.rpartition("@")[2]
     # Ignore the environment, so that the Consul token is not sent to other servers.
-    options = resolve({}, address=f"{parts.scheme}://{host}")
+    options = resolve({}, address=f"{parts.scheme}://{host}", ca_file=ca_file)
     if parts.username is not None:
         options.auth = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
     transport = HttpTransport(options, http2=False)
     try:
-        return await transport.fetch(target, timeout_s)
+        return await transport.request("GET", target, headers=headers, within=timeout_s)
     finally:
         await transport.aclose()
 
