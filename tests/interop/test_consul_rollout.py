@@ -1,19 +1,35 @@
-"""The rollout demo against Consul, which shows that it needs only the public API."""
+"""Rollouts against Consul, which shows that they need only the public API."""
+
+from contextlib import closing
 
 import pytest
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from rollout_hosts import needs_haproxy, play_demo
+from rollout_incidents import INCIDENTS, Stage
 
-pytestmark = [pytest.mark.interop, needs_haproxy]
-
-
-@pytest.mark.parametrize(
+pytestmark = pytest.mark.interop
+both_versions = pytest.mark.parametrize(
     "kind",
     [
         pytest.param(RealConsul, marks=needs_consul),
         pytest.param(NewConsul, marks=needs_new_consul),
     ],
 )
+
+
+@both_versions
+@pytest.mark.parametrize("incident", INCIDENTS)
+def test_an_incident_is_repaired(tmp_path, kind, incident):
+    consul = kind(tmp_path, "-dev")
+    try:
+        with closing(Stage(consul, tmp_path)) as stage:
+            incident(stage)
+    finally:
+        consul.stop()
+
+
+@needs_haproxy
+@both_versions
 def test_the_rollout_demo(tmp_path, kind):
     consul = kind(tmp_path, "-dev")
     try:

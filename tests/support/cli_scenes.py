@@ -179,9 +179,26 @@ SCENES: dict[str, tuple[Step, ...]] = {
         Step(
             "rollout status rollouts/web",
             (
-                "rollouts/web: version 2, complete, 0 of 0 hosts updated",
+                "rollouts/web: version 2, waiting, 0 of 0 hosts updated",
+                "No host is running.",
                 "Host  Status  Version  Next",
+                "",
+                "Start the hosts. If they need a fix, write it and release it:",
+                "  pyconsul rollout release rollouts/web",
             ),
+            status=4,
+        ),
+        Step(
+            "rollout release -dry-run -version=2 rollouts/web",
+            ("Nothing to release: version 2 is already released",),
+        ),
+        *(
+            Step(
+                f"rollout {words} -version=1 rollouts/web",
+                err=("The version is now 2, not 1. Nothing was changed",),
+                status=1,
+            )
+            for words in ("abort", "promote -force", "resume", "revert")
         ),
         Step(
             "rollout abort rollouts/web",

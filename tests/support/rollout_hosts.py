@@ -74,6 +74,7 @@ def records(pairs):
         pair["Key"]: json.loads(base64.b64decode(pair["Value"])) for pair in pairs or ()
     }
     values.pop(f"{PREFIX}/.ledger", None)
+    values.pop(f"{PREFIX}/.last-release", None)
     state = values.pop(f"{PREFIX}/.lock", {})
     return state, {record["Host"]: record for record in values.values()}
 

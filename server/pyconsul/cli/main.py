@@ -199,12 +199,15 @@ _MODULES = {
         "peering list": "Lists the cluster peerings",
         "peering read": "Prints a cluster peering",
     },
-    ".commands.rollout": {
+    ".commands.rollout_control": {
         "rollout abort": "Marks the version of a rollout as failed",
         "rollout pause": "Stops hosts from applying changes",
         "rollout promote": "Ends a canary that waits for promotion",
+        "rollout release": "Sends the present version to all hosts without a trial",
         "rollout resume": "Continues a paused rollout, or retries a failed one",
         "rollout revert": "Restores the keys of the last released version",
+    },
+    ".commands.rollout": {
         "rollout status": "Prints which host has which version",
         "rollout wait": "Waits until the hosts run a change",
     },

@@ -336,6 +336,13 @@ class Cluster:
         """Whether ACLs hid any sessions from the token."""
         return _FILTERED in self._get(_SESSIONS)[1]
 
+    @property
+    def key_names(self) -> list[str]:
+        """The names of the KV entries that the token can list."""
+        if self._get("kv/?keys")[0] in (403, 404):
+            return []
+        return self._read("kv/?keys", list[str] | None, "key:read") or []
+
     def keys(self, prefix: str) -> list[KVPair]:
         """Return the KV entries under a prefix that the token can read."""
         if self._get(_listing(prefix))[0] in (403, 404):

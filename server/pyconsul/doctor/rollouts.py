@@ -7,17 +7,20 @@ from collections.abc import Iterator
 from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul_client.errors import LockConflictError
+from pyconsul_toolkit.rollout.next_step import next_step
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.records import prefixes_of
 
 
 def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
-    """Report the rollouts that have halted, or whose hosts keep no guarantee."""
+    """Report the rollouts that have failed or are stuck, or that have older hosts."""
     if not cluster.sessions:
         # ACLs empty the list silently, so a token that can read nothing proves nothing.
         _ = cluster.members
     hidden: list[str] = []
-    for prefix in prefixes_of(session.name for session in cluster.sessions):
+    for prefix in prefixes_of(
+        (each.name for each in cluster.sessions), cluster.key_names
+    ):
         try:
             overview = Overview.of(prefix, cluster.keys(f"{prefix}/"))
         except LockConflictError:
@@ -37,12 +40,17 @@ def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
 
 def _problems(overview: Overview) -> Iterator[Finding]:
     prefix, starting = overview.prefix, overview.blocked_starts
-    if overview.halt:
+    # A promotion is a planned wait.
+    if overview.halt or (overview.word == "waiting" and not overview.can_promote):
+        state = "has failed" if overview.halt else "is waiting"
+        why = " ".join(filter(None, (overview.explanation, overview.stage)))
         blocked = f" Hosts cannot start: {name_list(starting)}." if starting else ""
+        purpose, command = next_step(overview)
+        retired = f" If the rollout is retired, delete the keys under {prefix}/."
         yield Finding(
             "critical" if starting else "warning",
-            f"The rollout {prefix} has halted. {overview.explanation}{blocked}",
-            f"Fix the change, or run 'pyconsul rollout revert {prefix}'.",
+            f"The rollout {prefix} {state}. {why}{blocked}",
+            f"{purpose}: '{command}'.{'' if overview.hosts else retired}",
         )
     if overview.warning:
         text = f"Rollout {prefix}: {overview.warning}"

@@ -174,6 +174,12 @@ class PageRequest:
         ``rule`` is the ACL rule to show if the call is denied. With ``follow``, the
         page is rendered again when the result changes.
         """
+        return (await self.reply(method, rule=rule, follow=follow, **fields)).value
+
+    async def reply(
+        self, method: str, /, *, rule: str = "", follow: bool = True, **fields: Any
+    ) -> Reply:
+        """Call a read RPC as ``read`` does, and return the result with its index."""
         fields.setdefault("datacenter", self.datacenter)
         needs_leader = self.strict or method in LEADER_ONLY_READS
         fields.setdefault("allow_stale", not needs_leader)
@@ -185,7 +191,7 @@ class PageRequest:
             self.replies.append((method, args, reply))
             if self.version is not None:
                 self.version.watch(reply.cells)
-        return reply.value
+        return reply
 
     async def read_or(self, default: T, method: str, /, **fields: Any) -> T:
         """Call a read RPC for optional data on a UI page, and return its result.

@@ -208,10 +208,10 @@ def test_a_halt_reaches_the_monitors(tmp_path, agent, start, pyconsul):
             until_statuses(agent, "failed", "held", "held")
             assert "Hosts cannot start: c." in doctor()["Findings"][0]["Message"]
             status = pyconsul(f"rollout status {PREFIX}", 2)
-            assert re.search(r"\nc +held +- +\d+ +waits to start", status)
+            assert re.search(r"\nc +waiting +- +\d+ +waits to start", status)
             assert re.search(r"\napp/MODE +set", status)
             page = agent.get("/ui/dc1/overview")
-            assert "1 rollout has halted." in page
+            assert "1 rollout has failed." in page
             changes = page.partition("Recent changes")[2]
             assert "app/MODE" in changes
             assert PREFIX not in changes

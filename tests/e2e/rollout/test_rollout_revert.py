@@ -102,9 +102,8 @@ def test_no_host_runs_a_part_of_a_large_revert(scene, has_history):
     state, _ = until_statuses(scene.agent, "waiting")
     assert (state["Paused"], state["Number"]) == (True, starts)
 
-    assert "The rollout is paused" in scene.run(f"rollout revert {PREFIX}")
-    assert scene.keys == released
-    scene.run(f"rollout resume {PREFIX}")
+    scene.run(f"rollout revert {PREFIX}")
+    assert (scene.keys, scene.is_paused) == (released, False)
     scene.run(f"rollout wait {PREFIX}")
     assert scene.tool.text().count("start crash") == 1
 
@@ -119,10 +118,12 @@ def test_a_large_revert_ends_its_own_pause(scene):
         scene.agent.put(f"/v1/kv/app/{name}", b"new")
     scene.run(f"rollout resume {PREFIX}")
     scene.run(f"rollout wait {PREFIX}")
-    assert "Paused the rollout" in scene.run(f"rollout revert -previous {PREFIX}")
+    scene.run(f"rollout revert -previous {PREFIX}")
     assert (scene.keys, scene.is_paused) == (released, False)
     scene.run(f"rollout wait {PREFIX}")
     assert scene.tool.text().count("start") == 3
+    accessor_id = scene.agent.get("/v1/acl/token/self")["AccessorID"]
+    assert f"(token {accessor_id})" in scene.run(f"rollout status {PREFIX}")
 
 
 def test_a_revert_restores_ttls_after_renewals(scene):

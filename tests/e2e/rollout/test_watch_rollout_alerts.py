@@ -34,6 +34,6 @@ def test_only_the_named_rollout_is_reported_until_it_is_deleted(tmp_path, agent)
         finally:
             sender.terminate()
     assert summaries() == [
-        "rollout named has halted: Version 1 failed on web-2: it broke.",
-        "rollout named is no longer halted",
+        "rollout named has failed: Version 1 failed on web-2: it broke.",
+        "rollout named has recovered",
     ]

@@ -72,7 +72,7 @@ def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_p
         put(agent, app__MODE="crash")
         until_statuses(agent, "failed")
         page.goto(f"{base}/overview")
-        page.get_by_role("heading", name="1 rollout has halted.").wait_for()
+        page.get_by_role("heading", name="1 rollout has failed.").wait_for()
         page.get_by_role("link", name=PREFIX).first.click()
         page.get_by_role("link", name="Revert…").click()
         page.get_by_text("KV history does not have the released keys").wait_for()
@@ -88,19 +88,35 @@ def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_p
         page.get_by_role("link", name="app/<b>").wait_for()
         page.get_by_role("link", name="Revert…").click()
         page.get_by_role("button", name="Revert 2 keys").wait_for()
+        assert "two" in page.locator(".diff .plus").inner_text()
         inspect(browser, preview := page.url)
         put(agent, app__OTHER="y")
         page.get_by_role("button", name="Revert 2 keys").click()
         page.get_by_text("The keys have changed since the preview").wait_for()
         put(agent, **{f"app__K{number}": "z" for number in range(130)})
         page.goto(preview)
-        page.get_by_text("The table omits 83 keys.").wait_for()
+        page.get_by_text("This page omits 83 keys.").wait_for()
         page.get_by_role("button", name="Revert 133 keys").click()
         page.get_by_text("Reverted 133 keys.").wait_for()
         assert not records(agent.get(f"/v1/kv/{PREFIX}/?recurse"))[0]["Paused"]
         assert agent.get("/v1/kv/app/?keys") == ["app/MODE"]
         assert agent.get("/v1/kv/app/MODE?raw") == "two"
         page.get_by_role("link", name="Revert to the previous version…").wait_for()
+
+        put(agent, app__MODE="three")
+        page.get_by_role("button", name="Promote").wait_for()
+        page.get_by_role("link", name="Release…").click()
+        page.get_by_role("button", name="Release to all hosts").wait_for()
+        page.get_by_role("link", name="app/MODE").wait_for()
+        inspect(browser, preview := page.url)
+        put(agent, app__MODE="four")
+        page.get_by_role("button", name="Release to all hosts").click()
+        page.get_by_text("The version is now").wait_for()
+        page.goto(preview)
+        page.get_by_role("button", name="Release to all hosts").click()
+        page.get_by_text("with 'release' by a user of the web UI").wait_for()
+        assert agent.run("rollout", "wait", PREFIX).returncode == 0
+        assert tool.text().split()[-1] == "four"
     finally:
         page.close()
         tool.process.kill()

@@ -54,6 +54,7 @@ CLUSTER = {
     "rollout abort": "test_rollout_envconsul.py::test_pause_resume_and_abort",
     "rollout promote": _PROMOTION,
     "rollout revert": _PROMOTION,
+    "rollout status": _PROMOTION,
     "rollout wait": _PROMOTION,
     "snapshot restore": (
         "test_cluster_snapshot.py::"

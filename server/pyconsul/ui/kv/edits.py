@@ -104,7 +104,7 @@ async def apply_edits(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edi
     back: list[Edit] = []
     for batch in split_into_transactions(edits, visit.options.txn_max_req_len):
         try:
-            back[:0] = await _apply_transaction(visit, batch)
+            back[:0] = await apply_transaction(visit, batch)
         except ConsulError as error:
             if back:
                 await _roll_back(visit, back, len(edits), error)
@@ -118,7 +118,7 @@ async def _roll_back(
     left = len(back)
     try:
         for batch in split_into_transactions(back, visit.options.txn_max_req_len):
-            await _apply_transaction(visit, batch)
+            await apply_transaction(visit, batch)
             left -= len(batch)
     except ConsulError:
         raise ConsulError(
@@ -127,7 +127,7 @@ async def _roll_back(
         ) from why
 
 
-async def _apply_transaction(
+async def apply_transaction(
     visit: PageRequest, edits: Sequence[Edit]
 ) -> Sequence[Edit]:
     """Apply edits in one transaction and return the edits that undo them."""

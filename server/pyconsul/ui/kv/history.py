@@ -77,7 +77,7 @@ async def show(visit: PageRequest, name: str, is_prefix: bool) -> Outcome:
     context = await layout_context(visit, name)
 
     def make() -> dict[str, Any]:
-        comparer = _Comparer(visit, _WHOLE if version else _BRIEF)
+        comparer = Comparer(visit, _WHOLE if version else _BRIEF)
         rows = [
             _row(change, before, is_prefix, comparer)
             for change, before in zip(changes, earlier, strict=True)
@@ -112,7 +112,7 @@ async def _replaced(visit: PageRequest, change: KeyChange) -> Difference:
     return page.differences[0] if page.differences else Difference()
 
 
-class _Comparer:
+class Comparer:
     """Compares the values of one page, in the UI's worker thread."""
 
     def __init__(self, visit: PageRequest, size: tuple[int, int]) -> None:
@@ -128,7 +128,7 @@ class _Comparer:
 
 
 def _row(
-    change: KeyChange, before: Difference, is_prefix: bool, comparer: _Comparer
+    change: KeyChange, before: Difference, is_prefix: bool, comparer: Comparer
 ) -> dict[str, Any]:
     restores = change.operation == SET and not is_prefix
     old = before.old.value if before.old else b""
@@ -171,7 +171,7 @@ async def preview(
     context = await layout_context(visit, name)
 
     def make() -> dict[str, Any]:
-        comparer = _Comparer(visit, _ROLLBACK if is_prefix else _WHOLE)
+        comparer = Comparer(visit, _ROLLBACK if is_prefix else _WHOLE)
         return context | {
             "result": page,
             "rows": [_comparison(item, comparer) for item in page.differences],
@@ -185,7 +185,7 @@ async def preview(
     return TemplateResponse("key_rollback.html", make, 409 if problem else 200)
 
 
-def _comparison(difference: Difference, comparer: _Comparer) -> dict[str, Any]:
+def _comparison(difference: Difference, comparer: Comparer) -> dict[str, Any]:
     current, earlier = (
         entry.value if entry else b"" for entry in (difference.new, difference.old)
     )

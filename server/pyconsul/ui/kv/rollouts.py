@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from pyconsul.http.routes.kv import public_key
 from pyconsul.types.durations import format_duration, parse_duration
@@ -16,19 +16,24 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.gotime import time_text
 from pyconsul.types.kv.history import Differences, KeyChanges, Point
-from pyconsul.types.messages import Row
+from pyconsul.types.messages import Reply, Row
 from pyconsul.types.records import DirEntry, Session
+from pyconsul.ui.kv.edits import Edit, StaleError, apply_transaction
 from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.page import PageRequest
 from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found
 from pyconsul_client.errors import LockConflictError
-from pyconsul_client.records import KVPair
-from pyconsul_toolkit.rollout.ledger import shared_keys
+from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
+from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.overview import Overview, may_be_halted
 from pyconsul_toolkit.rollout.records import prefixes_of
 from pyconsul_toolkit.rollout.stamps import KeySource
 
+T = TypeVar("T")
+
+USUAL_PREFIX = "rollouts/"
+"""Where pages look for rollouts without hosts. Listing all keys would be too slow."""
 LISTED = 100
 """The number of rollouts that a page reads."""
 _PAGE = 1000
@@ -67,13 +72,21 @@ def overview_of(prefix: str, rows: Iterable[Row]) -> Overview | None:
     return overview if overview.exists else None
 
 
+async def find_prefixes(visit: PageRequest, sessions: Sequence[Session]) -> list[str]:
+    """Return the prefixes of the sessions' rollouts, and of those without hosts."""
+    keys = await visit.read_or(
+        list[str](), "KVS.ListKeys", prefix=USUAL_PREFIX, follow=False
+    )
+    return prefixes_of((session.name for session in sessions), keys)
+
+
 async def halted_rollouts(visit: PageRequest) -> list[Overview]:
     """Return the halted rollouts that the token can read."""
     no_sessions: Sequence[Session] = ()
     no_rows: Sequence[Row] = ()
     sessions = await visit.read_or(no_sessions, "Session.List", follow=False)
     halted: list[Overview] = []
-    for prefix in prefixes_of(session.name for session in sessions)[:LISTED]:
+    for prefix in (await find_prefixes(visit, sessions))[:LISTED]:
         rows = await visit.read_or(no_rows, "KVS.List", key=shared_keys(prefix))
         overview = await in_thread(partial(overview_of, prefix, rows))
         if overview is None or not may_be_halted(overview.shared):
@@ -85,19 +98,38 @@ async def halted_rollouts(visit: PageRequest) -> list[Overview]:
     return halted
 
 
-def is_denial(error: Exception) -> bool:
-    """Return whether ACLs have denied a read."""
-    return isinstance(error, PermissionDeniedError)
-
-
-class PageKeys:
-    """Implements the rollout code's ``Keys`` with RPC calls."""
+class PageBackend:
+    """Implements the rollout code's ``Backend`` with RPC calls."""
 
     def __init__(self, visit: PageRequest) -> None:
         self._visit = visit
 
-    async def _read(self, method: str, source: KeySource, **fields: Any) -> Any:
-        return await self._visit.read(
+    async def store(self, prefix: str, shared: Shared) -> bool:
+        """Write the shared keys; return ``False`` if another write came first."""
+        edits = [
+            Edit(
+                key,
+                DirEntry(key=key, modify_index=index),
+                DirEntry(key=key, value=value, flags=SEMAPHORE_FLAGS),
+            )
+            for key, value, index in shared.records(prefix)
+        ]
+        try:
+            await apply_transaction(self._visit, edits)
+        except StaleError:
+            return False
+        return True
+
+    async def compute(self, job: Callable[[], T]) -> T:
+        """Run a function in the UI's worker thread."""
+        return await in_thread(job)
+
+    def is_denial(self, error: Exception) -> bool:
+        """Return whether ACLs have denied a read."""
+        return isinstance(error, PermissionDeniedError)
+
+    async def _read(self, method: str, source: KeySource, **fields: Any) -> Reply:
+        return await self._visit.reply(
             method,
             key=public_key(source.path),
             datacenter=source.datacenter or self._visit.datacenter,
@@ -107,24 +139,22 @@ class PageKeys:
 
     async def current(self, source: KeySource) -> Found[list[KVPair]]:
         """Return the source's keys."""
-        rows: Sequence[Row | None]
-        if source.is_prefix:
-            rows = await self._read("KVS.List", source)
-        else:
-            rows = [await self._read("KVS.Get", source)]
+        reply = await self._read("KVS.List" if source.is_prefix else "KVS.Get", source)
+        rows: Sequence[Row | None] = reply.value if source.is_prefix else [reply.value]
         pairs = await in_thread(lambda: [pair_of(row.record) for row in rows if row])
-        return Found(pairs, 0)
+        return Found(pairs, reply.index)
 
     async def _page(self, method: str, source: KeySource, **fields: Any) -> Any:
         """Return a page of KV history, or ``None`` if there is none for the source."""
         try:
-            return await self._read(
+            reply = await self._read(
                 method, source, recurse=source.is_prefix, limit=_PAGE, **fields
             )
         except ConsulError as error:
             if isinstance(error, BadRequestError) or is_unknown_method(error):
                 return None
             raise
+        return reply.value
 
     async def changes(self, source: KeySource, after: int) -> list[KVChange] | None:
         """Return the changes after an index, newest first; ``None`` without history."""

@@ -63,7 +63,7 @@ def headline(found: Problems, services: int) -> Headline:
         (found.lost_servers, "server", "was", "were", "lost"),
         (found.unhealthy_servers, "server", "is", "are", "unhealthy"),
         (found.critical_nodes, "node", "is", "are", "critical"),
-        (found.halted_rollouts, "rollout", "has", "have", "halted"),
+        (found.halted_rollouts, "rollout", "has", "have", "failed"),
     ):
         if count:
             subject = _subject(count, noun, singular, plural)

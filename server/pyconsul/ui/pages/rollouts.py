@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
-import msgspec
-
 from pyconsul.acl.permissions import BY_KEY, KEY_WRITE, filtered_by
 from pyconsul.http.routes.kv import public_key
+from pyconsul.types.acl import TokenResponse
 from pyconsul.types.errors import ConsulError, NotFoundError
 from pyconsul.types.messages import Row
-from pyconsul.types.records import DirEntry, Session
+from pyconsul.types.records import Session
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.authors import token_descriptions
 from pyconsul.ui.kv.edits import (
@@ -22,29 +21,31 @@ from pyconsul.ui.kv.edits import (
     WriteDeniedError,
     apply_edits,
     rule,
-    split_into_transactions,
 )
-from pyconsul.ui.kv.reads import entries_under, in_thread
+from pyconsul.ui.kv.history import Comparer
+from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.kv.rollouts import (
     LISTED,
-    PageKeys,
+    PageBackend,
     entry_of,
-    is_denial,
+    find_prefixes,
     overview_of,
-    pair_of,
 )
 from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul_client.records import SEMAPHORE_FLAGS
 from pyconsul_toolkit.rollout.changed_keys import changed_keys
-from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
+from pyconsul_toolkit.rollout.control import Control, ControlError, check_version
+from pyconsul_toolkit.rollout.ledger import Shared
+from pyconsul_toolkit.rollout.next_step import command_line, next_step
 from pyconsul_toolkit.rollout.overview import Overview
-from pyconsul_toolkit.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.releases import Release
 from pyconsul_toolkit.rollout.revert import Revert, RevertError, plan_revert
+from pyconsul_toolkit.rollout.stamps import Mark
 
 KEYS_SHOWN = 50
-ATTEMPTS = 20
+DIFF_SIZE = 16, 240
+"""The lines of each value's diff, and the characters of each line."""
 _BY_SESSION_AND_KEY = filtered_by("session:read key:read")
 _ACTIONS: dict[str, Callable[[Overview], Shared]] = {
     "pause": Overview.paused,
@@ -55,11 +56,11 @@ _ACTIONS: dict[str, Callable[[Overview], Shared]] = {
 
 
 async def show_all(request: PageRequest) -> Outcome:
-    """List the rollouts that have hosts, which their sessions' names reveal."""
+    """List the rollouts."""
     sessions: Sequence[Session] = await request.read(
         "Session.List", rule='session_prefix "" { policy = "read" }'
     )
-    prefixes = prefixes_of(session.name for session in sessions)
+    prefixes = await find_prefixes(request, sessions)
     nothing: Sequence[Row] = ()
     rows = {
         prefix: await request.read_or(nothing, "KVS.List", key=f"{prefix}/")
@@ -93,9 +94,9 @@ async def show(request: PageRequest) -> Outcome:
     overview = await _read(request)
     if request.query.get("do") == "revert":
         return await _preview(request, overview)
-    changes = await changed_keys(PageKeys(request), overview, is_denial)
-    accessor_ids = (each.accessor_id or "" for each in changes[:KEYS_SHOWN])
-    authors = await token_descriptions(request, accessor_ids)
+    if request.query.get("do") == "release":
+        return await _preview_release(request, overview)
+    changes = await _changes(request, overview, overview.change)
     done = UNDO_STORE.get(request, request.query.get("done"))
 
     def make() -> Mapping[str, Any]:
@@ -104,7 +105,7 @@ async def show(request: PageRequest) -> Outcome:
         hosts = table(
             listed,
             request.query,
-            names=lambda host: (host.record.host, host.record.status),
+            names=lambda host: (host.record.host, host.record.word),
             sorts={
                 "status": lambda host: places[id(host)],
                 "name": lambda host: host.record.host,
@@ -113,21 +114,65 @@ async def show(request: PageRequest) -> Outcome:
         return {
             "rollout": overview,
             "table": hosts,
-            "changes": [
-                (each, each.time and datetime.fromisoformat(each.time).timestamp())
-                for each in changes[:KEYS_SHOWN]
-            ],
-            "authors": authors,
-            "more_changes": len(changes[KEYS_SHOWN:]),
+            "next": next_step(overview),
+            **changes,
             "done": done,
         }
 
     return TemplateResponse("rollout.html", make)
 
 
+async def _changes(
+    request: PageRequest, overview: Overview, sources: Mapping[str, Mark | None]
+) -> dict[str, Any]:
+    """Return the variables of the table of changed keys."""
+    backend = PageBackend(request)
+    changes = await changed_keys(backend, overview.prefix, sources, backend.is_denial)
+    shown = changes[:KEYS_SHOWN]
+    return {
+        "changes": [
+            (each, each.time and datetime.fromisoformat(each.time).timestamp())
+            for each in shown
+        ],
+        "authors": await token_descriptions(
+            request, (each.accessor_id or "" for each in shown)
+        ),
+        "more_changes": len(changes) - len(shown),
+    }
+
+
+async def _preview_release(request: PageRequest, overview: Overview) -> Outcome:
+    """Show what a release would send to the hosts."""
+    plan = await Control(PageBackend(request), overview).plan_release()
+    context = await _changes(request, overview, plan.change)
+    context |= {"rollout": overview, "plan": plan, "live": False}
+    return TemplateResponse("rollout_release.html", lambda: context)
+
+
+async def _release(request: PageRequest, overview: Overview, form: Form) -> Outcome:
+    control = Control(PageBackend(request), overview)
+    plan = await control.plan_release()
+    if not plan.is_done:
+        check_version(form.get("version") or "unknown", plan.label)
+        await control.release(plan, await _operator(request))
+    done = UNDO_STORE.put(request, f"Released version {plan.label}.")
+    return Redirect(request.link("rollouts", overview.prefix, done=done))
+
+
+async def _operator(request: PageRequest) -> Release:
+    accessor_id = ""
+    if request.options.acl_enabled:
+        with suppress(ConsulError):  # A missing ID must not prevent a repair.
+            found: TokenResponse = await request.read(
+                "ACL.TokenRead", token_id=request.token, token_id_type="secret"
+            )
+            accessor_id = found.token.accessor_id if found.token else ""
+    return Release(user="a user of the web UI", accessor_id=accessor_id)
+
+
 async def _plan(request: PageRequest, overview: Overview) -> Revert:
     previous = bool(request.query.get("previous"))
-    revert = await plan_revert(PageKeys(request), overview, previous=previous)
+    revert = await plan_revert(PageBackend(request), overview, previous=previous)
     if any(restore.datacenter for restore in revert.restores):
         raise RevertError("some of the keys are in another datacenter")
     return revert
@@ -141,13 +186,25 @@ async def _preview(request: PageRequest, overview: Overview) -> Outcome:
     except RevertError as error:
         problem = str(error)
     previous = bool(request.query.get("previous"))
-    words = ("pyconsul", "rollout", "revert", *["-previous"] * previous)
+
+    def compare() -> list[dict[str, Any]]:
+        comparer = Comparer(request, DIFF_SIZE)
+        return [
+            comparer.row(
+                each.key,
+                each.current.raw if each.current else b"",
+                each.released.raw if each.released else b"",
+            )
+            for each in (revert.restores[:KEYS_SHOWN] if revert else ())
+        ]
+
     context = {
         "rollout": overview,
         "revert": revert,
         "problem": problem,
         "previous": previous,
-        "command": shlex.join((*words, overview.prefix)),
+        "command": command_line("revert" + " -previous" * previous, overview.prefix),
+        "diffs": await in_thread(compare),
         "shown": KEYS_SHOWN,
         "live": False,
     }
@@ -167,75 +224,46 @@ async def _revert(request: PageRequest, overview: Overview, form: Form) -> Outco
         Edit(each.key, entry_of(each.current), entry_of(each.released))
         for each in revert.restores
     ]
-    # A pause keeps hosts from a mix of two versions.
-    writes = [*split_into_transactions(edits, request.options.txn_max_req_len)]
-    pauses = len(writes) > 1 and not overview.state.paused
-    if pauses:
-        await _change(request, overview, Overview.paused)
-    try:
-        await apply_edits(request, edits)
-    except ConsulError as error:
-        if pauses and not isinstance(error, StaleError | WriteDeniedError):
-            advice = "The rollout stays paused. Revert it again, and then resume it"
-            raise ConsulError(f"{error}. {advice}") from error
-        if pauses:
-            await _change(request, overview, Overview.unpaused)
-        raise
-    if pauses:
-        await _change(request, overview, Overview.unpaused)
+    if revert.targets:
+        await Control(PageBackend(request), overview).revert(
+            revert,
+            await _operator(request),
+            lambda: apply_edits(request, edits),
+            lambda error: isinstance(error, StaleError | WriteDeniedError),
+        )
     count = f"{len(edits):,} key{'s' * (len(edits) != 1)}"
     done = UNDO_STORE.put(request, f"Reverted {count}.")
     return Redirect(request.link("rollouts", overview.prefix, done=done))
 
 
-async def control(request: PageRequest, form: Form) -> Outcome:
-    """Pause, resume, abort, promote or revert the rollout."""
+async def act(request: PageRequest, form: Form) -> Outcome:
+    """Pause, resume, abort, promote, release or revert the rollout."""
     overview = await _read(request)
-    if form.get("action") == "revert":
-        return await _revert(request, overview, form)
-    change = _ACTIONS.get(form.get("action"))
-    if change is None:
-        raise ConsulError("The action must be pause, resume, abort, promote or revert")
-    number = None if change is Overview.paused else form.get("number")
-    await _change(request, overview, change, number)
-    return Redirect(request.link("rollouts", overview.prefix))
+    run = {"revert": _revert, "release": _release}.get(form.get("action"), _change)
+    try:
+        return await run(request, overview, form)
+    except ControlError as error:
+        raise ConsulError(str(error)) from None
 
 
-async def _change(
-    request: PageRequest,
-    overview: Overview,
-    change: Callable[[Overview], Shared],
-    number: str | None = None,
-) -> None:
-    """Make a transition; with a ``number``, only in the rollout that has it."""
-    prefix = overview.prefix
-    for attempts_left in reversed(range(ATTEMPTS)):
-        found = await entries_under(request, shared_keys(prefix))
-        entries = {entry.key: entry for entry in found}
-        shared = Shared.of(prefix, map(pair_of, entries.values()))
-        if number not in (None, str(shared.state.number)):
+async def _change(request: PageRequest, overview: Overview, form: Form) -> Outcome:
+    if (change := _ACTIONS.get(form.get("action"))) is None:
+        raise ConsulError(
+            "The action must be pause, resume, abort, promote, release or revert"
+        )
+    if change is not Overview.paused:
+        if form.get("number") != str(overview.state.number):
             raise ConsulError("Another rollout has started. Nothing was changed")
-        try:
-            changed = change(msgspec.structs.replace(overview, shared=shared))
-        except ValueError as error:
-            raise ConsulError(f"The rollout {error}") from None
-        edits = [
-            Edit(
-                key,
-                entries.get(key),
-                DirEntry(key=key, value=value, flags=SEMAPHORE_FLAGS),
-            )
-            for key, value, _ in changed.records(prefix)
-        ]
-        try:
-            await apply_edits(request, edits)
-            break
-        except StaleError:
-            if not attempts_left:
-                raise
+        check_version(form.get("version"), overview.trial_label)
+    # A second click on Resume must not retry a failed version.
+    if not (
+        change is Overview.resumed and form.get("paused") and not overview.state.paused
+    ):
+        await Control(PageBackend(request), overview).change(change)
+    return Redirect(request.link("rollouts", overview.prefix))
 
 
 PAGES = (
     Page("rollouts", show_all, menu="Rollouts", place=47, acl=_BY_SESSION_AND_KEY),
-    Page("rollouts/{}", show, act=control, acl=BY_KEY, write_acl=KEY_WRITE),
+    Page("rollouts/{}", show, act=act, acl=BY_KEY, write_acl=KEY_WRITE),
 )

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec import Struct
 
 from .keys import Keys
-from .overview import Overview
-from .stamps import KeySource, key_source
+from .stamps import KeySource, Mark, key_source
 
 
 class ChangedKey(Struct, frozen=True, rename="pascal"):
@@ -25,18 +24,21 @@ class ChangedKey(Struct, frozen=True, rename="pascal"):
 
 
 async def changed_keys(
-    keys: Keys, overview: Overview, denied: Callable[[Exception], bool]
+    keys: Keys,
+    prefix: str,
+    sources: Mapping[str, Mark | None],
+    denied: Callable[[Exception], bool],
 ) -> list[ChangedKey]:
-    """Return the keys of the rollout's newest change, sorted by name.
+    """Return the keys that have changed since each source's mark, sorted by name.
 
     ``denied`` recognizes an ACL denial, after which only the source is named.
     """
     found: dict[str, ChangedKey] = {}
-    for name, before in overview.change.items():
+    for name, before in sources.items():
         changes: list[ChangedKey] = []
         if before is not None and (source := key_source(name)):
             try:
-                changes = await _since(keys, overview.prefix, source, before.index)
+                changes = await _since(keys, prefix, source, before.index)
             except Exception as error:
                 if not denied(error):
                     raise

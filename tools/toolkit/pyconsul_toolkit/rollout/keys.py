@@ -10,7 +10,7 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError
 from pyconsul_client.records import KVPair
 
-from .stamps import KeySource
+from .stamps import KeySource, Mark, stamp_of_pairs
 
 
 class Keys(Protocol):
@@ -69,6 +69,16 @@ class ClientKeys:
             if not _lacks_history(error):
                 raise
             return None
+
+
+async def read_source(
+    keys: Keys, prefix: str, source: KeySource
+) -> tuple[Mark, list[KVPair]]:
+    """Return a source's mark and keys, as a host of the rollout would read them."""
+    found = await keys.current(source)
+    pairs = source.without_records(found.value, prefix)
+    index = source.index_of([pair.modify_index for pair in pairs], found.index)
+    return Mark(stamp_of_pairs(pairs), index), pairs
 
 
 async def earlier_keys(

@@ -23,7 +23,7 @@ from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_support.limits import Limit
 
 from .groups import SOURCES_BYTES_MAX
-from .records import FAILED_VERSIONS, State, decode_state, state_key
+from .records import FAILED_VERSIONS, LEDGER_SUFFIX, State, decode_state, state_key
 from .releases import Release, decode_release, release_key, tag_of
 from .stamps import SECRETS, TEMPLATES, Mark, Marks
 
@@ -506,7 +506,7 @@ _LEDGER = msgspec.json.Decoder(Ledger)
 
 def ledger_key(prefix: str) -> str:
     """Return the key of the ledger of the rollout at ``prefix``."""
-    return f"{prefix}/.ledger"
+    return prefix + LEDGER_SUFFIX
 
 
 def shared_keys(prefix: str) -> str:

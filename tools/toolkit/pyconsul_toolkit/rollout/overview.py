@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from hashlib import blake2b
 
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
 
-from .ledger import Failure, Shared, Trial
+from .ledger import Failure, Shared, Trial, text_of
 from .records import HostRecord, State, decode_host
-from .stamps import TEMPLATES, Mark
+from .releases import tag_of
+from .stamps import TEMPLATES, Mark, key_source
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
@@ -66,10 +68,26 @@ class Overview(Struct, frozen=True):
             return next(reversed(shared.ledger.failures), None)
         held = (host for host in self.hosts if host.waits_for == "failure")
         for host in () if self.trial else held:
-            marks, version = host.sources | host.next_sources, host.next_version or 0
-            if failure := shared.failure_of(host.next_sources, marks, version):
+            if failure := self.failure_holding(host):
                 return failure
         return None
+
+    def failure_holding(self, host: HostRecord) -> Failure | None:
+        """Return the failure for which a host waits, unless a command has ended it."""
+        shared, marks = self.shared, host.sources | host.next_sources
+        unproven, text = (
+            shared.ledger.unreleased(host.next_sources),
+            text_of(host.sources),
+        )
+        # Only the host can tell whether a later version still has an aborted value.
+        aborts = (
+            failure
+            for failure in reversed(shared.ledger.failures)
+            if failure.is_aborted and host.waits_for == "failure"
+            if not failure.changed.keys().isdisjoint(unproven)
+        )
+        version = host.next_version or 0
+        return shared.failure_of(unproven, marks, version, text) or next(aborts, None)
 
     @property
     def halt(self) -> str:
@@ -88,6 +106,34 @@ class Overview(Struct, frozen=True):
         """The newest version that the hosts have seen."""
         versions = (host.next_version or host.version or 0 for host in self.hosts)
         return max(self.state.version, max(versions, default=0))
+
+    @property
+    def label(self) -> str:
+        """The newest version, as ``-version`` names it."""
+        return self.label_of(self.version)
+
+    def label_of(self, version: int) -> str:
+        """Return the name of a version of the keys with the hosts' other changes."""
+        unreleased = self.shared.ledger.unreleased
+        return _label(
+            version,
+            {each for h in self.hosts for each in unreleased(h.next_sources).items()},
+        )
+
+    @property
+    def trial_label(self) -> str:
+        """The version on trial, or else the newest one."""
+        trial = self.trial
+        return _label(trial.version, trial.changed.items()) if trial else self.label
+
+    def includes(self, later: Shared) -> bool:
+        """Return whether a later record has no trial that this overview lacks."""
+        trial, seen = later.ledger.trial, self.trial
+        if trial is None or not trial.is_active:
+            return True
+        if seen is not None:
+            return trial.changed == seen.changed
+        return any(trial.changed.items() <= h.next_sources.items() for h in self.hosts)
 
     @property
     def current(self) -> int:
@@ -109,6 +155,11 @@ class Overview(Struct, frozen=True):
             is_unaware = host.status == "current" and not self.is_current(host)
             details = (
                 host.reason or host.waiting,
+                "canary" * (host.status == "canary"),
+                {"failing": "unhealthy", "unknown": "health unknown"}.get(
+                    host.health, ""
+                ),
+                _unversioned(host),
                 "has not read the released version" * is_unaware,
                 "older release" * host.is_older,
                 f"{sessions[host.host]} sessions" * (sessions[host.host] > 1),
@@ -140,17 +191,43 @@ class Overview(Struct, frozen=True):
         for member in self.trial.members.values() if self.trial else ():
             if member.is_interrupted:
                 return f"the trial waits for {member.host}, which has stopped"
+        trial = self.shared.ledger.trial
+        if not self.hosts:
+            return "no host is running"
+        if self.is_only_failed:
+            return "some hosts cannot run the released version"
+        if trial is None or trial.is_over:
+            return ""
+        if not trial.members:
+            waiting = [host for host in self.hosts if host.next_sources]
+            is_stuck = (
+                trial.inconclusive
+                and waiting
+                and all(h.waits_for == "trial" for h in waiting)
+            )
+            return "the hosts are unhealthy with and without the change" * bool(
+                is_stuck
+            )
+        if trial.awaits == "probe" and trial.probe_was_failing:
+            return "the fleet-wide probe has been failing since before the change"
         return {
             "promotion": "the canary waits for promotion",
             "probe": "the fleet-wide probe has no passing result",
             "": "",
-        }[self.trial.awaits if self.trial else ""]
+        }[trial.awaits]
+
+    @property
+    def is_only_failed(self) -> bool:
+        """Whether all hosts that lack the released version have failed to run it."""
+        behind = [host for host in self.hosts if host.status != "current"]
+        return bool(behind) and all(host.has_failed_alone for host in behind)
 
     @property
     def stage(self) -> str:
-        """A sentence about the running trial, or ``""``."""
+        """A sentence about the trial or the obstacle, or ``""``."""
         if (trial := self.trial) is None:
-            return ""
+            obstacle = "" if self.word == "paused" else self.obstacle
+            return obstacle and f"{obstacle.capitalize()}."
         step = f", in step {trial.step + 1} of {trial.steps}" * (trial.steps > 1)
         count = len(trial.members)
         obstacle = self.obstacle and f"; {self.obstacle}"
@@ -175,6 +252,24 @@ class Overview(Struct, frozen=True):
         return {n: ledger.previous[n] for n in ledger.latest if n in ledger.previous}
 
     @property
+    def is_reverted(self) -> bool:
+        """Whether a revert was the last change."""
+        shared = self.shared
+        return (
+            shared.has_release
+            and shared.release.command == "revert"
+            and not self.unreleased
+        )
+
+    @property
+    def has_previous(self) -> bool:
+        """Whether the last release can be undone, even if it has since failed."""
+        latest = self.shared.ledger.latest
+        return bool(self.before_release) or not self.unreleased.keys().isdisjoint(
+            latest
+        )
+
+    @property
     def change(self) -> dict[str, Mark | None]:
         """The sources of the newest change, and their marks before it."""
         return self.unreleased or self.before_release
@@ -190,17 +285,24 @@ class Overview(Struct, frozen=True):
 
     @property
     def phase(self) -> str:
-        """``failed``, ``aborted``, ``paused``, ``running`` or ``complete``."""
+        """The status for programs: failed, aborted, paused, running or complete."""
         if self.halt or self.state.paused:
             return self.halt or "paused"
-        is_idle = not (self.is_busy or self.trial)
+        is_idle = bool(self.hosts) and not (self.is_busy or self.trial)
         return "complete" if is_idle and self.current == self.total else "running"
+
+    @property
+    def word(self) -> str:
+        """The status for people: failed, paused, waiting, running or complete."""
+        if (phase := self.phase) == "running" and self.obstacle:
+            return "waiting"
+        return "failed" if phase == "aborted" else phase
 
     @property
     def progress(self) -> str:
         """One line with the phase and the number of updated hosts."""
         hosts = f"{self.current} of {self.total} hosts updated"
-        return f"{self.prefix}: version {self.version}, {self.phase}, {hosts}"
+        return f"{self.prefix}: version {self.version}, {self.word}, {hosts}"
 
     @property
     def explanation(self) -> str:
@@ -232,7 +334,9 @@ class Overview(Struct, frozen=True):
         """Whether hosts are still to apply the version."""
         is_unfinished = any(host.status != "current" for host in self.hosts)
         has_change = self.state.number > 0 or bool(self._pending())
-        return bool(self.trial) or (is_unfinished and has_change and not self.halt)
+        return bool(self.trial) or (
+            is_unfinished and has_change and self.halt != "aborted"
+        )
 
     @property
     def can_promote(self) -> bool:
@@ -243,14 +347,10 @@ class Overview(Struct, frozen=True):
         """Return the record after an operator's pause."""
         return self.shared.paused()
 
-    def unpaused(self) -> Shared:
-        """Return the record without a pause, but with its failures."""
-        return self.shared.resumed() if self.state.paused else self.shared
-
     def resumed(self) -> Shared:
         """Return the record after an operator's resume; raises ValueError."""
         if not (self.state.paused or self.can_retry):
-            raise ValueError("is neither paused nor halted")
+            raise ValueError("is not paused, and has not failed")
         return self.shared.resumed()
 
     def promoted(self) -> Shared:
@@ -258,6 +358,12 @@ class Overview(Struct, frozen=True):
         if not self.can_promote:
             raise ValueError("has no canary that waits for promotion")
         return self.shared.with_trial(is_promoted=True, awaits="")
+
+    def promoted_without_probe(self) -> Shared:
+        """Return the record after ``promote -force``; raises ValueError."""
+        if self.trial is None:
+            raise ValueError("has no change on trial")
+        return self.shared.with_trial(is_promoted=True, skips_probe=True, awaits="")
 
     def aborted(self) -> Shared:
         """Return the record after an operator's abort; raises ValueError."""
@@ -274,6 +380,7 @@ class Overview(Struct, frozen=True):
             changed=pending,
             context={name: m for name, m in context.items() if name not in pending},
             is_aborted=True,
+            text=text_of(context),
         )
         return shared.failed(failure)
 
@@ -300,6 +407,29 @@ def explanation_of(failure: Failure) -> str:
 def may_be_halted(shared: Shared) -> bool:
     """Return whether a monitor must also read the hosts' records, which are many."""
     return bool(shared.state.halt or shared.ledger.failures)
+
+
+def _has_version(name: str) -> bool:
+    """Return whether a change of a source increases the hosts' version."""
+    source = key_source(name)
+    return source is not None and not source.datacenter
+
+
+def _label(version: int, changed: Iterable[tuple[str, Mark]]) -> str:
+    """Return the version, with a suffix for the changes that do not increase it."""
+    tags = {tag_of(name, mark) for name, mark in changed if not _has_version(name)}
+    suffix = blake2b("".join(sorted(tags)).encode(), digest_size=3).hexdigest()
+    return f"{version}-{suffix}" if tags else str(version)
+
+
+def _unversioned(host: HostRecord) -> str:
+    """Name the changes that a host's version numbers do not show."""
+    names = sorted(name for name in host.next_sources if not _has_version(name))
+    return (
+        f"new {', '.join(names[:_NAMES_SHOWN])}"
+        if names and not host.is_starting
+        else ""
+    )
 
 
 def _is_behind(mark: Mark, other: Mark) -> bool:

@@ -27,6 +27,7 @@ from .stamps import Mark, key_source
 
 SESSION_NAME = "rollout "
 """The start of the name of a host's session; the rollout's KV prefix follows."""
+LEDGER_SUFFIX = "/.ledger"
 FAILED_VERSIONS = 8
 """How many failed versions are remembered, for hosts whose data is out of date."""
 
@@ -160,6 +161,11 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
         return self.protocol < PROTOCOL
 
     @property
+    def word(self) -> str:
+        """The status that people see. Programs get the more detailed ``status``."""
+        return {"held": "waiting", "canary": "applying"}.get(self.status, self.status)
+
+    @property
     def waiting(self) -> str:
         """A phrase such as ``waits for a slot``, or ``""``."""
         verb = "waits to start, for" if self.is_starting else "waits for"
@@ -208,7 +214,13 @@ def decode_host(prefix: str, pair: KVPair) -> HostRecord | None:
         return None  # Another program contends for the semaphore.
 
 
-def prefixes_of(session_names: Iterable[str]) -> list[str]:
-    """Return the KV prefixes of the rollouts that the named sessions take part in."""
-    names = {name for name in session_names if name.startswith(SESSION_NAME)}
-    return sorted(name.removeprefix(SESSION_NAME) for name in names)
+def prefixes_of(session_names: Iterable[str], keys: Iterable[str] = ()) -> list[str]:
+    """Return the KV prefixes of the rollouts that the named sessions take part in.
+
+    A rollout without hosts is found by its ledger, if that is among ``keys``.
+    """
+    names = (name for name in session_names if name.startswith(SESSION_NAME))
+    stored = {
+        key.removesuffix(LEDGER_SUFFIX) for key in keys if key.endswith(LEDGER_SUFFIX)
+    }
+    return sorted(stored | {name.removeprefix(SESSION_NAME) for name in names})

@@ -54,6 +54,9 @@ class Revert(Struct, frozen=True):
 
     restores: list[Restore]
     others: list[str]
+    targets: dict[KeySource, list[KVPair]]
+    """The keys that each reverted source must have."""
+    is_previous: bool
 
     @property
     def fingerprint(self) -> str:
@@ -77,7 +80,9 @@ async def plan_revert(
     Raises RevertError unless all of its changed keys can be restored.
     """
     prefix, ledger = overview.prefix, overview.shared.ledger
-    targets = overview.before_release if previous else overview.unreleased
+    earlier = overview.before_release if previous else {}
+    targets = overview.unreleased | earlier
+    wanted: dict[KeySource, list[KVPair]] = {}
     restores: dict[tuple[str, str], Restore] = {}
     for name, mark in targets.items():
         if (source := key_source(name)) is None:
@@ -86,16 +91,17 @@ async def plan_revert(
             raise RevertError(f'the ledger has no released state of "{source.path}"')
         if mark is None:  # Hosts that get the released keys stop reading the source.
             continue
-        marks = (mark,) if previous else ledger.released[name]
+        marks = (mark,) if name in earlier else ledger.released[name]
         current = source.without_records((await keys.current(source)).value, prefix)
         released = await _find(keys, prefix, source, marks, current, recorded)
-        for restore in _differences(source, current, released):
+        wanted[source] = released
+        for restore in differences(source, current, released):
             restores[restore.datacenter, restore.key] = restore
     for restore in restores.values():
         if restore.current and restore.current.session:
             raise RevertError(f'the key "{restore.key}" is locked by a session')
     others = sorted(name for name in targets if not key_source(name))
-    return Revert([restores[key] for key in sorted(restores)], others)
+    return Revert([restores[key] for key in sorted(restores)], others, wanted, previous)
 
 
 async def _find(
@@ -141,9 +147,10 @@ def _has_renewals(kept: list[KVPair], current: list[KVPair]) -> bool:
     return any(pair.ttl or pair.lock_index for pair in (*kept, *current))
 
 
-def _differences(
+def differences(
     source: KeySource, current: list[KVPair], released: list[KVPair]
 ) -> Iterator[Restore]:
+    """Yield the writes that turn the ``current`` keys into the ``released`` ones."""
     now, then = ({pair.key: pair for pair in pairs} for pairs in (current, released))
     for key in now.keys() | then.keys():
         new, old = now.get(key), then.get(key)

@@ -47,6 +47,13 @@ def judge(overview: Overview, marks: Marks, index: int) -> Verdict:
         # The host on which the change has failed might no longer be running.
         failure = overview.failure
         failures = [failure if failure and _is_about(failure.changed, marks) else None]
+    if lagging and all(
+        h.has_failed_alone and _is_about(_newest(h), marks) for h in lagging
+    ):
+        host = lagging[0]
+        failures = [
+            Failure(version=host.next_version or 0, host=host.host, reason=host.reason)
+        ]
     hosts, names = len({h.host for h in readers}), sorted({h.host for h in lagging})
     if failure := next(filter(None, failures), None):
         return Verdict("halted", hosts, names, failure)
@@ -103,8 +110,4 @@ def _held_by(
         return overview.failure if is_blocked else None
     if marks.keys().isdisjoint(host.next_sources) or not _is_about(newest, marks):
         return None
-    # The host's record can be older than an operator's resume.
-    shared = overview.shared
-    return shared.failure_of(
-        shared.ledger.unreleased(host.next_sources), newest, version
-    )
+    return overview.failure_holding(host)

@@ -15,9 +15,9 @@ from pyconsul_client.errors import ClientError, TransportError, ends_single_read
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
 
-from .keys import ClientKeys
+from .keys import ClientKeys, read_source
 from .overview import Overview, explanation_of
-from .stamps import KeySource, Mark, key_source, stamp_of_pairs
+from .stamps import KeySource, Mark, key_source
 from .verdict import Verdict, judge
 
 POLL_S = 0.25
@@ -204,14 +204,13 @@ class _Watch:
         return not source.datacenter and (covers_path or is_below)
 
     async def _read(self, source: KeySource) -> _State:
-        found = await self._keys.current(source)
-        pairs = source.without_records(found.value, self._prefix)
-        index = source.index_of([pair.modify_index for pair in pairs], found.index)
+        mark, pairs = await read_source(self._keys, self._prefix, source)
+        index = mark.index
         by_key = {pair.key: pair for pair in pairs}
         if source.group and not self._trees:  # Hosts might not read its other keys.
             named = [by_key.get(key) for key in self._paths if source.covers(key)]
             index = max((p.modify_index if p else index for p in named), default=index)
-        return _State(Mark(stamp_of_pairs(pairs), index), by_key)
+        return _State(Mark(mark.stamp, index), by_key)
 
     async def _version(self) -> int:
         """Return the version that an older host has once it runs the change."""

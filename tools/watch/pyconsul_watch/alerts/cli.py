@@ -35,7 +35,7 @@ USAGE = """\
 Usage: pyconsul watch alerts [options] [command...]
 
   Sends an alert when a service or node has failing checks, when a service has
-  too few healthy instances, when a rollout halts, when the cluster is
+  too few healthy instances, when a rollout fails, when the cluster is
   unavailable, and when each of these recovers. Each message goes to all
   webhooks and Alertmanagers, and as JSON to the command's standard input. If
   several processes run, they elect one sender.

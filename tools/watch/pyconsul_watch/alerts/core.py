@@ -40,8 +40,8 @@ KINDS = {
     "rollout": Kind(
         "ConsulRolloutHalted",
         "prefix",
-        "rollout {name} has halted: {details}",
-        "rollout {name} is no longer halted",
+        "rollout {name} has failed: {details}",
+        "rollout {name} has recovered",
     ),
     "cluster": Kind(
         "ConsulClusterUnavailable",

@@ -1,0 +1,294 @@
+"""The ``pyconsul rollout`` commands that change a rollout."""
+
+from __future__ import annotations
+
+import getpass
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import command, require_arguments
+from pyconsul.cli.commands.rollout import (
+    read_changes,
+    read_overview,
+    run_with_client,
+    show_changes,
+    warn,
+)
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import (
+    line,
+)
+from pyconsul_client.client import Client
+from pyconsul_client.commandline import (
+    BOOL,
+    FILE,
+    KEY,
+    Flag,
+    Flags,
+    WrongUsageError,
+)
+from pyconsul_replicate.sync.rollouts import (
+    IncompleteRevertError,
+    apply_revert,
+    transactions,
+    undone_states,
+)
+from pyconsul_toolkit.rollout.control import (
+    ClientBackend,
+    Control,
+    ControlError,
+    check_version,
+)
+from pyconsul_toolkit.rollout.keys import ClientKeys
+from pyconsul_toolkit.rollout.ledger import Shared
+from pyconsul_toolkit.rollout.next_step import command_line
+from pyconsul_toolkit.rollout.overview import Overview
+from pyconsul_toolkit.rollout.releases import Release
+from pyconsul_toolkit.rollout.revert import Revert, RevertError, plan_revert
+
+T = TypeVar("T")
+
+_VERSION = Flag(
+    "version",
+    "Change nothing unless the rollout still has this version, as in the last line "
+    "of 'rollout status'.",
+)
+
+
+@command(
+    "Usage: pyconsul rollout pause [options] PREFIX\n\n"
+    "  Stops hosts from starting to apply changes, including later ones. Hosts that\n"
+    "  are applying a change finish it.",
+    operand=KEY,
+    server=True,
+)
+def _rollout_pause(flags: Flags) -> int:
+    return _change(flags, _read(flags), Overview.paused, "Paused")
+
+
+@command(
+    "Usage: pyconsul rollout resume [options] PREFIX\n\n"
+    "  Continues a paused rollout. If it is not paused, the hosts try a failed or\n"
+    "  aborted version again.",
+    _VERSION,
+    operand=KEY,
+    server=True,
+)
+def _rollout_resume(flags: Flags) -> int:
+    overview = _read(flags)
+    _check(flags, overview.label)
+    return _change(flags, overview, Overview.resumed, "Resumed")
+
+
+@command(
+    "Usage: pyconsul rollout abort [options] PREFIX\n\n"
+    "  Marks the version as failed. Hosts that are applying it roll back, and the\n"
+    "  other hosts keep what they have. Later changes also wait, until every aborted\n"
+    "  key has been written again or reverted.",
+    _VERSION,
+    operand=KEY,
+    server=True,
+)
+def _rollout_abort(flags: Flags) -> int:
+    overview = _read(flags)
+    _check(flags, overview.label)
+    return _change(flags, overview, Overview.aborted, "Aborted")
+
+
+@command(
+    "Usage: pyconsul rollout promote [options] PREFIX\n\n"
+    '  Ends a canary that waits for a person, as it does with promote = "manual".\n'
+    "  The remaining steps and their bake time still apply.",
+    Flag("force", "Also ignore the fleet-wide probe for this version.", BOOL),
+    _VERSION,
+    operand=KEY,
+    server=True,
+)
+def _rollout_promote(flags: Flags) -> int:
+    overview = _read(flags)
+    _check(flags, overview.trial_label)
+    change = (
+        Overview.promoted_without_probe if flags.switch("force") else Overview.promoted
+    )
+    _change(flags, overview, change, "Promoted")
+    line(f"Version {overview.trial_label} continues.")
+    return 0
+
+
+@command(
+    "Usage: pyconsul rollout release [options] PREFIX\n\n"
+    "  Sends the present keys, secrets and templates to all hosts, without steps,\n"
+    "  bake time or probes, and ends a pause or a failure. The command prints what\n"
+    "  it releases, and records your user name and your token's accessor ID.\n\n"
+    "  The hosts still keep to their limit. A host rolls back only if the version\n"
+    "  cannot be applied or its child exits, and that stops no other host.\n\n"
+    "      $ pyconsul kv put config/web/mode safe\n"
+    "      $ pyconsul rollout release rollouts/web",
+    Flag("dry-run", "Print the change without releasing it.", BOOL),
+    _VERSION,
+    operand=KEY,
+    server=True,
+)
+def _rollout_release(flags: Flags) -> int:
+    overview = _read(flags)
+    prefix = overview.prefix
+    plan = _control(flags, overview, lambda control, _: control.plan_release())
+    if plan.is_done:
+        line(f"Nothing to release: version {plan.label} is already released")
+        return 0
+    _check(flags, plan.label)
+    line(f"{prefix}: version {plan.label} skips steps, bake time and probes")
+    show_changes(AgentClient(flags), read_changes(flags, prefix, plan.change))
+    for text in filter(None, (*plan.warnings, overview.warning)):
+        warn(text)
+    line("")
+    if flags.switch("dry-run"):
+        line(f"To release it: {command_line('release', prefix, plan.label)}")
+        return 0
+    by = _operator(flags)
+    _control(flags, overview, lambda control, _: control.release(plan, by))
+    line(f"Released the rollout {prefix}")
+    line(f"To wait for the hosts: {command_line('wait', prefix)}")
+    return 0
+
+
+@command(
+    "Usage: pyconsul rollout revert [options] PREFIX\n\n"
+    "  Restores the keys of the last released version with check-and-set, and\n"
+    "  releases them as 'rollout release' does. The values come from KV history, or\n"
+    "  from the undo record that 'pyconsul kv sync' has left on this machine.\n\n"
+    "  If neither has exactly that version, the command changes nothing and exits\n"
+    "  with status 1. It also fails if 'kv sync -watch' or another program writes\n"
+    "  the values back within a few seconds. Keys get their earlier flags and a new\n"
+    "  TTL period.",
+    Flag("dry-run", "Print the keys without changing them.", BOOL),
+    Flag("previous", "Also undo the last released change.", BOOL),
+    Flag("undo-file", "The -undo-file of 'kv sync', if it was not the default.", FILE),
+    _VERSION,
+    operand=KEY,
+    server=True,
+)
+def _rollout_revert(flags: Flags) -> int:
+    overview, previous = _read(flags), flags.switch("previous")
+    prefix = overview.prefix
+    if overview.is_reverted and not overview.before_release:
+        line(f"Nothing to revert: {prefix} has already been reverted")
+        return 0
+    _check(flags, overview.label)
+    if previous and not overview.has_previous:
+        raise CommandError(f"The rollout {prefix} has no previous version")
+    if not (previous or overview.unreleased):
+        _warn_of_pause(overview)
+        # Someone who reverts after a release must not believe that it was undone.
+        raise CommandError(
+            f"Nothing to revert: {prefix} has no unreleased change. "
+            "To undo the last released change, add -previous."
+        )
+    revert = _plan_revert(flags, overview)
+    if revert.others:
+        problem = f"Only keys can be reverted, not {', '.join(revert.others)}"
+        if not revert.restores:
+            raise CommandError(problem)
+        warn(f"{problem}.")
+    for restore in revert.restores:
+        line(f"{restore.verb} {restore.key}")
+    if not revert.restores:
+        line("Nothing to revert: the keys already have those values")
+    if revert.targets and not flags.switch("dry-run"):
+        sys.stdout.flush()
+        _write_revert(flags, overview, revert)
+    return 0
+
+
+def _plan_revert(flags: Flags, overview: Overview) -> Revert:
+    previous, undo_file = flags.switch("previous"), flags.text("undo-file")
+
+    async def plan(client: Client) -> Revert:
+        recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
+        return await plan_revert(
+            ClientKeys(client), overview, previous=previous, recorded=recorded
+        )
+
+    try:
+        return run_with_client(flags, plan)
+    except RevertError as error:
+        raise CommandError(
+            f"Cannot revert {overview.prefix}: {error}",
+            "Write the earlier values yourself, and then run "
+            f"'{command_line('release', overview.prefix)}'. "
+            "'pyconsul kv history -enable PREFIX' keeps the values of later changes.",
+        ) from None
+
+
+def _write_revert(flags: Flags, overview: Overview, revert: Revert) -> None:
+    writes, by = [*transactions(revert.restores)], _operator(flags)
+
+    def is_unchanged(error: Exception) -> bool:
+        return isinstance(error, IncompleteRevertError) and error.is_unchanged
+
+    async def write(control: Control, client: Client) -> None:
+        await control.revert(
+            revert, by, lambda: apply_revert(client, writes), is_unchanged
+        )
+
+    _control(flags, overview, write)
+    if revert.restores:
+        line(f"Reverted the rollout {overview.prefix}")
+        warn("If a pipeline writes these keys, correct its source before its next run.")
+
+
+def _warn_of_pause(overview: Overview) -> None:
+    if overview.state.paused:
+        warn(f"The rollout is paused; run '{command_line('resume', overview.prefix)}'.")
+
+
+def _read(flags: Flags) -> Overview:
+    prefix = require_arguments(flags, 1, "Missing PREFIX argument")[0].strip("/")
+    return read_overview(AgentClient(flags), prefix)
+
+
+def _check(flags: Flags, label: str) -> None:
+    # An unset shell variable must not turn the check off.
+    if "version" in flags.given and not flags.text("version"):
+        raise WrongUsageError("-version cannot be empty")
+    try:
+        check_version(flags.text("version"), label)
+    except ControlError as error:
+        raise CommandError(str(error)) from None
+
+
+def _control(
+    flags: Flags, overview: Overview, use: Callable[[Control, Client], Awaitable[T]]
+) -> T:
+    try:
+        return run_with_client(
+            flags, lambda client: use(Control(ClientBackend(client), overview), client)
+        )
+    except ControlError as error:
+        raise CommandError(str(error)) from None
+
+
+def _change(
+    flags: Flags, overview: Overview, change: Callable[[Overview], Shared], done: str
+) -> int:
+    shared = _control(flags, overview, lambda control, _: control.change(change))
+    line(f"{done} the rollout {overview.prefix}")
+    if shared.state.halt and change is Overview.resumed:
+        line(f"{overview.explanation} Resume again to retry it.")
+    return 0
+
+
+def _operator(flags: Flags) -> Release:
+    """Return who runs the command. Missing information must not prevent a repair."""
+    user, accessor_id = "unknown", ""
+    with suppress(KeyError, OSError):
+        user = getpass.getuser()
+    with suppress(CommandError):  # ACLs can be disabled.
+        token = AgentClient(flags).get("/v1/acl/token/self", failing="").record()
+        accessor_id = str((token or {}).get("AccessorID", ""))
+    return Release(user=f"{user}@{socket.gethostname()}", accessor_id=accessor_id)

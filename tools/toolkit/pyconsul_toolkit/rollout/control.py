@@ -1,0 +1,247 @@
+"""An operator's commands, which the CLI and the web UI share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Protocol, TypeVar
+
+import anyio
+from msgspec.structs import replace
+
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ApiError, ClientError
+
+from .keys import ClientKeys, Keys, read_source
+from .ledger import Failure, Shared, shared_keys
+from .next_step import command_line
+from .overview import Overview
+from .release_plan import ReleasePlan, plan_release, read_present
+from .releases import Release
+from .revert import Revert, differences
+from .stamps import KeySource, Mark
+
+T = TypeVar("T")
+
+ATTEMPTS = 200
+"""How often a command repeats a write that has lost to a host's."""
+POLL_S = 0.25
+SETTLE_S = 3.0
+"""How long hosts need to report a write, and ``kv sync -watch`` to overwrite it."""
+SYNC_READS = 10
+"""A sync of a large prefix takes up to this many times as long as reading it."""
+
+
+class ControlError(ClientError):
+    """A command has not had its effect; the message says why."""
+
+
+class Backend(Keys, Protocol):
+    """The KV store, as the operator's token can use it."""
+
+    async def store(self, prefix: str, shared: Shared) -> bool:
+        """Write the shared keys; return ``False`` if another write came first."""
+        ...
+
+    async def compute(self, job: Callable[[], T]) -> T:
+        """Run a function whose time grows with the fleet or its keys."""
+        ...
+
+    def is_denial(self, error: Exception) -> bool:
+        """Return whether ACLs have denied a read."""
+        ...
+
+
+class ClientBackend(ClientKeys):
+    """Implements ``Backend`` with the HTTP API. Raises ClientError."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client)
+        self._txn = client.txn
+
+    async def store(self, prefix: str, shared: Shared) -> bool:
+        """Write the shared keys; return ``False`` if another write came first."""
+        errors = (await self._txn.apply(shared.operations(prefix))).errors
+        for error in errors or ():
+            if "denied" in error.what.lower():
+                raise ApiError(403, error.what)
+        return not errors
+
+    async def compute(self, job: Callable[[], T]) -> T:
+        """Run the function directly, because a command has no other work."""
+        return job()
+
+    def is_denial(self, error: Exception) -> bool:
+        """Return whether ACLs have denied a read."""
+        return isinstance(error, ApiError) and error.status == 403
+
+
+def check_version(seen: str, label: str) -> None:
+    """Raise ControlError unless the version that the operator saw is ``label``."""
+    if seen and seen != label:
+        raise ControlError(
+            f"The version is now {label}, not {seen}. Nothing was changed"
+        )
+
+
+class Control:
+    """Changes the rollout that an operator has seen as ``overview``."""
+
+    def __init__(self, backend: Backend, overview: Overview) -> None:
+        self._backend = backend
+        self._overview = overview
+        self._prefix = overview.prefix
+
+    async def change(self, transition: Callable[[Overview], Shared]) -> Shared:
+        """Make a transition of ``Overview``, unless another version is now on trial."""
+        seen = self._overview
+
+        def changed(shared: Shared) -> Shared:
+            if transition is not Overview.paused and not seen.includes(shared):
+                raise ControlError(
+                    "Another version is now on trial. Nothing was changed"
+                )
+            try:
+                return transition(replace(seen, shared=shared))
+            except ValueError as error:
+                raise ControlError(f"The rollout {self._prefix} {error}") from None
+
+        return await self._write(changed)
+
+    async def plan_release(self) -> ReleasePlan:
+        """Return what a release would do now."""
+        backend, prefix, overview = self._backend, self._prefix, self._overview
+        present = await read_present(backend, overview, backend.is_denial)
+        plan = await backend.compute(lambda: plan_release(overview, present))
+        deadline = anyio.current_time() + SETTLE_S
+        while plan.unconfirmed and anyio.current_time() < deadline:
+            await anyio.sleep(POLL_S)
+            pairs = (await backend.current(KeySource(f"{prefix}/", True))).value
+            plan = await backend.compute(
+                lambda pairs=pairs: plan_release(Overview.of(prefix, pairs), present)
+            )
+        return plan
+
+    async def release(self, plan: ReleasePlan, by: Release) -> None:
+        """Release a plan. ``by`` has the operator's name and token."""
+        release = _dated(by, "release", plan.version)
+
+        def released(shared: Shared) -> Shared:
+            if shared.release != plan.overview.shared.release:
+                raise ControlError(
+                    "Another operator has just released a version. Nothing was changed"
+                )
+            return shared.forced(plan.marks, release)
+
+        await self._write(released)
+
+    async def revert(
+        self,
+        revert: Revert,
+        by: Release,
+        write: Callable[[], Awaitable[object]],
+        is_unchanged: Callable[[Exception], bool],
+    ) -> None:
+        """Restore keys with ``write``, and release them once they have lasted.
+
+        ``is_unchanged`` recognizes an error after which no key was written. The rollout
+        is paused meanwhile, so that no host runs a part of the revert.
+        """
+        await self._write(Shared.paused)
+        try:
+            await write()
+        except Exception as error:
+            if is_unchanged(error):
+                await self._write(self._as_before)
+                raise
+            raise ControlError(
+                f"{error}, and the rollout stays paused. Run the revert again"
+            ) from error
+        started_at = anyio.current_time()
+        marks, overwritten = await self._compare(revert, is_exact=True)
+        present = marks
+        if revert.restores and not overwritten:
+            await anyio.sleep(
+                SETTLE_S + SYNC_READS * (anyio.current_time() - started_at)
+            )
+            present, overwritten = await self._compare(revert, is_exact=False)
+        if overwritten:
+            await self._write(
+                lambda shared: self._as_before(self._held(shared, revert, present))
+            )
+            raise ControlError(
+                f'The revert did not last, because "{overwritten}" was overwritten by '
+                "another program, such as 'pyconsul kv sync -watch'. Correct the value "
+                "in that program's source, and then run "
+                f"'{command_line('release', self._prefix)}'"
+            )
+        release = _dated(by, "revert", _version(revert, marks))
+        states = {name: [mark] for name, mark in marks.items()}
+
+        def reverted(shared: Shared) -> Shared:
+            shared = shared.forced(states, release, is_change=False)
+            # A second revert would otherwise restore what this one has removed.
+            return shared.with_ledger(latest=()) if revert.is_previous else shared
+
+        await self._write(reverted)
+
+    async def _compare(
+        self, revert: Revert, *, is_exact: bool
+    ) -> tuple[dict[str, Mark], str]:
+        """Return the marks of the reverted sources, and any key that was overwritten.
+
+        Unless ``is_exact``, a new value is a later change, and does not count.
+        """
+        removed = {
+            (r.datacenter, r.key): r.current and r.current.raw for r in revert.restores
+        }
+        marks: dict[str, Mark] = {}
+        overwritten = ""
+        for source, wanted in revert.targets.items():
+            marks[source.name], pairs = await read_source(
+                self._backend, self._prefix, source
+            )
+            found = differences(source, pairs, wanted)
+            for each in await self._backend.compute(lambda found=found: [*found]):
+                key, value = (
+                    (each.datacenter, each.key),
+                    each.current and each.current.raw,
+                )
+                if is_exact or (key in removed and removed[key] == value):
+                    overwritten = overwritten or each.key
+        return marks, overwritten
+
+    def _held(self, shared: Shared, revert: Revert, present: dict[str, Mark]) -> Shared:
+        """Hold an unreleased change that has returned with new stamps."""
+        seen = self._overview
+        if not (changed := {n: m for n, m in present.items() if n in seen.unreleased}):
+            return shared
+        failure = seen.failure or Failure(version=0, is_aborted=True)
+        version = _version(revert, present)
+        return shared.failed(replace(failure, version=version, changed=changed))
+
+    def _as_before(self, shared: Shared) -> Shared:
+        return shared.with_state(
+            replace(shared.state, paused=self._overview.state.paused)
+        )
+
+    async def _write(self, change: Callable[[Shared], Shared]) -> Shared:
+        # Hosts write often, and reading all of their records would lose every race.
+        source = KeySource(shared_keys(self._prefix), True)
+        for _ in range(ATTEMPTS):
+            pairs = (await self._backend.current(source)).value
+            shared = change(Shared.of(self._prefix, pairs))
+            if await self._backend.store(self._prefix, shared):
+                return shared
+        raise ControlError("The hosts keep changing the rollout. Run the command again")
+
+
+def _dated(by: Release, command: str, version: int) -> Release:
+    now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return replace(by, command=command, version=version, time=now)
+
+
+def _version(revert: Revert, marks: dict[str, Mark]) -> int:
+    """Return the version of the reverted keys, from this datacenter's indexes."""
+    local = (source.name for source in revert.targets if not source.datacenter)
+    return max((marks[name].index for name in local), default=0)

@@ -1,0 +1,67 @@
+"""Choose the command that an operator should run next."""
+
+from __future__ import annotations
+
+import shlex
+from typing import NamedTuple
+
+from .overview import Overview
+from .stamps import key_source
+
+
+class NextStep(NamedTuple):
+    """A command line, and a clause that introduces it."""
+
+    purpose: str
+    command: str
+
+
+def command_line(words: str, prefix: str, label: str = "") -> str:
+    """Return a ``pyconsul rollout`` command that is safe to paste into a shell."""
+    flags = [f"-version={label}"] * bool(label) + ["--"] * prefix.startswith("-")
+    return shlex.join(("pyconsul", "rollout", *words.split(), *flags, prefix))
+
+
+def next_step(overview: Overview) -> NextStep:
+    """Return the usual way out of the rollout's state."""
+    # A key that changes all the time would outdate the version before it is pasted.
+    label = "" if any(host.has_backlog for host in overview.hosts) else overview.label
+
+    def step(purpose: str, words: str, label: str = label) -> NextStep:
+        return NextStep(purpose, command_line(words, overview.prefix, label))
+
+    can_undo = any(map(key_source, overview.before_release))
+    if overview.halt and any(map(key_source, overview.unreleased)):
+        return step("Write a fix, or restore the released keys", "revert")
+    if overview.halt:
+        return step("Correct the change, or try it again", "resume")
+    if overview.state.paused:
+        return step("To continue", "resume")
+    if not overview.hosts and can_undo:
+        return step(
+            "Start the hosts. If the last change has stopped them, undo it",
+            "revert -previous",
+        )
+    if not overview.hosts:
+        return step(
+            "Start the hosts. If they need a fix, write it and release it",
+            "release",
+            "",
+        )
+    if overview.can_promote:
+        return step(
+            "If the change works, let it continue", "promote", overview.trial_label
+        )
+    if overview.is_only_failed and not overview.current and can_undo:
+        return step("No host can run the version. To undo it", "revert -previous")
+    if overview.is_only_failed:
+        return step("Repair those hosts, and let them try again", "resume")
+    if overview.obstacle:
+        return step("If you know that the version is good, release it", "release")
+    if overview.phase == "running":
+        return step("To follow the rollout", "status -watch", "")
+    if can_undo:
+        return step(
+            "No action is needed. If this version is bad, undo it", "revert -previous"
+        )
+    return step("No action is needed. After the next change, run", "wait", "")
