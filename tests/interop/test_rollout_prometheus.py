@@ -17,7 +17,7 @@ def test_a_real_prometheus(tmp_path):
     def ask(query):
         return outcome(prometheus=f"http://{address}", query=query, max=0.5)
 
-    assert ask("1") == "holds: Prometheus is unreachable"
+    assert ask("1").startswith("holds: cannot query Prometheus: ")
     (tmp_path / "prometheus.yml").write_text("{}")
     argv = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
     argv.append(f"--web.listen-address={address}")

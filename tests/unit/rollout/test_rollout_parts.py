@@ -66,6 +66,11 @@ def test_an_invalid_block_is_named(text, message):
         ({"bake": 5}, [(1, 5)]),
         ({"promote": "manual"}, [(1, 0)]),
         ({"probe": {"command": "true"}}, [(1, 0)]),
+        ({"probe": {"query": "errors"}}, [(1, 120)]),
+        (
+            {"probe": {"query": "errors"}, "steps": ["2"], "canary": 9},
+            [(1, 9), (2, 120)],
+        ),
         ({"steps": ["2", "10%"], "bake": 5}, [(2, 5), (20, 5)]),
         ({"steps": ["10%"], "bake": 5, "canary": 9}, [(1, 9), (20, 5)]),
         ({"steps": ["1", "10%"], "bake": 5, "canary": 9}, [(1, 9), (20, 5)]),

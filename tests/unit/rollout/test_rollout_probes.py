@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import ssl
+import subprocess
+import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.parse import parse_qs, urlsplit
 
@@ -11,9 +16,11 @@ import pytest
 from fleet_probes import outcome
 
 from pyconsul_client.records import AgentService
-from pyconsul_toolkit.rollout.health import AgentCheck, AgentChecks
-from pyconsul_toolkit.workload_settings import RolloutHealthBlock
+from pyconsul_toolkit.registration import Registration
+from pyconsul_toolkit.rollout.health import AgentCheck, AgentChecks, Health
+from pyconsul_toolkit.workload_settings import RegisterBlock, RolloutHealthBlock
 
+INCOMPLETE = "holds: Prometheus warns that the result is incomplete"
 SERVICES = {"web-1": AgentService(id="web-1", service="web")}
 
 
@@ -73,6 +80,9 @@ def vector(*values):
         (200, vector("0", "NaN"), "holds: the query returned no data, or NaN"),
         (200, vector("x"), "holds: the query returned no instant vector or scalar"),
         (200, "<html>", "holds: the query returned no instant vector or scalar"),
+        (200, vector("0") | {"warnings": ["a store is down"]}, INCOMPLETE),
+        (200, vector("9") | {"isPartial": True}, INCOMPLETE),
+        (200, vector("0") | {"warnings": ["PromQL info: not a counter"]}, "passed"),
         (503, vector("0"), "holds: Prometheus returned status 503"),
     ],
 )
@@ -94,3 +104,53 @@ def test_responses_to_the_query(status, body, expected):
         assert outcome(prometheus=url, query='a{b="&"} + 1', max=0.5) == expected
     assert targets[0].path == "/thanos/api/v1/query"
     assert parse_qs(targets[0].query) == {"query": ['a{b="&"} + 1']}
+
+
+def test_the_query_uses_its_ca_and_the_present_token(tmp_path):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            is_allowed = self.headers["Authorization"] == "Bearer new"
+            self.send_response_only(200 if is_allowed else 401)
+            self.end_headers()
+            self.wfile.write(json.dumps(vector("0")).encode())
+
+    for words in ("ca create", "cert create -server"):
+        argv = [sys.executable, "-m", "pyconsul.cli.main", "tls", *words.split()]
+        subprocess.run(argv, cwd=tmp_path, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    name, token = tmp_path / "dc1-server-consul-0", tmp_path / "token"
+    context.load_cert_chain(f"{name}.pem", f"{name}-key.pem")
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"https://127.0.0.1:{server.server_port}/?key=hidden"
+        keys = {"prometheus": url, "query": "errors", "max": 0.5}
+        untrusted = outcome(**keys)
+        keys |= {"ca_file": f"{tmp_path}/consul-agent-ca.pem", "token_file": str(token)}
+        results = [outcome(**keys)]
+        for text in ("a\nb", "old", "new\n"):
+            token.write_text(text)
+            results.append(outcome(**keys))
+        server.shutdown()
+    assert ("certificate" in untrusted, "hidden" in untrusted) == (True, False)
+    assert results[0].startswith(f"holds: cannot read {token}")
+    assert results[1:] == [
+        f"holds: {token} must contain one line with a token",
+        "holds: Prometheus returned status 401",
+        "passed",
+    ]
+
+
+def test_the_registrations_result_from_before_a_reload_does_not_count(tmp_path):
+    async def measure():
+        check = {"command": ["test", "!", "-e", str(tmp_path / "broken")]}
+        block = RegisterBlock({"name": "web", "interval": 3600, "check": check})
+        registration = Registration(block, None)
+        registration.running(True)
+        assert await registration.measure() == ""
+        (tmp_path / "broken").touch()
+        return await Health(
+            RolloutHealthBlock({}), None, registration, time.time
+        ).measure()
+
+    assert asyncio.run(measure()) is False

@@ -106,6 +106,9 @@ class RolloutHealthBlock(ProbeBlock):
 class FleetProbeBlock(Block):
     """The ``probe`` block of a rollout, which judges the whole fleet during a trial."""
 
+    ca_file = field(
+        text, "", "File with the CA certificates of Prometheus.", offers="files"
+    )
     command = field(
         words, "", "Command that exits with 0 to pass, 1 to fail, and otherwise holds."
     )
@@ -113,12 +116,19 @@ class FleetProbeBlock(Block):
     max = maybe(_threshold, "Highest value that the Prometheus query may return.")
     prometheus = field(_url, "", "URL of the Prometheus server.")
     query = field(text, "", "Prometheus query, such as the service's error rate.")
+    token_file = field(
+        text, "", "File with a bearer token for Prometheus.", offers="files"
+    )
 
 
 class RolloutBlock(Block):
     """The ``rollout`` block, which applies changes on a few hosts at a time."""
 
-    bake = field(duration, "0s", "How long the hosts of each step must stay healthy.")
+    bake = field(
+        duration,
+        "0s",
+        "How long the hosts of each step must stay healthy; 0s means 2m with a query.",
+    )
     canary = field(
         duration, "0s", "How long the first host must stay healthy before others start."
     )
@@ -164,6 +174,8 @@ class RolloutBlock(Block):
             raise SettingsError("rollout.probe.interval: must be above 0")
         if len({bool(probe.prometheus), bool(probe.query), probe.max is not None}) > 1:
             raise SettingsError("rollout.probe: set prometheus, query and max together")
+        if (probe.ca_file or probe.token_file) and not probe.prometheus:
+            raise SettingsError("rollout.probe: ca_file and token_file need prometheus")
 
 
 class RegisterBlock(Block):

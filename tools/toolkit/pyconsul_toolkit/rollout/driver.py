@@ -50,8 +50,10 @@ SESSION_TTL_S = 15.0
 PROBE_S = 0.25
 CANARY_PROBE_S = 1.0
 BASELINE_PROBE_S = 2.0
-QUERY_BAKE_S = 120.0
-"""The bake time of a Prometheus query if none is set: two default scrape intervals."""
+SCRAPE_S = 60.0
+"""The default scrape interval of Prometheus."""
+QUERY_BAKE_S = 2 * SCRAPE_S
+"""The bake time of a Prometheus query if none is set."""
 RETRY_S, RETRY_MAX_S = 0.25, 5.0
 LEASE_SHARE = 0.05
 """The share of its lease for which a new credential can wait for a slot."""
@@ -250,6 +252,10 @@ class Rollout(Generic[T]):
 
     async def run(self) -> None:
         """Take part in rollouts until cancelled; then free the slot and the session."""
+        is_short = any(step.bake_s < SCRAPE_S for step in self.host.rules.steps)
+        if is_short and self._block.probe.query:
+            text = "a step can end before Prometheus scrapes; set bake to at least 1m"
+            self._link.log("warn", f"rollout {self._prefix}: {text}")
         try:
             async with self._tasks:
                 if not self.host.rules.is_brief:
@@ -338,9 +344,13 @@ class Rollout(Generic[T]):
             level, text = "warn", f"{version} waits for 'pyconsul rollout promote'"
         else:
             text = f"applying {version}" + " as a canary" * (record.status == "canary")
+        if record.health == "failing" and record.status != "failed":
+            text += "; the host is unhealthy"
+        if host.turn is not None and host.turn.is_forced:
+            text += f"; {host.shared.release.user!r} has released it without a trial"
         if text != self._logged:
             self._logged = text
-            self._link.log(level, f"rollout {self._prefix}: {text}")
+            self._link.log(level, f"rollout {self._prefix}: {text} [{record.word}]")
 
     # The tool
 

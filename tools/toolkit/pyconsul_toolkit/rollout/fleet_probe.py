@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
 from pyconsul_client import process
-from pyconsul_client.errors import ClientError
+from pyconsul_client.errors import ClientError, reason_of
 
 from ..probes import get_url
 from ..supervised_child import Program
@@ -20,7 +21,7 @@ TIMEOUT_S = 30.0
 
 
 class NoResultError(Exception):
-    """The probe could not be evaluated. The message quotes no URL or output."""
+    """The probe could not be evaluated. The message quotes no secret or output."""
 
 
 class _Series(msgspec.Struct):
@@ -32,8 +33,17 @@ class _Data(msgspec.Struct, rename="camel"):
     result: Any
 
 
-class _Response(msgspec.Struct):
+class _Response(msgspec.Struct, rename="camel"):
     data: _Data
+    warnings: list[str] | None = None
+    is_partial: bool = False
+    """VictoriaMetrics sets this field instead of a warning."""
+
+    @property
+    def is_complete(self) -> bool:
+        # Prometheus 2 also lists its advice on the style of a query as warnings.
+        is_advice = all(each.startswith("PromQL info") for each in self.warnings or ())
+        return is_advice and not self.is_partial
 
 
 async def fleet_problem(block: FleetProbeBlock) -> str:
@@ -66,13 +76,24 @@ async def _prometheus(block: FleetProbeBlock) -> str:
     parts = urlsplit(block.prometheus)
     query = "&".join(filter(None, (parts.query, urlencode({"query": block.query}))))
     url = parts._replace(path=f"{parts.path.rstrip('/')}/api/v1/query", query=query)
+    headers = (
+        await asyncio.to_thread(_bearer, block.token_file) if block.token_file else {}
+    )
     try:
-        response = await get_url(url.geturl(), TIMEOUT_S)
-    except (ClientError, OSError, ValueError):
-        raise NoResultError("Prometheus is unreachable") from None
+        response = await get_url(
+            url.geturl(), TIMEOUT_S, ca_file=block.ca_file, headers=headers
+        )
+    except ClientError as error:
+        # The URL's own parameters can hold a secret.
+        cause = str(error).replace(f"?{query}", "")
+        raise NoResultError(f"cannot query Prometheus: {cause}") from None
+    except (OSError, ValueError):
+        raise NoResultError("cannot query Prometheus") from None
     if response.status != 200:
         raise NoResultError(f"Prometheus returned status {response.status}")
-    values, limit = _values(response.body), block.max or 0.0
+    (values, is_complete), limit = _values(response.body), block.max or 0.0
+    if not is_complete:  # A ratio of partial sums can be too high or too low.
+        raise NoResultError("Prometheus warns that the result is incomplete")
     if above := [value for value in values if value > limit]:
         return f"the fleet-wide query returned {max(above):g}, above {limit:g}"
     if not values or any(map(math.isnan, values)):
@@ -80,11 +101,25 @@ async def _prometheus(block: FleetProbeBlock) -> str:
     return ""
 
 
-def _values(body: bytes) -> list[float]:
+def _bearer(path: str) -> dict[str, str]:
+    """Read the token for each query, because it can be rotated."""
     try:
-        data = msgspec.json.decode(body, type=_Response).data
-        if data.result_type == "scalar":
-            return [float(msgspec.convert(data.result, tuple[float, str])[1])]
-        return [float(s.value[1]) for s in msgspec.convert(data.result, list[_Series])]
+        token = Path(path).read_text(encoding="utf-8-sig", errors="replace").strip()
+    except OSError as error:
+        raise NoResultError(f"cannot read {path}: {reason_of(error)}") from None
+    if not (token and token.isascii() and token.isprintable()):
+        raise NoResultError(f"{path} must contain one line with a token")
+    return {"Authorization": f"Bearer {token}"}
+
+
+def _values(body: bytes) -> tuple[list[float], bool]:
+    """Return the query's values, and whether they come from all of the data."""
+    try:
+        response = msgspec.json.decode(body, type=_Response)
+        result = response.data.result
+        if response.data.result_type == "scalar":
+            result = [{"value": result}]
+        series = msgspec.convert(result, list[_Series])
+        return [float(each.value[1]) for each in series], response.is_complete
     except (ValueError, RecursionError):
         raise NoResultError("the query returned no instant vector or scalar") from None
