@@ -1,0 +1,51 @@
+"""The commands and ACL policies that the deployment takes from the manual."""
+
+import re
+import shlex
+
+from manual_policies import policy
+
+SESSIONS = 'session_prefix "" { policy = "write" }\n'
+
+
+def printed(command, replacements=None):
+    """Split a command of the manual into words, and replace its example values.
+
+    ``test_deployment_steps.py`` checks that the manual prints each command.
+    """
+    if replacements:
+        examples = "|".join(map(re.escape, replacements))
+        command = re.sub(examples, lambda found: replacements[found[0]], command)
+    return shlex.split(command)
+
+
+def rule(resource, name, access):
+    """Return a rule that the manual describes in a sentence instead of printing it."""
+    return f'{resource} "{name}" {{ policy = "{access}" }}\n'
+
+
+def template_policy():
+    rules = policy("docs/how-to/tools/template.md")
+    rules = re.sub(r'key_prefix +"[^"]*"', 'key_prefix "haproxy/"', rules)
+    return rules + rule("service", "api", "read") + rule("service", "canary", "read")
+
+
+def replicator_policy():
+    rules = policy("docs/how-to/tools/replicate.md")
+    election = SESSIONS + rule("key", "service/replicator/leader", "write")
+    return rules + rules.replace("app", "deploy") + election
+
+
+def lock_policy(prefix):
+    return (
+        rule("key_prefix", prefix, "write")
+        + SESSIONS
+        + rule("agent_prefix", "", "read")
+    )
+
+
+def doctor_policy():
+    rollouts = rule("session_prefix", "", "read") + rule(
+        "key_prefix", "rollouts/", "read"
+    )
+    return policy("docs/how-to/operate/doctor.md") + rollouts

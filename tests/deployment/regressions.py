@@ -1,0 +1,104 @@
+"""Short sequences that fail on the previous release, and the observer that notices."""
+
+from typing import NamedTuple
+
+
+class Regression(NamedTuple):
+    observer: str
+    steps: str
+    default_timings: bool = False
+
+
+REGRESSIONS = {
+    "rotation-kills-lock": Regression(
+        "applications_keep_running", "rotate_token:active-lock observe"
+    ),
+    "hidden-keys-restart-app": Regression(
+        "applications_keep_running", "narrow_policy:worker observe"
+    ),
+    "hidden-keys-reach-watch": Regression(
+        "watches_invent_no_deletion", "narrow_policy:key-watch put:app/a observe"
+    ),
+    "max-stale-without-leader": Regression(
+        "applications_run", "lose_quorum restart:worker observe"
+    ),
+    "jinja-import-empty": Regression(
+        "haproxy_servers", "edit_template:import settle register:api-1"
+    ),
+    "jinja-lookup-mutated": Regression(
+        "haproxy_servers",
+        "edit_template:extend register:canary-1 settle deregister:canary-1",
+    ),
+    "jinja-selection-used-twice": Regression(
+        "haproxy_servers", "edit_template:select register:api-1"
+    ),
+    "start-script-not-signalled": Regression(
+        "applications_stop_gracefully", "edit_start_script put:app/a settle put:app/a"
+    ),
+    "fix-never-starts": Regression("web_versions", "break_release:crashing"),
+    "required-key-deleted": Regression(
+        "applications_run", "ship:incomplete sleep:10 restart:web-2"
+    ),
+    "sick-host-halts-change": Regression(
+        "rollout_status", "fill_disk:web-1 ship:good sleep:40 observe"
+    ),
+    "agent-replays-events": Regression(
+        "events_are_handled_once", "fire:one settle restart:client-1"
+    ),
+    "event-watch-misses-events": Regression(
+        "events_arrive", "restart:client-1 settle fire:one"
+    ),
+    "events-reversed": Regression(
+        "events_are_handled_in_order", "fire:pair fire:pair fire:pair fire:pair"
+    ),
+    "stop-loses-event": Regression("events_arrive", "fire:slow restart:event-watch"),
+    "watch-ignores-default-token": Regression(
+        "watches_invent_no_deletion", "use_default_token put:app/a"
+    ),
+    "exec-election-kills-command": Regression(
+        "exec_status", "execute:25 kill:leader observe", default_timings=True
+    ),
+    "restore-guard-lapses": Regression(
+        "copies_are_kept", "save_snapshot put:app/c restore_snapshot put:app/a observe"
+    ),
+    "empty-guard-lapses": Regression(
+        "copies_are_kept", "delete_prefix_by_mistake put:app/c observe"
+    ),
+    "last-key-stays": Regression(
+        "replica", "put:deploy/freeze settle delete:deploy/freeze"
+    ),
+    "standby-hides-failure": Regression(
+        "replicator_health",
+        "kill:standby-replicator narrow_policy:active-replicator sleep:10 "
+        "put:app/a observe",
+    ),
+    "verify-ignores-hidden": Regression(
+        "replicator_verify", "hide_from_replicators:app/c sleep:2 put:app/c observe"
+    ),
+    "add-server-drops-client-settings": Regression(
+        "commands_finish", "add_server restart:client-2 settle execute:1"
+    ),
+    "doctor-wrong-server-certificate": Regression(
+        "doctor", "install_wrong_certificate observe"
+    ),
+}
+
+EXPECTED_FAILURES = {
+    "start-script-not-signalled": "edit_start_script",
+    "fix-never-starts": "break_release:crashing",
+    "required-key-deleted": "ship:incomplete",
+    "sick-host-halts-change": "fill_disk",
+    "agent-replays-events": "restart:client-1 rotate_tls_ca",
+    "events-reversed": "fire:pair",
+    "stop-loses-event": "fire:slow",
+    "watch-ignores-default-token": "use_default_token",
+    "exec-election-kills-command": "execute:25",
+    "restore-guard-lapses": "restore_snapshot",
+    "empty-guard-lapses": "delete_prefix_by_mistake",
+    "last-key-stays": "delete:deploy/freeze",
+    "standby-hides-failure": "narrow_policy:active-replicator",
+    "verify-ignores-hidden": "hide_from_replicators",
+    "add-server-drops-client-settings": "add_server replace_server",
+    "doctor-wrong-server-certificate": "install_wrong_certificate",
+}
+"""The unfixed faults, and the steps that generated sequences omit for each."""

@@ -1,0 +1,48 @@
+"""The deployment satisfies all observers throughout each sequence of operations."""
+
+import pytest
+from foreign import needs
+from scale import scaled, soak_only
+
+from deployment import releases, runner, sequences
+from deployment.registry import Violation
+from deployment.regressions import EXPECTED_FAILURES, REGRESSIONS
+from deployment.world import Settings
+
+pytestmark = [needs("haproxy"), pytest.mark.timeout(900)]
+
+
+def run_every_step(text, root, **settings):
+    skipped = runner.run(sequences.parse(text), root, Settings(**settings))
+    assert not skipped
+
+
+def test_the_short_sequence(tmp_path):
+    run_every_step(sequences.SHORT, tmp_path)
+
+
+@soak_only()
+def test_an_upgrade_from_the_previous_release(tmp_path):
+    if not releases.has_previous():
+        pytest.skip("the Git history lacks the previous release")
+    run_every_step(sequences.UPGRADE, tmp_path, default_timings=True)
+
+
+@soak_only()
+@pytest.mark.parametrize("seed", range(scaled(1, 4)))
+def test_a_generated_sequence_with_default_timings(seed, tmp_path):
+    steps = sequences.generate(seed, periods=12)
+    runner.run(steps, tmp_path, Settings(default_timings=True), seed)
+
+
+@soak_only()
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_a_sequence_that_has_found_a_fault(name, tmp_path):
+    observer, steps, default_timings = REGRESSIONS[name]
+    try:
+        run_every_step(steps, tmp_path, default_timings=default_timings)
+    except Violation as violation:
+        if name in EXPECTED_FAILURES and observer in violation.problems:
+            pytest.xfail(violation.problems[observer])
+        raise
+    assert name not in EXPECTED_FAILURES, "it passes: remove the expected failure"
