@@ -56,8 +56,11 @@ class Token:
         self._agent.request("DELETE", f"/v1/acl/token/{self._accessor}")
 
     def narrow(self):
+        self.set_rules("")
+
+    def set_rules(self, rules):
         path = f"/v1/acl/policy/{self._policy['ID']}"
-        self._agent.request("PUT", path, self._policy | {"Rules": ""})
+        self._agent.request("PUT", path, self._policy | {"Rules": rules})
 
 
 def get(agent, path, token):
@@ -200,6 +203,18 @@ def test_waits_on_the_agent_check_their_token_again(agent):
         get(agent, f"{paths[0]}&wait=200ms", token)
         token.delete()
         assert [wait.result()[0] for wait in waits] == [403, 403]
+
+
+def test_a_wait_for_events_ends_when_its_token_gains_access(agent):
+    token, name = Token(agent), uuid.uuid4().hex
+    agent.request("PUT", f"/v1/event/fire/{name}")
+    agent.wait_for(f"/v1/event/list?name={name}")
+    path = f"/v1/event/list?name={name}&index=1"
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(get, agent, f"{path}&wait=5m", token)
+        assert name not in get(agent, f"{path}&wait=200ms", token)[2]
+        token.set_rules('event_prefix "" { policy = "read" }')
+        assert name in waiting.result()[2]
 
 
 def test_a_log_stream_ends_with_its_token(agent):

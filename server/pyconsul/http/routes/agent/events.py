@@ -10,12 +10,13 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.permissions import (
     filtered_by,
 )
+from pyconsul.calls.cache import Version
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import required_argument, wait_options
 from pyconsul.http.routes.agent.api import AgentApi, wait_for, with_authorizer
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
-from pyconsul.lib.futures import then
+from pyconsul.lib.futures import succeed, then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.records import UserEvent
 
@@ -70,7 +71,11 @@ class _Events:
         wait: int = options.get("max_query_time", 0)
         seconds = min(wait / SECOND, DEFAULT_WAIT_S) if wait else DEFAULT_WAIT_S
         waiting = wait_for(self._agent.on_event, changed, seconds)
-        # The token can be deleted, changed or expire during the wait.
+        # A change of the token ends the wait, which would otherwise miss events that
+        # have become readable. Until a client agent has joined, a token can read none.
+        cells = request.app.resolver.cells(token_of(request))
+        token = Version(cells, lambda: succeed(waiting, None))
+        waiting.add_done_callback(lambda _: token.release())
         respond = with_authorizer(self._agent, self._list_response)
         return then(waiting, lambda _: respond(request))
 
