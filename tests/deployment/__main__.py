@@ -7,6 +7,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+# `python tests/deployment` gets the import path that pytest has.
+sys.path.pop(0)
+sys.path.extend(str(Path(__file__).resolve().parents[1] / p) for p in ("", "support"))
+
 import programs
 
 from deployment import runner, sequences
@@ -17,7 +21,7 @@ from deployment.world import Settings
 
 
 def parse_arguments():
-    parser = argparse.ArgumentParser(prog="make deployment ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests/deployment", description=__doc__)
     add = parser.add_mutually_exclusive_group().add_argument
     add("--seed", type=int, help="generate the sequence from this seed")
     add("--replay", metavar="STEPS", default=sequences.SHORT, help="run these steps")

@@ -35,7 +35,7 @@ REGRESSIONS = {
     "start-script-not-signalled": Regression(
         "applications_stop_gracefully", "edit_start_script put:app/a settle put:app/a"
     ),
-    "fix-never-starts": Regression("web_versions", "break_release:crashing"),
+    "fix-never-starts": Regression("web_versions", "break_release:crashing sleep:10"),
     "required-key-deleted": Regression(
         "applications_run", "ship:incomplete sleep:10 restart:web-2"
     ),

@@ -56,7 +56,7 @@ def run(steps, root, settings, seed=None):
         error.add_note(
             f"Seed: {seed}\nLogs: {root}/*/log\n"
             "To shorten the sequence, add --shorten:\n"
-            f'  make deployment ARGS="{shlex.join(options)}"'
+            f"  .venv/bin/python tests/deployment {shlex.join(options)}"
         )
         raise
     return skipped

@@ -80,7 +80,10 @@ def _web(d):
         """
         d.write(f"{name}/web.hcl", config)
         rules = policy("docs/how-to/tools/rollouts.md", 'service "web"')
-        words = ["envconsul", "-config=web.hcl", "-required=VERSION", *app("server")]
+        # A broken release exits as quickly as a compiled program would.
+        check = 'test -f "$DEPLOYMENT/crashing/$VERSION" && exit 1\nexec '
+        write_script(d, f"{name}/start.sh", app("server"), prefix=check)
+        words = ["envconsul", "-config=web.hcl", "-required=VERSION", "./start.sh"]
         _start(d, name, agent, rules, words)
 
 
