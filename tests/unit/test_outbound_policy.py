@@ -212,6 +212,18 @@ def test_a_caller_trusts_exactly_the_hosts_cas(serve, send, monkeypatch, tmp_pat
     assert len(server.seen) == 1
 
 
+def test_a_probe_has_its_own_ca_and_hides_its_url(serve, files, monkeypatch, tmp_path):
+    server, ca_file = serve("https"), str(files / "store/ca.pem")
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    asyncio.run(
+        get_url(server.url, 60, ca_file=ca_file, headers={"Authorization": "x"})
+    )
+    assert server.seen == [("GET", b"", True)]
+    with pytest.raises(Exception, match="certificate") as raised:
+        asyncio.run(get_url(f"{server.url}/?key=secret", 60))
+    assert "secret" not in str(raised.value)
+
+
 def test_the_hosts_cas_include_a_hashed_directory(serve, files):
     assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
 

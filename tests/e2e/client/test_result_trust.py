@@ -135,7 +135,10 @@ def refresh(core, query, options, now):
         target = core.ask(now, may_block=False).target(query)
         response = Response(*request("GET", target, options=options))
         try:
-            if core.received(query, response) is not Verdict.DISTRUSTED:
+            if (
+                core.received(query, response, has_token=bool(options.token))
+                is not Verdict.DISTRUSTED
+            ):
                 return
         except HiddenError:
             core.failed(now)
@@ -186,6 +189,13 @@ def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):
         core = ViewCore(Rules(), random.Random(0))
         refresh(core, Queries().service(tenant.name), tenant.options, 0.0)
         assert core.trust is Trust[trust]
+
+
+def test_a_loss_without_a_token_is_unknown(tenant):
+    core, query = ViewCore(Rules(), random.Random(0)), Queries().kv_keys(tenant.name)
+    refresh(core, query, tenant.options, 0.0)
+    refresh(core, query, resolve({}, address=tenant.address), 1.0)
+    assert (core.trust, len(core.data)) == (Trust.UNKNOWN, 2)
 
 
 @pytest.mark.anyio
@@ -260,6 +270,31 @@ def test_a_template_keeps_its_backend_and_is_unhealthy(tenant, start, tmp_path):
     until(lambda: "node:read" in (tmp_path / "log").read_text())
     tenant.allow("")
     until(lambda: backend.read_text() == "3" and status("/health") == 200)
+
+
+def test_a_hidden_failure_is_not_a_recovery(tenant, start, tmp_path):
+    name, out = tenant.name, tmp_path / "alerts"
+    check = {"Name": "http", "ServiceID": name, "Status": "critical"}
+    node = {"Node": f"{name}-a1", "Address": "127.0.0.1"}
+    tenant.api("PUT", "catalog/register", node | {"Check": check})
+    own = " ".join(
+        f'{k}_prefix "" {{ policy = "write" }}' for k in ("key", "session", "agent")
+    )
+    reads = (f'{k}_prefix "{name}" {{ policy = "read" }}' for k in ("node", "service"))
+    tenant.grant("\n".join((own, *reads)))
+    words = (
+        "-for=1s",
+        "-group-wait=0s",
+        "-state-dir=state",
+        "sh",
+        "-c",
+        "cat >>alerts",
+    )
+    start("pyconsul", "watch", "alerts", *words)
+    until(lambda: f"service {name} is critical" in out.read_text())
+    tenant.grant(own)
+    until(lambda: "ACLs hide all results; grant" in out.read_text())
+    assert "resolved" not in out.read_text()
 
 
 def test_a_lock_survives_the_rotation_of_its_token(tenant, start, tmp_path):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from urllib.parse import unquote, urlsplit
 
 from pyconsul_client import process
-from pyconsul_client.errors import ClientError, reason_of
+from pyconsul_client.errors import ClientError, TransportError, reason_of
 from pyconsul_client.http.responses import Response
 from pyconsul_client.options import resolve
 from pyconsul_client.records import AgentService, HealthCheck
@@ -76,6 +76,10 @@ async def get_url(
     transport = HttpTransport(options, http2=False)
     try:
         return await transport.request("GET", target, headers=headers, within=timeout_s)
+    except TransportError as error:
+        # The message quotes the URL, which can contain a secret.
+        reason = str(error).removeprefix(f'Get "{options.url}{target}": ')
+        raise type(error)(reason) from error.__cause__
     finally:
         await transport.aclose()
 
