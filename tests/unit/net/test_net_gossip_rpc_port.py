@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
+import uvloop
 from gossip_peers import LOCAL
 
 from pyconsul.gossip.messages import MessageType
@@ -209,3 +211,16 @@ def test_a_flood_of_large_messages_is_bounded_and_a_member_still_joins(is_comple
                 writer.transport.abort()
 
     asyncio.run(main())
+
+
+def test_a_hello_can_be_rejected_after_its_connection_closed() -> None:
+    async def reject() -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            _, writer = await asyncio.open_unix_connection(sock=ours)
+            writer.close()
+            await writer.wait_closed()
+            reject_hello(writer, "too late")
+            assert theirs.recv(1) == b""
+
+    uvloop.run(reject())

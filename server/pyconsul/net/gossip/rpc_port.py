@@ -50,7 +50,13 @@ async def read_hello(reader: asyncio.StreamReader) -> Hello:
 
 def reject_hello(writer: asyncio.StreamWriter, reason: str) -> None:
     """Reject a ``Hello`` by sending a ``HelloResponse`` with the reason."""
-    writer.write(framed(msgspec.msgpack.encode(HelloResponse(reason))))
+    _respond(writer, HelloResponse(reason))
+
+
+def _respond(writer: asyncio.StreamWriter, response: HelloResponse) -> None:
+    # uvloop raises RuntimeError for a write to a connection that has been closed.
+    if not writer.is_closing():
+        writer.write(framed(msgspec.msgpack.encode(response)))
 
 
 class RpcPortTransport:
@@ -88,7 +94,7 @@ class RpcPortTransport:
         if self._receive is None or self._serve is None:
             reject_hello(writer, "the network area is being closed")
             return
-        writer.write(framed(msgspec.msgpack.encode(HelloResponse())))
+        _respond(writer, HelloResponse())
         if not hello.packets:
             await self._serve(reader, writer)
             return
