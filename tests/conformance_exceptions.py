@@ -1,7 +1,8 @@
 """Run the conformance suite with the exceptions of ``conformance_exceptions.toml``.
 
 The suite in ``conformance/`` is an unchanged copy, so this script extends its
-comparison from the outside. It takes the arguments of ``conformance/run.py``.
+comparison from the outside. Its first argument names the lists of exemptions, separated
+by commas. The others are those of ``conformance/run.py``.
 """
 
 from __future__ import annotations
@@ -12,13 +13,16 @@ import sys
 import tomllib
 from dataclasses import dataclass
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
-HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE / "conformance"))
+import conformance_exemptions
 
+HERE = Path(__file__).parent
+sys.path.append(str(HERE / "conformance"))
+
+import steps  # noqa: E402
 from match import Comparison  # noqa: E402
-from steps import Runner  # noqa: E402
 
 EXCEPTIONS = tomllib.loads((HERE / "conformance_exceptions.toml").read_text())[
     "exception"
@@ -78,31 +82,57 @@ def as_recorded(value, exceptions):
     return value
 
 
-def problems(runner, expect, answer, how, compare=Runner._problems):
-    exceptions = [
-        one
-        for one in EXCEPTIONS
-        if any(fnmatch(runner.case.name, case) for case in one.get("cases", ["*"]))
-    ]
-    added, missing = (
-        frozenset(field for exception in exceptions for field in exception.get(key, ()))
-        for key in ("added", "missing")
-    )
-    how = AllowingFields(how.loose, how.unordered, added, missing)
-    if any(compare(runner, expect, answer, how)):
-        yield from compare(runner, expect, as_recorded(answer, exceptions), how)
+class Runner(steps.Runner):
+    """Applies the exceptions and exemptions, and fails those that are not used."""
 
+    def __init__(self, servers, program, case, *, listings):
+        super().__init__(servers, program, case)
+        self._exemptions = conformance_exemptions.load(*listings)
+        self._exceptions = [
+            one
+            for one in EXCEPTIONS
+            if any(fnmatch(case.name, name) for name in one.get("cases", ()))
+        ]
+        # The exceptions describe a single pyconsul server and pyconsul's commands.
+        self._unused = self._exceptions if listings == ["differences"] else []
+        self._exemption = None
 
-def run(runner, step, record="", carry_out=Runner.run):
-    """Carry out a step, unless an exception omits it."""
-    for one in EXCEPTIONS:
-        numbers = one.get("omitted", {}).get(runner.case.name, ())
-        if any(runner.case.steps[number - 1] is step for number in numbers):
+    def run(self, step, record=""):
+        name = self.case.name
+        number = [one is step for one in self.case.steps].index(True) + 1
+        self._exemption = self._exemptions.get((name, number))
+        is_omitted = (self._exemption and "omitted" in self._exemption.words) or any(
+            number in one.get("omitted", {}).get(name, ()) for one in EXCEPTIONS
+        )
+        found = [] if is_omitted else super().run(step, record)
+        if number == len(self.case.steps):
+            found += [f"unused exception: {one['name']}" for one in self._unused]
+        return found
+
+    def _problems(self, expect, answer, how):
+        compare = partial(self._differences, how, self._exceptions)
+        found = compare(expect, answer)
+
+        def without(exception):
+            others = [one for one in self._exceptions if one is not exception]
+            return self._differences(how, others, expect, answer)
+
+        self._unused = [one for one in self._unused if without(one) == found]
+        if self._exemption:
+            return self._exemption.problems(compare, expect, answer)
+        return found
+
+    def _differences(self, how, exceptions, expect, answer):
+        added, missing = (
+            frozenset(field for one in exceptions for field in one.get(key, ()))
+            for key in ("added", "missing")
+        )
+        how = AllowingFields(how.loose, how.unordered, added, missing)
+        if not any(super()._problems(expect, answer, how)):
             return []
-    return carry_out(runner, step, record)
+        return sorted(super()._problems(expect, as_recorded(answer, exceptions), how))
 
 
 if __name__ == "__main__":
-    Runner._problems = problems
-    Runner.run = run
+    steps.Runner = partial(Runner, listings=sys.argv.pop(1).split(","))
     runpy.run_path(str(HERE / "conformance" / "run.py"), run_name="__main__")

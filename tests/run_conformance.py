@@ -1,15 +1,11 @@
 """Run the conformance cases of the areas built so far against a local agent.
 
-Against an agent of a cluster (``--agent``) some steps cannot pass, as there are
-more nodes and servers: ``conformance_cluster.txt`` lists them with the reason, and
-``conformance_client.txt`` what is so for a client agent alone.
-With ``--consul`` HashiCorp's program takes the part of one of ours, and
-``conformance_consul_server.txt`` or ``conformance_consul_command.txt`` lists what its
-version 1.7.3 answers otherwise than the recorded one.
+The areas are listed in ``conformance_areas.txt``. These ``conformance_*.txt`` files say
+what may differ from the recordings, in the format of ``conformance_exemptions.py``:
 
-The areas are listed in ``conformance_areas.txt``, and where we differ on purpose in
-``conformance_differences.txt``. Cases of a newer copy of the kit
-(``--newer DIR``) that differ from the copy here are run as well.
+- ``differences``: what pyconsul does differently on purpose.
+- ``cluster``, ``client`` and ``follower``: what differs with ``--agent``.
+- ``consul_server`` and ``consul_command``: what differs with ``--consul`` (1.7.3).
 """
 
 from __future__ import annotations
@@ -17,6 +13,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -26,9 +23,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 HERE = Path(__file__).parent
-ROOT = HERE.parent
 CASES = HERE / "conformance" / "cases"
-NEWER = ROOT.parent / "shared" / "conformance" / "cases-1.20"
 SUBNET = "127.0.16."
 PORTS = (
     " -http-port={http} -dns-port={dns} -serf-lan-port={serf}"
@@ -39,7 +34,7 @@ START = f"agent -dev -node=node1 -datacenter=dc1 -bind=127.0.0.1{PORTS}"
 IN_CLUSTER = f"{sys.executable} -m conformance_cluster AGENT {{data}}{PORTS}"
 # Its programs are forked, not started: there are 500 in a run.
 KIT = [sys.executable, str(HERE / "support" / "programs.py")]
-KIT += [str(HERE / "conformance_exceptions.py"), "-v"]
+KIT += [str(HERE / "conformance_exceptions.py")]
 
 
 def selected(listing: str) -> tuple[set[str], set[str]]:
@@ -86,42 +81,25 @@ def differing(folder: Path, than: Path) -> list[Path]:
     ]
 
 
-def expected_differences(listing: str) -> set[tuple[str, int]]:
-    """Return (case, step) of a listing of what cannot be equal in a cluster."""
-    found: set[tuple[str, int]] = set()
-    for line in listing.splitlines():
-        head, _, _ = line.partition("#")
-        case, *steps = head.split() or [""]
-        found |= {(case, int(step)) for step in steps}
-    return found
-
-
-def shown(
-    lines: Iterable[str], count: int, expected: set[tuple[str, int]]
-) -> Iterator[str]:
-    """Yield what to show of the kit's output, which lists all cases and steps.
-
-    That is a line for each of ``count`` cases, the failed steps that were not
-    ``expected``, and, as the last two, what passed and failed by that measure.
-    """
+def shown(lines: Iterable[str], count: int) -> Iterator[str]:
+    """Yield a line for each of ``count`` cases, the failed steps and the totals."""
     case, done, passed, failed = "", 0, 0, 0
-    surprising = False
+    has_failed = False
     for line in lines:
         state, _, rest = line.strip().partition(" ")
         if state not in ("ok", "FAIL"):
-            if surprising and line.startswith(" " * 11):
-                yield line
+            if has_failed and line.startswith(" " * 11):
+                yield line.rstrip()
         elif line[0] != " ":
             done += 1
             case = rest.split(":")[0].strip()
             seconds = rest.rpartition("(")[2].rstrip(")")
             yield f"[{done * 100 // count:3} %] {case} {seconds}"
         else:
-            step = int(rest.split()[0])
-            surprising = state == "FAIL" and (case, step) not in expected
-            passed += not surprising
-            failed += surprising
-            if surprising:
+            has_failed = state == "FAIL"
+            passed += not has_failed
+            failed += has_failed
+            if has_failed:
                 yield f"FAIL {case} {rest.strip()}"
     if done < count:
         yield f"FAIL: {count - done} cases were not run"
@@ -137,6 +115,8 @@ def copy_with_own_addresses(folder: Path, names: list[str], target: Path) -> Non
         text = (folder / f"{name}.json").read_text()
         if SUBNET in text:
             text = text.replace(SUBNET, f"127.0.{next(subnets)}.")
+        # Without -bind, an agent needs a host with exactly one private IPv4 address.
+        text = re.sub(r'("cli": "agent( -server)?)"', r'\1 -bind=127.0.0.1"', text)
         (target / f"{name}.json").write_text(text)
 
 
@@ -145,27 +125,21 @@ def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     start, cli, listings = f"{PYCONSUL} {START}", str(PYCONSUL), ["differences"]
     if options.agent:
         start = IN_CLUSTER.replace("AGENT", options.agent)
-        listings.append("cluster")
-        listings += ["client"] * (options.agent == "client")
+        listings += ["cluster", options.agent]
     if options.consul:
         listings.append(f"consul_{options.consul}")
     if options.consul == "server":
         start = f"consul {START}"
     elif options.consul == "command":
         cli = "consul"
-    expected = {
-        step
-        for name in listings
-        for step in expected_differences((HERE / f"conformance_{name}.txt").read_text())
-    }
-    command = [*KIT, "--start", start, "--cli", cli]
+    command = [*KIT, ",".join(listings), "-v", "--start", start, "--cli", cli]
     last = ""
     with tempfile.TemporaryDirectory() as cases:
         copy_with_own_addresses(folder, names, Path(cases))
         command += ["--cases", cases, "--jobs", str(options.jobs)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
             assert kit.stdout is not None
-            for line in shown(kit.stdout, len(names), expected):
+            for line in shown(kit.stdout, len(names)):
                 print(line, flush=True)
                 last = line
     return last.endswith(" 0 failed")
@@ -175,7 +149,12 @@ def main() -> int:
     """Run what is selected; 1 when a step failed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=4, help="cases at the same time")
-    parser.add_argument("--newer", type=Path, default=NEWER, metavar="DIR")
+    parser.add_argument(
+        "--newer",
+        type=Path,
+        metavar="DIR",
+        help="also run the cases of this directory that differ from ours",
+    )
     parser.add_argument("--area", action="append", help="only this area; repeatable")
     parser.add_argument(
         "--only", action="append", metavar="PATTERN", help="only cases such as 'kv-*'"
@@ -206,10 +185,12 @@ def main() -> int:
             if any(fnmatch(name, pattern) for pattern in options.only or ["*"])
         ]
 
+    if options.newer and not options.newer.is_dir():
+        parser.error(f"--newer: {options.newer} is not a directory")
     if not (names := wanted(CASES)):
         parser.error("no case matches")
     passed = run(CASES, names, options)
-    changed = differing(options.newer, CASES) if options.newer.is_dir() else []
+    changed = differing(options.newer, CASES) if options.newer else []
     with tempfile.TemporaryDirectory() as folder:
         for path in changed:
             shutil.copy(path, folder)

@@ -26,6 +26,5 @@ AREAS = (
 def test_commands_and_agents_understand_each_other(part: str) -> None:
     command = [sys.executable, str(TESTS / "run_conformance.py"), f"--consul={part}"]
     command += [f"--area=cli-{area}" for area in AREAS.split()]
-    command += ["--newer", str(TESTS / "conformance" / "cases")]  # no others
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import sys
 import time
@@ -29,7 +30,6 @@ OWN = ("-http-port", "-dns-port", "-serf-", "-server-port", "-grpc-port")
 """Flags of node1 alone."""
 # What -dev would set, for agents that are not -dev.
 SETTINGS = {
-    "connect": {"enabled": True},
     "enable_debug": True,
     "ui_config": {"enabled": True},
     # A case reads by DNS what it has just written: by default Consul's DNS may
@@ -55,6 +55,10 @@ async def run(kind: str, folder: Path, flags: list[str]) -> str:
     count = 2 if kind == "follower" else 3
     others = [f"{block}.{number}" for number in range(1, count + 1)]
     agents = LoopAgents()
+    # The case's own file comes later, so it can override these defaults.
+    defaults = folder / "defaults.json"
+    defaults.write_text(json.dumps({"connect": {"enabled": True}}))
+    shared.insert(0, f"-config-file={defaults}")
 
     async def start(name: str, *own: str, ports: dict[str, int]) -> None:
         flags = [
