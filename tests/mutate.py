@@ -14,6 +14,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -30,6 +31,7 @@ from cosmic_ray.operators.provider import OperatorProvider
 
 HERE = Path(__file__).resolve().parent
 EQUIVALENT = HERE / "equivalent_mutants.toml"
+END_TO_END = ("tests/e2e/", "tests/interop/", "tests/deployment/")
 # The other replacements, such as ``a + b`` by ``a ** b``, mostly raise a TypeError
 # and would inflate the score.
 PLAUSIBLE = re.compile(
@@ -107,17 +109,35 @@ def nearby_tests(paths: list[Path]) -> list[str]:
     return found
 
 
+def end_to_end_tests(path: Path) -> list[str]:
+    """Return the end-to-end files that are named after a module's package and imports.
+
+    An envconsul module that imports ``rollout`` gets test_rollout_envconsul.py.
+    """
+    own = set(re.split(r"[/_]", str(path.with_suffix(""))))
+    imports = re.findall(r"^ *from (pyconsul\S*)", path.read_text(), re.MULTILINE)
+    known = own | set(re.split(r"[._]", ".".join(imports)))
+    return [
+        str(test)
+        for test in sorted(Path("tests/e2e").rglob("test_*.py"))
+        if (words := set(test.stem.split("_")[1:])) <= known and words & own
+    ]
+
+
 def run_pytest(request: dict[str, Any], words: list[str], timeout_s: float) -> int:
-    with tempfile.NamedTemporaryFile("w") as file:
-        json.dump(request, file)
-        file.flush()
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory, "request.json")
+        file.write_text(json.dumps(request))
+        if "source" in request:
+            hook = HERE / "support" / "mutant_import.py"
+            shutil.copy(hook, file.with_name("sitecustomize.py"))
         command = [sys.executable, "-m", "pytest", "-q", "-p", "mutant_plugin"]
         command += ["-p", "no:cacheprovider", "--tb=no"]
         # An event loop can swallow the exception of the default method.
         command += ["--timeout-method=thread"]
         return subprocess.run(
             [*command, f"--timeout={timeout_s:.0f}", *words],
-            env=os.environ | {"PYCONSUL_MUTATION": file.name},
+            env=os.environ | {"PYCONSUL_MUTATION": str(file), "PYTHONPATH": directory},
             capture_output="source" in request,
             check=False,
         ).returncode
@@ -145,6 +165,8 @@ class Trace:
         if "" in lines.get(str(mutant.statement[0]), ()):
             # The statement runs at import, so it can affect every user of the module.
             names = {name for users in lines.values() for name in users}
+        # Subprocesses are not traced, so an end-to-end test may reach any line.
+        names |= {name for name in self.seconds if name.startswith(END_TO_END)}
         files: dict[str, list[str]] = defaultdict(list)
         for name in sorted(names & self.seconds.keys(), key=self.seconds.__getitem__):
             files[name.partition("::")[0]].append(name)
@@ -170,7 +192,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("module", type=Path, nargs="+", help="a source file")
     parser.add_argument(
-        "--tests", nargs="+", help="by default, the unit tests that name the modules"
+        "--tests",
+        nargs="+",
+        help="by default, the unit tests that name a module, or else end-to-end tests",
     )
     parser.add_argument("--sample", type=int, default=200, help="number of mutants")
     parser.add_argument("--seed", type=int, default=0, help="selects the sample")
@@ -186,7 +210,13 @@ def main() -> None:
     ]
     size = min(options.sample, len(mutants))
     sample = random.Random(options.seed).sample(mutants, size)
-    tests = options.tests or nearby_tests(options.module)
+    tests = options.tests or sorted(
+        {
+            test
+            for path in options.module
+            for test in nearby_tests([path]) or end_to_end_tests(path)
+        }
+    )
     if not sample or not tests:
         parser.error("there is no mutant, or no test names the module (use --tests)")
     trace = Trace(options.module, tests)

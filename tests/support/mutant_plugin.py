@@ -1,7 +1,7 @@
 """The pytest plugin of ``tests/mutate.py``, which passes its request in a file.
 
-With a mutant, the plugin imports the mutated source in place of the module, so the
-checkout is never changed. Without one, it records which lines each test runs.
+With a mutant, the plugin selects the tests that reach it. Without one, it records
+which lines each test runs.
 """
 
 from __future__ import annotations
@@ -10,24 +10,11 @@ import json
 import os
 import time
 from collections.abc import Generator
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType
 
 import pytest
 
 _request = json.loads(Path(os.environ["PYCONSUL_MUTATION"]).read_text())
-
-
-def _import_mutant(path: str, source: str) -> None:
-    get_code = SourceFileLoader.get_code
-
-    def get_mutated_code(loader: SourceFileLoader, name: str) -> CodeType | None:
-        if loader.path == path:
-            return compile(source, path, "exec", dont_inherit=True)
-        return get_code(loader, name)
-
-    SourceFileLoader.get_code = get_mutated_code
 
 
 class Recorder:
@@ -66,7 +53,6 @@ class Recorder:
 
 
 if "source" in _request:
-    _import_mutant(_request["path"], _request["source"])
 
     def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         by_name = {item.nodeid: item for item in items}
