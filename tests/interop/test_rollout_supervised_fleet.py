@@ -8,6 +8,7 @@ from rollout_commands import run_pyconsul
 from rollout_hosts import PREFIX, needs_haproxy
 from rollout_supervisor import FIRST_STEP, HOSTS, SupervisedFleet
 from running_agent import RunningAgent
+from scale import soak_only
 from template_process import until
 
 pytestmark = [pytest.mark.interop, needs_haproxy]
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.interop, needs_haproxy]
     "kind",
     [
         RunningAgent,
-        pytest.param(RealConsul, marks=needs_consul),
+        pytest.param(RealConsul, marks=[needs_consul, soak_only()]),
         pytest.param(NewConsul, marks=needs_new_consul),
     ],
 )

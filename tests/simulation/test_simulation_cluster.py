@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from cluster_sim import Options, SimCluster, SimServer
 from msgspec.structs import replace
+from scale import scaled
 from scenario import EXPECTS, Run, ScenarioError, load, parse
 from sim_checks import Violation
 from sim_clients import NODE, Asking, Outcome
@@ -52,13 +53,13 @@ BOUND = 30
 """A broken rule must be seen by one of this many seeds."""
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(1, 2)))
 @pytest.mark.parametrize("name", [path.stem for path in FILES])
 def test_scenarios(name: str, seed: int) -> None:
     run_cluster(name, seed)
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", range(scaled(3, 16)))
 def test_anything_may_happen(seed: int) -> None:
     run_cluster("chaos", seed)
 
@@ -66,7 +67,7 @@ def test_anything_may_happen(seed: int) -> None:
 @pytest.mark.parametrize(
     ("name", "seed"),
     [
-        *(("chaos", seed) for seed in range(8)),
+        *(("chaos", seed) for seed in range(scaled(1, 8))),
         *((name, 3) for name in ("leader-crash", "power-cut", "far-behind")),
     ],
 )

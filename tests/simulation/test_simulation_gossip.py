@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import pytest
 from gossip_sim import GossipSim
+from scale import scaled
 from sim_network import Weather
 
 ROUGH = Weather(loss=0.05, duplicates=0.02, late=0.1)
@@ -166,13 +167,13 @@ SCENARIOS = [
 ]
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(1, 2)))
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.__name__)
 def test_scenarios(scenario: Callable[[int], None], seed: int) -> None:
     repeatable(seed, scenario)
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 20, 24])
+@pytest.mark.parametrize("seed", sorted({*range(scaled(1, 4)), 20, 24}))
 def test_chaos_ends_in_agreement(seed: int) -> None:
     repeatable(seed, chaos)
 

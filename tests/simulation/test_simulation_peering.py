@@ -57,7 +57,7 @@ async def disturb(random, site, peer, network, exported):
         )
 
 
-@pytest.mark.parametrize("seed", range(scaled(8, 500)))
+@pytest.mark.parametrize("seed", range(scaled(3, 500)))
 def test_peers_converge(seed):
     async def main():
         random = Random(seed)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator
 
 from cluster import Cluster, Node
 from linearizability import check
+from scale import scaled
 from workload import HealthClient, KvClient, LockClient, histories, unknown
 
 KEYS = [f"chaos/{number}" for number in range(6)]
@@ -30,8 +31,9 @@ class Load:
     def __init__(self, cluster: Cluster, nodes: list[Node]) -> None:
         self.cluster = cluster
         self.seed = random.SystemRandom().getrandbits(32)
+        pause = 1 / scaled(33, 100)  # Each client sends so many requests a second.
         self.kv = [
-            KvClient(node, f"{node.name}{letter}", KEYS, self.seed + at)
+            KvClient(node, f"{node.name}{letter}", KEYS, self.seed + at, pause)
             for at, (node, letter) in enumerate(
                 (node, letter) for node in nodes for letter in "ab"
             )
@@ -39,7 +41,7 @@ class Load:
         # Reads through a client agent race with writes through it and through a server.
         agents = [node for node in nodes if not node.server]
         self.health = [
-            HealthClient(node, f"health-{node.name}", SERVICES, self.seed + at)
+            HealthClient(node, f"health-{node.name}", SERVICES, self.seed + at, pause)
             for at, node in enumerate([*agents, nodes[0]] if agents else [])
         ]
         self.locks = [

@@ -45,6 +45,7 @@ def eventually(ask: Callable[[], T], right: Callable[[T], object] = bool) -> T:
     """Ask until the answer is right; one that cannot be had yet is not."""
     deadline = time.monotonic() + 60
     while True:
+        began = time.monotonic()
         try:
             answer = ask()
             if right(answer):
@@ -52,7 +53,8 @@ def eventually(ask: Callable[[], T], right: Callable[[T], object] = bool) -> T:
         except OSError as error:
             answer = error
         assert time.monotonic() < deadline, answer
-        time.sleep(0.05)
+        # An expensive question, such as a command, must not keep a core busy.
+        time.sleep(min(0.05 + 2 * (time.monotonic() - began), 1))
 
 
 class Site(ThreadingHTTPServer):

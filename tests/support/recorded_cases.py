@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import programs
+
 RUNNER = Path(__file__).parents[1] / "tool_cases" / "run_tool_cases.py"
 AGENT = (
     f"{sys.executable} -m pyconsul.cli.main agent -dev -bind 127.0.0.1 "
@@ -22,7 +24,7 @@ def run_recorded(section: str, port: int, *flags: str) -> None:
     """
     words = [f"--agent={AGENT}", f"--port={port}", *flags, section]
     done = subprocess.run(
-        [sys.executable, str(RUNNER), *words],
+        [sys.executable, programs.__file__, str(RUNNER), *words],
         capture_output=True,
         text=True,
         check=False,

@@ -46,9 +46,9 @@ def typed(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
         trap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT
         ip link set lo up
         until_ok() {
-            for attempt in $(seq 300); do
+            for attempt in $(seq 100); do
                 if "$@" > /dev/null 2>&1; then return; fi
-                sleep 0.05
+                sleep 0.3
             done
             echo "never worked: $*" >&2
             return 1

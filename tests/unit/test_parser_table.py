@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from parser_table import NOT_PARSERS, check_mutation, parse_all, parsers
+from scale import scaled
 
 ROOT = Path(__file__).parents[2]
 PARSER_FILE = re.compile(r"/formats/|(pars|lex|codec|decod|framing|frames)[^/]*$")
@@ -40,7 +41,7 @@ def test_mutated_input_raises_only_the_parsers_own_errors(name):
     assert parser.beyond or parser.limited_by
     for sample in parser.samples:
         parse_all(parser, sample)
-    for seed in range(300):
+    for seed in range(scaled(60, 300)):
         check_mutation(name, seed)
 
 

@@ -23,7 +23,7 @@ from scale import scaled
 CUT_S = 1.5
 # It takes a second or two; the cores may be busy with other tests.
 PATIENCE_S = 60
-LEADER_KILLS = scaled(3, 30)
+LEADER_KILLS = scaled(2, 30)
 
 needs_namespaces = pytest.mark.skipif(
     not Namespaces.possible(), reason="may not make network namespaces"
@@ -138,7 +138,7 @@ def test_packets_get_lost_one_way(tmp_path: Path) -> None:
         running(tmp_path, 3, 1, network=network, settings=STAY) as cluster,
         under_load(cluster) as load,
     ):
-        for _ in range(3):
+        for _ in range(scaled(1, 3)):
             leader = cluster.leader()
             follower = next(s for s in cluster.servers if s is not leader)
             for source, target in ((leader, follower), (follower, leader)):

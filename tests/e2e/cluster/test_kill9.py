@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from scale import scaled
 
-ROUNDS = scaled(50, 50)
+ROUNDS = scaled(10, 50)
 WRITERS = 4
 KEYS_A_WRITER = 25
 
@@ -113,7 +113,7 @@ def test_the_data_directory_stays_bounded(
 
     The full million of writes runs with ``--scale=full``.
     """
-    writes = scaled(60000, 1_000_000)
+    writes = scaled(20_000, 1_000_000)
     folder = tmp_path / "data"
     settings = tmp_path / "settings.json"
     settings.write_text('{"raft_snapshot_interval": "1s"}')

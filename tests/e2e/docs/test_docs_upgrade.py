@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from cluster import Namespaces
+from scale import soak_only
 from typed_docs import ROOT, blocks, script, typed
 
 
@@ -25,6 +26,7 @@ def test_the_upgrade_guide(tmp_path):
     assert "Status: idle" in after
 
 
+@soak_only()  # The guide's test replaces servers in the same way.
 @pytest.mark.timeout(300)
 def test_the_upgrade_demo_loses_no_write():
     done = subprocess.run(

@@ -38,7 +38,7 @@ from scale import scaled
 from pyconsul.testing import KINDS, Agent, run_cluster
 from pyconsul_client import ApiError, TransportError
 
-EXAMPLES = scaled(4, 200)
+EXAMPLES = scaled(2, 200)
 CLUSTER_S = 300
 """The time limit for the steps on one cluster, which take 25 s on an idle machine."""
 PATIENCE_S = 60.0
@@ -528,7 +528,7 @@ def test_generated_steps_agree_with_the_model() -> None:
         seed(int(os.environ.get("MODEL_SEED", "1")))(KvMachine),
         settings=settings(
             max_examples=EXAMPLES,
-            stateful_step_count=25,
+            stateful_step_count=scaled(8, 25),
             # Shrinking would start hundreds of clusters.
             phases=[Phase.generate],
             database=None,

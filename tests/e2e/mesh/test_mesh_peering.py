@@ -19,6 +19,7 @@ from peered_mesh import Cluster
 from real_consul import NewConsul, needs_new_consul
 from real_envoy import ENVOY, fetch, wait_for_response
 from running_agent import RunningAgent
+from scale import soak_only
 
 from pyconsul.mesh import certificates
 from pyconsul.mesh.settings import Settings
@@ -81,7 +82,7 @@ PY, GO = RunningAgent, NewConsul
     ("east_kinds", "west_kinds", "policy"),
     [
         ((PY, PY), (PY, PY), "deny"),
-        ((PY,), (PY,), "allow"),
+        pytest.param((PY,), (PY,), "allow", marks=soak_only()),
         consul((GO,), (PY,)),
         consul((PY,), (GO,)),
         consul((GO, PY), (GO, PY)),

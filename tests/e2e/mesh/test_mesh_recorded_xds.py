@@ -13,7 +13,7 @@ from recorded_xds import maps
 from scale import scaled
 
 CASES = json.loads(lzma.decompress(RECORDING.read_bytes()))
-COUNT = scaled(16, 32)
+COUNT = scaled(8, 32)
 """Any eight consecutive cases have each kind of proxy with and without an agent."""
 
 

@@ -4,6 +4,7 @@ import pytest
 from advice_workloads import WORKLOADS, score
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scale import scaled
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import parse
@@ -161,7 +162,7 @@ CURRENT = st.dictionaries(
 )
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=scaled(20, 60), deadline=None, derandomize=True)
 @given(st.lists(USES, min_size=1, max_size=8), CURRENT, st.lists(NAMES, max_size=8))
 def test_advice_allows_every_use_and_never_more_than_the_token_has(uses, has, probes):
     has = {("key_prefix", ""): "write"} | has

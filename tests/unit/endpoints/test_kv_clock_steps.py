@@ -19,7 +19,7 @@ from pyconsul.types.records import ClockReading, Session
 
 YEAR_S = 365 * 86400
 SETTLE_S = SETTLE_TIME / SECOND
-SEEDS = scaled(12, 1000)
+SEEDS = scaled(2, 1000)
 
 
 def true_time(cluster):

@@ -6,6 +6,7 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scale import scaled
 
 from pyconsul.mesh.chain import ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.protocols import Protocols
@@ -61,7 +62,7 @@ def chain_speaks(find: Any, name: str) -> str | None:
         return None
 
 
-@settings(max_examples=400)
+@settings(max_examples=scaled(100, 400))
 @given(worlds)
 def test_a_quick_answer_is_that_of_the_chain(world: dict[Any, Any]) -> None:
     find = finder(world)

@@ -14,6 +14,7 @@ import pytest
 from endpoints_fakes import run
 from msgspec.structs import replace
 from peering_world import Network, Site, connect, peered, until
+from scale import scaled
 
 from pyconsul.agent.metrics.peering_gauges import report_peerings
 from pyconsul.agent.metrics.registry import Metrics
@@ -152,7 +153,7 @@ def test_a_bad_instance_does_not_freeze_its_service(reason):
     run(main)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(scaled(1, 2)))
 def test_whatever_a_catalog_accepts_is_imported(seed):
     rng = random.Random(seed)
 

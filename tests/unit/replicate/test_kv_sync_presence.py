@@ -20,7 +20,7 @@ from pyconsul_replicate.sync.selection import Selection
 from pyconsul_replicate.sync.snapshot import BusyError, SourceError
 
 pytestmark = [needs("git"), pytest.mark.usefixtures("git_home")]
-SEEDS = scaled(18, 500)
+SEEDS = scaled(9, 500)
 FOLDERS = ("", "a/", "a/deep/", "b c/", "é/")
 FORMATS = {".yaml": "{}: {}\n", ".json": '{{"{}": "{}"}}', ".properties": "{}={}\n"}
 VIEWS = ("full", "plain", "cone", "patterns", "stale", "archive", "empty", "gitless")

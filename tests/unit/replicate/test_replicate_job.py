@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from replicate_fakes import FakeAgent, make_job, two
+from scale import scaled
 
 from pyconsul_client.errors import ClientError
 from pyconsul_replicate.errors import IncompletePassError, SetupError
@@ -47,7 +48,7 @@ async def with_follower(
         await asyncio.gather(task, return_exceptions=True)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(12, 40), deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 300))
 def test_whatever_fails_nothing_is_lost_or_repeated(seed: int, count: int) -> None:
     rng = random.Random(seed)

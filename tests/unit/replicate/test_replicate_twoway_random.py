@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from replicate_fakes import FakeAgent, make_two_way
+from scale import scaled
 
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
@@ -247,7 +248,7 @@ def run(
     return asyncio.run(work())
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(30, 150), deadline=None)
 @given(SEEDS, POLICIES, st.integers(5, 120), st.booleans(), st.booleans())
 def test_one_instance_that_crashes(
     seed: int, policy: str, steps: int, trouble: bool, follows: bool
@@ -264,7 +265,7 @@ def test_one_instance_that_crashes(
             assert there not in site.history[key]
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(30, 150), deadline=None)
 @given(
     SEEDS,
     POLICIES,
@@ -283,7 +284,7 @@ def test_several_instances_and_requests_that_outlive_theirs(
     assert not left or policy == "refuse"
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(10, 40), deadline=None)
 @given(SEEDS, POLICIES)
 def test_with_room_for_few_facts(seed: int, policy: str) -> None:
     with pytest.MonkeyPatch.context() as patch:

@@ -8,6 +8,7 @@ import pytest
 from ctmpl_fixture import CASES, FixtureViews, go_template
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from scale import scaled
 
 from pyconsul_template.ctmpl.errors import GoSyntaxError
 from pyconsul_template.ctmpl.lexer import Kind, tokens
@@ -39,7 +40,7 @@ PIECES = st.sampled_from(
     ]
 )
 SAFE = settings(
-    max_examples=300,
+    max_examples=scaled(60, 300),
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     derandomize=True,
