@@ -8,9 +8,10 @@
 #   make demo-upgrade  autopilot replaces three servers under write load
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
-#   make test-all   long generated tests, end-to-end, interop and cluster conformance tests
+#   make test-all   long, end-to-end, interop, deployment and cluster conformance tests
 #   make test-windows  the Windows client agent and tools, under Wine
-#   make lowest     the unit tests with the lowest supported dependency versions
+#   make lowest     tests with the lowest supported dependency versions
+#   make newest     the TLS tests on a newer Python (NEWEST_PYTHON)
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make test-image builds the container image and runs clusters from it (as root)
@@ -18,6 +19,7 @@
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
+#                   every test at its full size (SCALE), then
 #                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS), then real
 #                   agents under churn, to find leaks (CHURN_SECONDS)
 
@@ -25,17 +27,22 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
+NEWEST := .venv-newest
+NEWEST_PYTHON ?= python3.13
 ARGS ?=
 SCALE ?= full
 # The tests start hundreds of programs, which start faster with cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 # Many tests wait for other processes, so more workers than cores are faster.
-WORKERS ?= 3
-UNIT = --path tests/unit --path tests/simulation
-RUN_TESTS = tests/run_tests.py --workers $(WORKERS) $(ARGS)
+WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min((os.cpu_count() or 1) + 1, 8))')
+PYTEST = -m pytest -q -n $(WORKERS) $(ARGS)
+CONFORMANCE = $(BIN)/python tests/run_conformance.py
+SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
+# A follower answers these itself, or forwards them differently from a client agent.
+FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 
 .DEFAULT_GOAL := test
-.PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit own-logic conformance conformance-cluster \
+.PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image differential lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
@@ -79,30 +86,33 @@ screenshots: $(VENV)/.dev
 
 test: unit conformance
 
-test-all: own-logic e2e conformance-cluster conformance-security
+test-all: long e2e deployment conformance-cluster conformance-security
 
 unit: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) $(UNIT) -m 'not long'
+	$(BIN)/python $(PYTEST)
 
-own-logic: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) $(UNIT) -m long
+long: $(VENV)/.dev
+	$(BIN)/python $(PYTEST) -m long
 
 e2e: $(VENV)/.dev
-	$(BIN)/python $(RUN_TESTS) --path tests/e2e --path tests/interop
+	$(BIN)/python $(PYTEST) tests/e2e tests/interop
+
+deployment: $(VENV)/.dev
+	$(BIN)/python -m pytest -q $(ARGS) tests/deployment
 
 # It needs Debian's wine, wine64 and binutils, and micromamba. ARGS=--short runs CI's part.
 test-windows: $(VENV)/.dev
 	$(BIN)/python tests/windows/run.py $(ARGS)
 
 conformance: $(VENV)/.dev
-	$(BIN)/python tests/run_conformance.py
+	$(CONFORMANCE)
 
 conformance-cluster: $(VENV)/.dev
-	$(BIN)/python tests/run_conformance.py --agent client
-	$(BIN)/python tests/run_conformance.py --agent follower
+	$(CONFORMANCE) --agent client
+	$(CONFORMANCE) --agent follower $(FOLLOWER_AREAS)
 
 conformance-security: $(VENV)/.dev
-	$(BIN)/python tests/run_conformance.py --area acl-enforce --area acl --area tls
+	$(CONFORMANCE) $(SECURITY_AREAS)
 
 differential: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
@@ -112,16 +122,24 @@ differential: $(VENV)/.dev
 test-image: $(VENV)/.dev
 	$(BIN)/python -m pytest -v --timeout=0 tests/image/check_image.py $(ARGS)
 
-# The unit tests with the lowest version of every dependency that pyproject.toml allows.
+# The tests of code that calls a dependency, with its lowest allowed version.
 lowest: $(LOWEST)/.dev
-	$(LOWEST)/bin/python $(RUN_TESTS) --path tests/unit -m 'not long'
+	$(LOWEST)/bin/python $(PYTEST) -m 'not long' $$(grep ^tests tests/lowest.txt)
 
-$(LOWEST)/.dev: pyproject.toml
-	test -x $(LOWEST)/bin/uv || { $(PYTHON) -m venv $(LOWEST) && \
-	  $(LOWEST)/bin/python -m pip install --quiet uv; }
-	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST)/bin/python \
+$(LOWEST)/.dev: $(VENV)/.dev
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
+	$(BIN)/uv pip install --quiet --python $(LOWEST)/bin/python \
 	  --resolution lowest-direct --editable . --group dev
 	touch $@
+
+# The TLS tests on a newer Python, whose ssl module has stricter defaults.
+TLS_TESTS = $(shell find tests/unit -name 'test_*tls*.py' -o -name 'test_outbound*.py' \
+	-o -name test_agent_https.py -o -name test_client_proxies.py | sort)
+
+newest: $(VENV)/.dev
+	$(BIN)/uv venv --quiet --clear --python $(NEWEST_PYTHON) $(NEWEST)
+	$(BIN)/uv pip install --quiet --python $(NEWEST)/bin/python --editable . --group dev
+	$(NEWEST)/bin/python $(PYTEST) $(TLS_TESTS)
 
 # The files whose types can differ on Windows. Test agents and the Raft log need POSIX.
 SYSTEM_MODULES := ctypes|errno|mmap|os|psutil|select|selectors|signal|socket|subprocess
@@ -161,7 +179,10 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/soak_doors.py
 	$(BIN)/python tests/simulation/fuzz_parsers.py
 	$(BIN)/python tests/simulation/acl_writes.py
-	$(BIN)/python -m pytest -q --scale=$(SCALE) tests
+	$(BIN)/python -m pytest -q -n $(WORKERS) --scale=$(SCALE) tests
+	$(CONFORMANCE) --agent follower
+	$(CONFORMANCE) --agent follower --area=acl --area=acl-enforce
+	$(CONFORMANCE) --agent client --area=acl --area=acl-enforce
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
@@ -219,4 +240,4 @@ bench-stalls: $(VENV)/.dev
 	$(BIN)/python tests/bench/stalls.py $(ARGS)
 
 clean:
-	rm -rf $(VENV) $(LOWEST) .pytest_cache .ruff_cache build dist
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) .pytest_cache .ruff_cache build dist

@@ -22,7 +22,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 programs.install()
 
-pytest_plugins = ["log_check", "scale"]
+pytest_plugins = ["file_times", "log_check", "scale", "strict_skips"]
 
 # How long an example takes is a matter of what else the machine does.
 settings.register_profile(

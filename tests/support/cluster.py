@@ -38,7 +38,7 @@ def _claimed() -> int:
         second = (os.getpid() + number) % 200 + 20
         claim = socket.socket()
         with contextlib.suppress(OSError):
-            claim.bind((f"127.{second}.255.254", 7))
+            claim.bind((f"127.{second}.255.254", 7007))
             _claims.append(claim)
             return second
         claim.close()

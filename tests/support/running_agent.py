@@ -18,20 +18,28 @@ from pathlib import Path
 from typing import Any
 
 START_S = 60.0
+_RANGES = range(10_000, 20_500, 700)
+"""The first port of each range. All are below the kernel's ephemeral ports."""
+
+
+def _claim_range() -> int:
+    """Return the range of this xdist worker, or the next if another run holds it."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    at = worker % len(_RANGES)
+    for first in (*_RANGES[at:], *_RANGES[:at]):
+        with contextlib.suppress(OSError), socket.socket() as claim:
+            claim.bind(("127.0.0.1", first))
+            claim.detach()  # The port stays bound until the process exits.
+            return first
+    return _RANGES[at]
 
 
 def _candidates() -> Iterator[int]:
-    """Yield ports, other ones in each worker, round and round.
-
-    They are below those the kernel gives to clients: a port of these could be
-    some client's before the server that it was picked for is up.
-    """
-    worker = os.environ.get("PYCONSUL_TEST_WORKER", "0")
-    share = 2500
-    first = 10_000 + int(worker) % 8 * share
-    # Two runs at a time on one machine should not begin at the same one.
-    start = random.SystemRandom().randrange(share)
-    return (first + (start + at) % share for at in itertools.count())
+    """Cycle through the ports of this process's range."""
+    first = _claim_range()
+    ports = range(first + 1, first + _RANGES.step)
+    start = random.SystemRandom().randrange(len(ports))
+    return itertools.cycle((*ports[start:], *ports[:start]))
 
 
 _ports = _candidates()
@@ -39,7 +47,7 @@ _ports = _candidates()
 
 def free_port() -> int:
     """Return a port nobody uses at this moment, neither for TCP nor for UDP."""
-    for port in itertools.islice(_ports, 2500):
+    for port in itertools.islice(_ports, _RANGES.step):
         with (
             contextlib.suppress(OSError),
             socket.socket() as stream,
