@@ -6,12 +6,13 @@ import random
 from collections.abc import Sequence
 
 import pytest
+from scale import scaled
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level, Rule, as_legacy, parse
 from pyconsul.types.errors import ConsulError
 
-ROUNDS = 4000
+ROUNDS = scaled(800, 4000)
 
 
 def model(rules: Sequence[Rule], default_allow: bool, name: str) -> Level:
