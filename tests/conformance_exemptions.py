@@ -47,6 +47,8 @@ class Exemption:
         return [one for one in compare(expect, answer) if not self._allows(one)]
 
     def _allows(self, problem):
+        if missing := re.match(r"the answer has no (\w+);", problem):
+            return missing[1] in self.words
         path, _, detail = problem.partition(": ")
         if f"more({path})" in self.words and (lengths := _LENGTHS.fullmatch(detail)):
             return int(lengths[2]) > int(lengths[1])

@@ -45,7 +45,9 @@ def test_unlisted_skips_and_failed_teardowns_fail_the_run(tmp_path):
         text=True,
     )
     assert done.returncode == 1, done.stderr
-    assert "1 failed, 1 passed, 2 skipped, 1 xfailed, 2 errors" in done.stdout
+    assert "1 failed, 1 passed, 2 skipped, 1 xfailed, " in done.stdout
+    assert "ERROR test_a.py::test_scale" in done.stdout
+    assert "ERROR test_b.py" in done.stdout
     assert "FAILED test_a.py::test_unlisted" in done.stdout
 
 
