@@ -272,7 +272,8 @@ async def test_equal_watches_go_on_across_a_reload() -> None:
     watches.configure([first])
     running = asyncio.ensure_future(watches.run())
     assert await store.asked.get() == "a own "
-    watches.configure([first, second])
+    # An HTTP request for a reload is handled in a callback, outside any task.
+    asyncio.get_running_loop().call_soon(watches.configure, [first, second])
     assert await store.asked.get() == "b  "
     watches.configure([second])
     await asyncio.sleep(0)

@@ -5,15 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 import anyio
 
 from pyconsul.http.app import HttpApp
 from pyconsul_client.watches.plans import WatchPlan
-
-if TYPE_CHECKING:
-    from pyconsul_client.watches.runner import Watches
 
 
 class ConfiguredWatches:
@@ -23,25 +19,25 @@ class ConfiguredWatches:
         self._app = app
         self._default_token = default_token
         self._plans: Sequence[WatchPlan] = ()
-        self._wanted = asyncio.Event()
-        self._watches: Watches | None = None
+        self._changed = asyncio.Event()
 
     def configure(self, plans: Sequence[WatchPlan]) -> None:
         """Start new watches and stop removed ones. Unchanged watches keep running."""
+        # `run` applies the change, because anyio needs a task and a reload has none.
+        if plans or self._plans:
+            self._changed.set()
         self._plans = plans
-        if plans:
-            self._wanted.set()
-        if self._watches is not None:
-            self._watches.configure(plans)
 
     async def run(self) -> None:
         """Run the watches until cancelled, which also stops their handlers."""
         # Most agents have no watches, and the imports for them take about 60 ms.
-        await self._wanted.wait()
+        await self._changed.wait()
         await asyncio.to_thread(import_module, "pyconsul.agent.watches.runner")
         from pyconsul.agent.watches.runner import new_watches
 
         async with anyio.create_task_group() as group:
-            self._watches = new_watches(group, self._app, self._default_token)
-            self._watches.configure(self._plans)
-            await anyio.sleep_forever()
+            watches = new_watches(group, self._app, self._default_token)
+            while True:
+                self._changed.clear()
+                watches.configure(self._plans)
+                await self._changed.wait()
