@@ -180,5 +180,5 @@ def edit_start_script(d):
 @operation(weight=0.5)
 def use_default_token(d):
     """Let the agent's watches use its default token instead of their own."""
-    require(not d.is_impaired("client-1"))
+    require(not d.was_impaired("client-1"))
     datacenters.configure_agent_watches(d)

@@ -66,7 +66,7 @@ def configure_agent_watches(d, **options):
     if "token" not in options:
         config["acl"] = {"tokens": {"default": d.tokens["agent-watch"]}}
     d.write("client-1/config/watches.json", json.dumps(config))
-    d.admin(printed("pyconsul reload"), d.nodes["client-1"])
+    d.processes["client-1"].reload()
 
 
 def issue_certificate(d, name, datacenter):

@@ -45,10 +45,7 @@ def rotate_token(d, target):
     _require_all_agents(d)
     name = outages.resolve(d, target)
     old = d.tokens[name]
-    token = d.wait(
-        name, lambda: d.leader.request("GET", "/v1/acl/token/self", token=old)
-    )
-    accessor = token["AccessorID"]
+    accessor = d.accessor(name)
     clone = d.admin(
         printed("pyconsul acl token clone -id=ACCESSOR", {"ACCESSOR": accessor})
     )

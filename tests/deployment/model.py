@@ -23,6 +23,7 @@ class Period:
     copies: dict = field(default_factory=dict)
     """The ``CreateIndex`` of each key that the replica had at the beginning."""
     replication_errors: dict = field(default_factory=dict)
+    """Each replicator's error count, which a lasting failure must keep raising."""
 
 
 @dataclass

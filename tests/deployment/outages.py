@@ -139,6 +139,16 @@ def narrow_policy(d, target):
     _edit_policy(d, resolve(d, target), lambda _: rule("key_prefix", "other/", "read"))
 
 
+@operation(*TOOLS)
+def revoke_token(d, target):
+    """Delete a token that is still in use. The repair gives the tool a new one."""
+    name = resolve(d, target)
+    path = f"acl/token/{d.accessor(name)}"
+    d.add_fault(f"token of {name}", lambda: d.issue_token(name))
+    d.api("DELETE", path)
+    d.snapshot = None  # It lacks the new token.
+
+
 @operation("app/a", "app/c", when_settled=True)
 def hide_from_replicators(d, key):
     for name in REPLICATORS:

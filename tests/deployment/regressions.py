@@ -40,7 +40,7 @@ REGRESSIONS = {
         "applications_run", "ship:incomplete sleep:10 restart:web-2"
     ),
     "sick-host-halts-change": Regression(
-        "rollout_status", "fill_disk:web-1 ship:good sleep:40 observe"
+        "web_versions", "fill_disk:web-1 ship:good sleep:40 observe"
     ),
     "agent-replays-events": Regression(
         "events_are_handled_once", "fire:one settle restart:client-1"
@@ -48,12 +48,15 @@ REGRESSIONS = {
     "event-watch-misses-events": Regression(
         "events_arrive", "restart:client-1 settle fire:one"
     ),
+    "reload-rejects-changed-watch": Regression(
+        "operation", "rotate_token:agent-watch put:app/a"
+    ),
     "events-reversed": Regression(
         "events_are_handled_in_order", "fire:pair fire:pair fire:pair fire:pair"
     ),
     "stop-loses-event": Regression("events_arrive", "fire:slow restart:event-watch"),
     "watch-ignores-default-token": Regression(
-        "watches_invent_no_deletion", "use_default_token put:app/a"
+        "watches_invent_no_deletion", "use_default_token restart:client-1 put:app/a"
     ),
     "exec-election-kills-command": Regression(
         "exec_status", "execute:25 kill:leader observe", default_timings=True
@@ -69,7 +72,7 @@ REGRESSIONS = {
     ),
     "standby-hides-failure": Regression(
         "replicator_health",
-        "kill:standby-replicator narrow_policy:active-replicator sleep:10 "
+        "kill:standby-replicator revoke_token:active-replicator sleep:10 "
         "put:app/a observe",
     ),
     "verify-ignores-hidden": Regression(
@@ -96,7 +99,7 @@ EXPECTED_FAILURES = {
     "restore-guard-lapses": "restore_snapshot",
     "empty-guard-lapses": "delete_prefix_by_mistake",
     "last-key-stays": "delete:deploy/freeze",
-    "standby-hides-failure": "narrow_policy:active-replicator",
+    "standby-hides-failure": "revoke_token:active-replicator",
     "verify-ignores-hidden": "hide_from_replicators",
     "add-server-drops-client-settings": "add_server replace_server",
     "doctor-wrong-server-certificate": "install_wrong_certificate",

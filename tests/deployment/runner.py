@@ -76,6 +76,11 @@ def _apply(d, step):
 def observe(d):
     """Judge the deployment after a quiet period in which its faults remain."""
     time.sleep(d.timing(12, 45))
+    d.period.replication_errors = {
+        name: probes.replicator_metric(d, name, "errors_total")
+        for name in REPLICATORS
+        if name not in d.faults
+    }
     _wait_for_observers(d)
 
 
@@ -143,10 +148,6 @@ def _begin_period(d):
         journal_start=len(probes.journal(d)),
         applications=probes.applications(d),
         copies={key: entry["CreateIndex"] for key, entry in copies.items()},
-        replication_errors={
-            name: probes.replicator_metric(d, name, "errors_total")
-            for name in REPLICATORS
-        },
     )
     for process in d.processes.values():
         process.exits.clear()

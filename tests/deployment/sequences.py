@@ -51,7 +51,8 @@ def generate(seed, periods, without=()):
     for _ in range(periods):
         group = rng.choices(*zip(*weighted, strict=True), k=rng.randint(2, 6))
         group.sort(key=lambda step: not OPERATIONS[step.partition(":")[0]].when_settled)
-        steps += [*group, *(["observe"] if rng.random() < 0.4 else []), "settle"]
+        duration = rng.choice(["observe", "observe", *all_steps("sleep")])
+        steps += [*group, duration, "settle"]
     return steps
 
 

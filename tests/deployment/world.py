@@ -202,10 +202,19 @@ class Deployment(contextlib.ExitStack):
     def create_token(self, name, rules, **fields):
         """Create a policy and a token, and write the file ``NAME/token``."""
         self.api("PUT", "acl/policy", {"Name": name, "Rules": rules})
+        return self.issue_token(name, **fields)
+
+    def issue_token(self, name, **fields):
         body = {"Description": name, "Policies": [{"Name": name}], **fields}
         self.tokens[name] = self.api("PUT", "acl/token", body)["SecretID"]
         self.write(f"{name}/token", self.tokens[name])
         return self.tokens[name]
+
+    def accessor(self, name):
+        require(f"token of {name}" not in self.faults)
+        path, secret = "/v1/acl/token/self", self.tokens[name]
+        token = self.wait(name, lambda: self.leader.request("GET", path, token=secret))
+        return token["AccessorID"]
 
     def put(self, key, value):
         self.api("PUT", f"kv/{key}", value.encode())

@@ -26,7 +26,7 @@ def test_named_sequences_use_existing_steps_and_observers():
     assert sequences.parse(sequences.UPGRADE)
     for regression in REGRESSIONS.values():
         assert sequences.parse(regression.steps)
-        assert regression.observer in observers
+        assert regression.observer in {*observers, "operation"}
     for name, omitted in EXPECTED_FAILURES.items():
         assert name in REGRESSIONS
         assert all(one in OPERATIONS or sequences.parse(one) for one in omitted.split())
