@@ -189,6 +189,9 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=4,
         ),
         Step(
+            "rollout release -format=json rollouts/web", ('<any>"Released": true<any>',)
+        ),
+        Step(
             "rollout release -dry-run -version=2 rollouts/web",
             ("Nothing to release: version 2 is already released",),
         ),

@@ -199,7 +199,7 @@ _MODULES = {
         "peering list": "Lists the cluster peerings",
         "peering read": "Prints a cluster peering",
     },
-    ".commands.rollout_control": {
+    ".commands.rollout.control": {
         "rollout abort": "Marks the version of a rollout as failed",
         "rollout pause": "Stops hosts from applying changes",
         "rollout promote": "Ends a canary that waits for promotion",
@@ -207,7 +207,7 @@ _MODULES = {
         "rollout resume": "Continues a paused rollout, or retries a failed one",
         "rollout revert": "Restores the keys of the last released version",
     },
-    ".commands.rollout": {
+    ".commands.rollout.status": {
         "rollout status": "Prints which host has which version",
         "rollout wait": "Waits until the hosts run a change",
     },

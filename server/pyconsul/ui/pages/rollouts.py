@@ -40,7 +40,12 @@ from pyconsul_toolkit.rollout.ledger import Shared
 from pyconsul_toolkit.rollout.next_step import command_line, next_step
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.releases import Release
-from pyconsul_toolkit.rollout.revert import Revert, RevertError, plan_revert
+from pyconsul_toolkit.rollout.revert import (
+    Revert,
+    RevertError,
+    plan_revert,
+    revert_command,
+)
 from pyconsul_toolkit.rollout.stamps import Mark
 
 KEYS_SHOWN = 50
@@ -203,7 +208,7 @@ async def _preview(request: PageRequest, overview: Overview) -> Outcome:
         "revert": revert,
         "problem": problem,
         "previous": previous,
-        "command": command_line("revert" + " -previous" * previous, overview.prefix),
+        "command": command_line(revert_command(previous=previous), overview.prefix),
         "diffs": await in_thread(compare),
         "shown": KEYS_SHOWN,
         "live": False,

@@ -18,7 +18,7 @@ from .next_step import command_line
 from .overview import Overview
 from .release_plan import ReleasePlan, plan_release, read_present
 from .releases import Release
-from .revert import Revert, differences
+from .revert import Revert, differences, revert_command
 from .stamps import KeySource, Mark
 
 T = TypeVar("T")
@@ -175,7 +175,8 @@ class Control:
                 "in that program's source, and then run "
                 f"'{command_line('release', self._prefix)}'"
             )
-        release = _dated(by, "revert", _version(revert, marks))
+        command = revert_command(previous=revert.is_previous)
+        release = _dated(by, command, _version(revert, marks))
         states = {name: [mark] for name, mark in marks.items()}
 
         def reverted(shared: Shared) -> Shared:

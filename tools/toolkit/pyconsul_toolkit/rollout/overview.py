@@ -252,14 +252,11 @@ class Overview(Struct, frozen=True):
         return {n: ledger.previous[n] for n in ledger.latest if n in ledger.previous}
 
     @property
-    def is_reverted(self) -> bool:
-        """Whether a revert was the last change."""
+    def last_command(self) -> str:
+        """The operator's command that made the last change, or ``""``."""
         shared = self.shared
-        return (
-            shared.has_release
-            and shared.release.command == "revert"
-            and not self.unreleased
-        )
+        is_last = shared.has_release and not self.unreleased
+        return shared.release.command if is_last else ""
 
     @property
     def has_previous(self) -> bool:

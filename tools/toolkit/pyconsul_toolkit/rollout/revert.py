@@ -68,6 +68,11 @@ class Revert(Struct, frozen=True):
         return blake2b(msgspec.msgpack.encode(indexes), digest_size=12).hexdigest()
 
 
+def revert_command(*, previous: bool) -> str:
+    """Return the words of a revert after ``pyconsul rollout``."""
+    return "revert -previous" if previous else "revert"
+
+
 async def plan_revert(
     keys: Keys,
     overview: Overview,

@@ -10,9 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
+
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import command, require_arguments
-from pyconsul.cli.commands.rollout import (
+from pyconsul.cli.base import command, require_arguments, wants_json
+from pyconsul.cli.commands.rollout.status import (
     read_changes,
     read_overview,
     run_with_client,
@@ -22,6 +24,7 @@ from pyconsul.cli.commands.rollout import (
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import (
     line,
+    print_json,
 )
 from pyconsul_client.client import Client
 from pyconsul_client.commandline import (
@@ -49,7 +52,12 @@ from pyconsul_toolkit.rollout.ledger import Shared
 from pyconsul_toolkit.rollout.next_step import command_line
 from pyconsul_toolkit.rollout.overview import Overview
 from pyconsul_toolkit.rollout.releases import Release
-from pyconsul_toolkit.rollout.revert import Revert, RevertError, plan_revert
+from pyconsul_toolkit.rollout.revert import (
+    Revert,
+    RevertError,
+    plan_revert,
+    revert_command,
+)
 
 T = TypeVar("T")
 
@@ -133,27 +141,34 @@ def _rollout_promote(flags: Flags) -> int:
     _VERSION,
     operand=KEY,
     server=True,
+    listing=True,
 )
 def _rollout_release(flags: Flags) -> int:
-    overview = _read(flags)
+    overview, as_json = _read(flags), wants_json(flags)
     prefix = overview.prefix
     plan = _control(flags, overview, lambda control, _: control.plan_release())
-    if plan.is_done:
-        line(f"Nothing to release: version {plan.label} is already released")
-        return 0
-    _check(flags, plan.label)
-    line(f"{prefix}: version {plan.label} skips steps, bake time and probes")
-    show_changes(AgentClient(flags), read_changes(flags, prefix, plan.change))
+    if not plan.is_done:
+        _check(flags, plan.label)
+    changes = [] if plan.is_done else read_changes(flags, prefix, plan.change)
+    if not (as_json or plan.is_done):
+        line(f"{prefix}: version {plan.label} skips steps, bake time and probes")
+        show_changes(AgentClient(flags), changes)
+        line("")
     for text in filter(None, (*plan.warnings, overview.warning)):
         warn(text)
-    line("")
-    if flags.switch("dry-run"):
+    if is_written := not (plan.is_done or flags.switch("dry-run")):
+        by = _operator(flags)
+        _control(flags, overview, lambda control, _: control.release(plan, by))
+    if as_json:
+        result = {"VersionLabel": plan.label, "Released": is_written or plan.is_done}
+        print_json(result | {"Changes": msgspec.to_builtins(changes)})
+    elif plan.is_done:
+        line(f"Nothing to release: version {plan.label} is already released")
+    elif is_written:
+        line(f"Released the rollout {prefix}")
+        line(f"To wait for the hosts: {command_line('wait', prefix)}")
+    else:
         line(f"To release it: {command_line('release', prefix, plan.label)}")
-        return 0
-    by = _operator(flags)
-    _control(flags, overview, lambda control, _: control.release(plan, by))
-    line(f"Released the rollout {prefix}")
-    line(f"To wait for the hosts: {command_line('wait', prefix)}")
     return 0
 
 
@@ -176,7 +191,7 @@ def _rollout_release(flags: Flags) -> int:
 def _rollout_revert(flags: Flags) -> int:
     overview, previous = _read(flags), flags.switch("previous")
     prefix = overview.prefix
-    if overview.is_reverted and not overview.before_release:
+    if overview.last_command == revert_command(previous=previous):
         line(f"Nothing to revert: {prefix} has already been reverted")
         return 0
     _check(flags, overview.label)

@@ -1,0 +1,1 @@
+"""``pyconsul rollout``: show and control the rollouts of the tools."""
